@@ -149,11 +149,14 @@ static MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue,
 }
 
 /* Prefetches a range that is about to be overwritten. Before the first store to a page of a reused
- * file, the kernel must read the page's obsolete contents from disk, unless they are cached. */
+ * file, the kernel must read the page's obsolete contents from disk, unless they are cached.
+ *
+ * The last page of the file is excluded. SEEK_DATA reports a cached page as data, so other handles
+ * would no longer recognize a new file (see is_new_file). */
 static void prefetch_for_write(const struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
 {
     if (segment->io->monotonic_ns(segment->io) >= segment->cached_until_ns)
-        mpq_segment_prefetch(segment, offset, offset + bytes);
+        mpq_segment_prefetch(segment, offset, mpq_min64(offset + bytes, segment->bytes - MPQ_PAGE));
 }
 
 /* Prefetches the space for a batch: at the tail if the batch fits there, or else at the start of

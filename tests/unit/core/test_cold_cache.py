@@ -60,3 +60,15 @@ def test_readers_prefetch_items(tmp_path: Path, operation, body_size: int) -> No
     fill(path, SEGMENT, [bytes(body_size)] * (1_000_000 // body_size))
     with reads_in_bulk(path, SEGMENT):
         operation(path)
+
+
+def test_prefetching_does_not_make_a_new_segment_look_used(tmp_path: Path) -> None:
+    """Other producers recognize a new file, whose flushes they extend, by the hole at its end."""
+    with mpqueue.Queue(tmp_path / "queue") as q:
+        q.put(b"x")
+        (segment,) = Path(q.path).glob("segment-*")
+        size = segment.stat().st_size
+        # Compare with an untouched file, because some filesystems report no holes.
+        with segment.open("rb", 0) as used, (tmp_path / "new").open("wb", 0) as new:
+            os.posix_fallocate(new.fileno(), 0, size)
+            assert used.seek(size - PAGE, os.SEEK_HOLE) == new.seek(size - PAGE, os.SEEK_HOLE)
