@@ -97,7 +97,13 @@ class Scheduler(Supervisor):
         # relies on the lifelines alone.
         program = "" if getattr(sys, "frozen", False) else sys.executable or ""
         if "python" in os.path.basename(program) and os.access(program, os.X_OK):
-            self._reaper = ProcessReaper()
+            try:
+                self._reaper = ProcessReaper()
+            except OSError as error:
+                raise WorkerStartError(
+                    f"cannot start the pool's helper process: {error}; check the limits on "
+                    "processes (`ulimit -u`), open files and memory"
+                ) from error
         with self._reaper or contextlib.nullcontext():
             super().run()
 
@@ -304,7 +310,7 @@ class Scheduler(Supervisor):
             worker = Worker(slot, options.context, self._application, options.max_tasks, captures)
             self._workers.append(worker)
             if self._reaper:
-                self._reaper.register(worker.pid)
+                self._reaper.register(worker.pid, worker.start_time)
             slot.start_at = math.inf
         except (pickle.PicklingError, AttributeError, TypeError) as error:
             self.stop(

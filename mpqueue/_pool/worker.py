@@ -113,7 +113,8 @@ class Worker(Child):
             if end.stdout is not None:
                 end.stdout.close()
         self.pid = self._process.pid
-        self._status = linux.process(self.pid)
+        self.start_time = status.start_time if (status := linux.process(self.pid)) else 0
+        """The start time of the process in clock ticks, or 0 if it is unknown."""
         # Detect the worker's exit with a pidfd, which needs Linux 5.3. The fallback, the sentinel
         # pipe of multiprocessing, misses the exit while a subprocess of a job keeps that pipe open.
         try:
@@ -228,8 +229,7 @@ class Worker(Child):
 
         A fork server can reap the worker long before a suspended supervisor notices the exit.
         """
-        now = linux.process(self.pid) if self.has_exited() else None
-        return bool(now and self._status and now.start_time != self._status.start_time)
+        return self.has_exited() and linux.pid_was_reused(self.pid, self.start_time)
 
     def has_subprocesses(self) -> bool:
         """Return whether any process is left in the session of a worker that has exited."""

@@ -49,6 +49,11 @@ def process(pid: int) -> Process | None:
         return None
 
 
+def pid_was_reused(pid: int, start_time: int) -> bool:
+    """Return whether the process `pid` has another start time. A `start_time` of 0 matches any."""
+    return bool(start_time and (now := process(pid)) and now.start_time != start_time)
+
+
 def processes() -> Iterator[Process]:
     """Yield the status of every visible process."""
     return filter(None, map(process, _pids()))

@@ -19,8 +19,9 @@ import weakref
 RUN_ID_VARIABLE = b"MPQUEUE_EXEC"
 _COMMAND_ID_VARIABLE = b"_MPQUEUE_COMMAND_ID"
 
-# The reaper's program. Each input line is the ID of a session to register, or the negated ID of a
-# session to unregister. The line "0" makes the reaper exit without killing anything.
+# The reaper's program. Each input line has the ID of a session and the start time of its leader. A
+# positive ID registers the session, and a negated ID unregisters it. The ID 0 makes the reaper exit
+# without killing anything.
 #
 # The consumer can die after starting a command but before registering it. To find that command, the
 # reaper also searches for a session leader that has the next command ID in its environment. It
@@ -30,20 +31,22 @@ _SCRIPT = """
 import _signal as signal, sys
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
     signal.signal(number, signal.SIG_IGN)
-sessions, registered = set(), 0
-for session in map(int, sys.stdin.buffer):
+sessions, registered = {}, 0
+for line in sys.stdin.buffer:
+    session, start_time = map(int, line.split())
     if session > 0:
-        sessions.add(session)
+        sessions[session] = start_time
         registered += 1
     elif session < 0:
-        sessions.discard(-session)
+        sessions.pop(-session, None)
     else:
         sys.exit()
 
 import os, time
-for session in sessions:  # Kill the main groups before the slow import.
+for session, start_time in sessions.items():  # Kill the main groups before the slow import.
     try:
-        os.killpg(session, signal.SIGKILL)
+        if not start_time:
+            os.killpg(session, signal.SIGKILL)
     except OSError:
         pass
 sys.path.append(sys.argv[2])
@@ -53,7 +56,7 @@ def kill(sessions):
     for session in sessions:
         linux.signal_session(session, signal.SIGKILL)
 
-kill(sessions)
+kill(each for each in sessions if not linux.pid_was_reused(each, sessions[each]))
 for pause in (0, 0.1):
     time.sleep(pause)
     kill(linux.session_leaders_with(f"{sys.argv[1]}{registered}".encode()))
@@ -106,19 +109,23 @@ class ProcessReaper:
         self._pipe.close()
         self._process.wait()
 
-    def register(self, session: int) -> None:
-        """Kill the processes in `session` if this process dies."""
+    def register(self, session: int, start_time: int = 0) -> None:
+        """Kill the processes in `session` if this process dies.
+
+        Pass the leader's `start_time` if its PID can be reused while the session is registered,
+        for example because a fork server reaps the leader.
+        """
         self._registered += 1
-        self._send(session)
+        self._send(session, start_time)
 
     def unregister(self, session: int) -> None:
         """Undo `register`."""
         self._send(-session)
 
-    def _send(self, number: int) -> None:
+    def _send(self, number: int, start_time: int = 0) -> None:
         if not self._pipe.closed:
             with contextlib.suppress(BrokenPipeError):  # Subprocesses still run if the reaper died.
-                self._pipe.write(b"%d\n" % number)
+                self._pipe.write(b"%d %d\n" % (number, start_time))
 
 
 _reapers: weakref.WeakSet[ProcessReaper] = weakref.WeakSet()

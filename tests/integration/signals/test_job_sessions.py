@@ -1,18 +1,23 @@
 """An interrupted job's subprocesses end with it, unless they have started a new session."""
 
+import errno
 import os
 import signal
 import socket
+import subprocess
 import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 import forked
+import mpqueue
 from conftest import OpenQueue
 from mpqueue._util import linux
+from mpqueue._util.process_reaper import ProcessReaper
 
 # Only the first run starts subprocesses. Each of them exits when the test closes its connection.
 JOB = """
@@ -72,3 +77,25 @@ def test_a_crash_spares_only_detached_processes(
                 time.sleep(0.01)
         detached.send(b"x")
         assert detached.recv(1) == b"x"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("reused", [False, True])
+def test_the_reaper_spares_a_process_that_reuses_a_pid(reused: bool) -> None:
+    with subprocess.Popen("cat", stdin=subprocess.PIPE, start_new_session=True) as process:
+        status = linux.process(process.pid)
+        assert status
+        with ProcessReaper() as reaper:
+            reaper.register(process.pid, status.start_time - reused)
+            reaper._pipe.close()  # Simulate the death of the consumer.
+    assert process.returncode == (0 if reused else -signal.SIGKILL)
+
+
+@pytest.mark.extended
+def test_a_pool_reports_that_the_reaper_cannot_start(open_queue: OpenQueue) -> None:
+    pool = mpqueue.WorkerPool(open_queue(), "builtins:len")
+    with (
+        mock.patch("subprocess.Popen", side_effect=OSError(errno.EAGAIN, "no processes")),
+        pytest.raises(mpqueue.WorkerStartError, match="ulimit -u"),
+    ):
+        pool.run(until_empty=True)
