@@ -121,7 +121,7 @@ class Worker(Child):
             self.exit_descriptor = pidfd_open(self.pid)
         except OSError:
             self.exit_descriptor = os.dup(self._process.sentinel)
-        self._exited = False
+        self._exited = self._session_ended = False
         self.ready = False
         """Whether the process has loaded the application."""
         self.created_at = time.monotonic()
@@ -235,12 +235,14 @@ class Worker(Child):
         """Return whether any process is left in the session of a worker that has exited."""
         # Ignore zombies. They remain in the session until they are reaped, and process 1 of a
         # container may never reap them.
-        members = (linux.process(pid) for pid, _, _ in linux.session_members({self.pid}))
+        members = [linux.process(pid) for pid, _, _ in linux.session_members({self.pid})]
+        self._session_ended = not members
         return any(each and each.state != "Z" for each in members) and not self._pid_was_reused()
 
     def reap(self) -> int:
         """Kill whatever is left of the session, and return the exit status."""
-        self.signal(signal.SIGKILL)
+        if not self._session_ended:  # Searching for subprocesses is slow on a busy machine.
+            self.signal(signal.SIGKILL)
         self._process.join()
         self._exited = True
         code: int | None = self._process.exitcode

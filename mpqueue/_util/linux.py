@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length and pid.
 _SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2  # These numbers are the same on every architecture.
+_PR_GET_CHILD_SUBREAPER = 37
 _NETWORKED = ("nfs", "cifs", "smb")
 _IPPROTO_TCP, _TCP_INFO = 6, 11
 TCP_ESTABLISHED, TCP_CLOSED, TCP_CLOSE_WAIT = 1, 7, 8
@@ -109,12 +110,26 @@ def reap_orphans(sessions: Set[int]) -> set[int]:
     eventually use up the container's process IDs. The session leaders and all other children are
     left alone, because other code needs their exit statuses.
     """
+    if not (sessions and _inherits_orphans()):
+        return set()
     remaining = set()
     for pid, _, session in session_members(sessions):
         with contextlib.suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)
             remaining.add(session)
     return remaining
+
+
+def _inherits_orphans() -> bool:
+    """Return whether this process may be process 1 or a subreaper."""
+    try:
+        import ctypes
+
+        subreaper = ctypes.c_int(1)
+        _libc().prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(subreaper), 0, 0, 0)
+    except (ImportError, OSError):  # Python was built without ctypes or linked statically.
+        return True
+    return os.getpid() == 1 or bool(subreaper.value)
 
 
 def boot_id() -> str:

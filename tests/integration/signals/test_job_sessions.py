@@ -15,7 +15,7 @@ import pytest
 
 import forked
 import mpqueue
-from conftest import OpenQueue
+from conftest import OpenQueue, RunPython
 from mpqueue._util import linux
 from mpqueue._util.process_reaper import ProcessReaper
 
@@ -99,3 +99,21 @@ def test_a_pool_reports_that_the_reaper_cannot_start(open_queue: OpenQueue) -> N
         pytest.raises(mpqueue.WorkerStartError, match="ulimit -u"),
     ):
         pool.run(until_empty=True)
+
+
+@pytest.mark.extended
+def test_a_pool_lists_all_processes_only_once_for_each_worker(
+    open_queue: OpenQueue, run_python: RunPython
+) -> None:
+    (q := open_queue()).put(b"item")
+    run_python(f"""
+import mpqueue
+from mpqueue._util import linux
+scans, pids = [], linux._pids
+linux._pids = lambda: scans.append(1) or pids()
+mpqueue.WorkerPool(mpqueue.Queue({str(q.path)!r}), "builtins:len", processes=1).run(
+    until_empty=True
+)
+linux.reap_orphans({{1}})
+assert len(scans) == 1, scans
+""")
