@@ -52,6 +52,8 @@ class Child(ABC):
     """Whether the process is being terminated because its job exceeded the timeout."""
     canceled = False
     """Whether the process is being terminated because the supervisor is shutting down."""
+    reniced = False
+    """Whether the session has been given the supervisor's nice value."""
     blocked_at: int | None = None
     """The value of progress_of() when the job last reported that its put is waiting for space.
 
@@ -179,6 +181,8 @@ class Supervisor(ABC):
             if self.deliveries.left_in_place:
                 # Sealing the queue does not wake a consumer that has items in flight.
                 wake_at = min(wake_at, now + _STALL_POLL_S)
+        if not self._renice_children():
+            wake_at = min(wake_at, now + linux.RENICE_INTERVAL_S)
         if now >= self._reap_at:
             self._reap_at = now + _REAP_INTERVAL_S
             self.sessions = linux.reap_orphans(self.sessions | {each.pid for each in self.busy()})
@@ -196,6 +200,14 @@ class Supervisor(ABC):
         # Watch the queue only if it ran out of ready items. Otherwise its descriptor would stay
         # readable while all children are busy, and the loop would spin.
         self.sleep(min(wake_at, self._grace_ends, self.next_deadline()), watch_queue=exhausted)
+        return True
+
+    def _renice_children(self) -> bool:
+        """Pass on this process's nice value. Return False if the call must be repeated."""
+        for child in self.busy():
+            child.reniced = child.reniced or linux.pass_on_niceness(child.pid)
+            if not child.reniced:
+                return False
         return True
 
     def _announce_stall(self) -> None:

@@ -24,6 +24,7 @@ _PR_GET_CHILD_SUBREAPER = 37
 _NETWORKED = ("nfs", "cifs", "smb")
 _IPPROTO_TCP, _TCP_INFO = 6, 11
 TCP_ESTABLISHED, TCP_CLOSED, TCP_CLOSE_WAIT = 1, 7, 8
+RENICE_INTERVAL_S = 0.1
 POLL_PEER_CLOSED = select.POLLRDHUP
 
 
@@ -101,6 +102,23 @@ def signal_session(session: int, number: int) -> None:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(group, number)
         signaled |= groups
+
+
+def pass_on_niceness(session: int) -> bool:
+    """Give a child's session this process's nice value. Return False if the call must be repeated.
+
+    With autogroups (see sched(7)), the kernel divides the CPU among sessions regardless of the nice
+    values of their processes, so nice(1) would have no effect on jobs. The kernel accepts only one
+    unprivileged change in RENICE_INTERVAL_S.
+    """
+    try:
+        niceness = os.getpriority(os.PRIO_PROCESS, 0)
+        # If /proc belongs to another PID namespace, the path refers to an unrelated process.
+        if niceness and os.readlink("/proc/self") == str(os.getpid()):
+            Path(f"/proc/{session}/autogroup").write_bytes(b"%d" % niceness)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
+    return True
 
 
 def reap_orphans(sessions: Set[int]) -> set[int]:

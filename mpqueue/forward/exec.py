@@ -279,8 +279,9 @@ def _feed(process: subprocess.Popen[bytes], pipe: FileIO, rest: memoryview, dead
     os.set_blocking(pipe.fileno(), False)
     writable = select.poll()
     writable.register(pipe, select.POLLOUT)
-    pause_ms = 0.5
+    pause_ms, reniced = 0.5, False
     while child_status.poll(process) is None:
+        reniced = reniced or linux.pass_on_niceness(process.pid)
         if time.monotonic() >= deadline:
             raise SinkUnavailable("the command took longer than --timeout")
         if not rest:

@@ -117,3 +117,26 @@ mpqueue.WorkerPool(mpqueue.Queue({str(q.path)!r}), "builtins:len", processes=1).
 linux.reap_orphans({{1}})
 assert len(scans) == 1, scans
 """)
+
+
+NICE_JOB = """
+import os, pathlib, time
+
+def run(value=None):
+    path = pathlib.Path("/proc/self/autogroup")
+    while path.exists() and not path.read_text().endswith(f"nice {os.nice(0)}\\n"):
+        time.sleep(0.01)
+    os.read(0, 4096)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("tool", ARGUMENTS)
+def test_nice_applies_to_the_session_of_a_job(
+    open_queue: OpenQueue, tmp_path: Path, tool: str
+) -> None:
+    (q := open_queue()).put_many([b"item"] * 2)
+    q.seal()
+    (tmp_path / "job.py").write_text(NICE_JOB)
+    command = [sys.executable, "-c", f"import os; os.nice(1){MAIN}", tool, q.path, *ARGUMENTS[tool]]
+    forked.run(command, cwd=tmp_path, check=True)
