@@ -23,7 +23,7 @@ from mpqueue.exceptions import FormatError, NoSpace
 from mpqueue.stores.base import Op, errno_of, prepare_directory, sync_directories
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta, keys_are_intact
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate
-from mpqueue.stores.lmdb_file import is_truncated
+from mpqueue.stores.lmdb_file import is_truncated, lacks_header
 from mpqueue.stores.session import Database
 
 _SPARE = 1 << 20  # Extra bytes for LMDB's internal pages, which matter when map_size is small.
@@ -57,13 +57,17 @@ def _open(data: str, open_env: Callable[[], Any]) -> Any:
         raise
 
 
+def _truncated(data: str) -> FormatError:
+    return FormatError(
+        f"{data}: the file is truncated at {os.path.getsize(data)} bytes; restore the store "
+        "from a backup, or move its directory away to start an empty queue"
+    )
+
+
 def _refuse_truncated(data: str, env: Any) -> None:
     """Raise FormatError if the data file is truncated. This reads only the mapped headers."""
     if is_truncated(data, env.stat()["psize"], env.info()["last_pgno"]):
-        raise FormatError(
-            f"{data}: the file is truncated at {os.path.getsize(data)} bytes; restore the store "
-            "from a backup, or move its directory away to start an empty queue"
-        )
+        raise _truncated(data)
 
 
 class LmdbStore:
@@ -105,8 +109,13 @@ class LmdbStore:
 
         lock, data = (os.path.join(self.path, name) for name in ("in-use", "data.mdb"))
         with headroom.reporting_full_disk():
-            prepare_directory(self.path, "data.mdb", r"in-use|lock\.mdb", self._why_foreign)
-            self._database = Database(self.path, lock, connect, headroom, data_file=data)
+            try:
+                prepare_directory(self.path, "data.mdb", r"in-use|lock\.mdb", self._why_foreign)
+                self._database = Database(self.path, lock, connect, headroom, data_file=data)
+            except self._lmdb.InvalidError as error:
+                if lacks_header(data):
+                    raise _truncated(data) from error
+                raise
 
     def _why_foreign(self) -> str | None:
         if self._headroom.exists() or not os.path.getsize(os.path.join(self.path, "data.mdb")):

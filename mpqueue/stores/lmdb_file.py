@@ -20,6 +20,13 @@ _NODE = struct.Struct("IHH")  # MDB_node: the data size or child page, the flags
 _P_BRANCH = _F_BIGDATA = 1
 
 
+def lacks_header(path: str) -> bool:
+    """Return whether the file is an LMDB data file that ends within its two header pages."""
+    with open(path, "rb") as file:
+        _, magic, meta = file.read(64).partition(_MAGIC)
+    return bool(magic) and os.path.getsize(path) < 2 * int.from_bytes(meta[20:24], "little")
+
+
 def is_truncated(path: str, page_size: int, last_page: int) -> bool:
     """Return whether the data file lacks a page that is in use."""
     missing = range(os.path.getsize(path) // page_size, last_page + 1)

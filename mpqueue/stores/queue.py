@@ -146,7 +146,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         if corrupt := self._corrupt | dead._corrupt:
             raise quarantine(store, corrupt)
         witness = witness_of(store)
-        if witness and (lost := witness.check(store, self._depth + dead._depth)) is not None:
+        if witness and (lost := witness.check(store, self._depth, dead._depth)) is not None:
             self._counters.update(lost_items=lost, loss_events=1)
         self._dead_queue: Any = dead
         _OPEN[id(store)] = self

@@ -8,11 +8,14 @@ I1  Totals are copied only after they are durable in the database. The file can 
     lead, so a commit does not sync it, and ignores errors in writing it.
 I2  The file's checksum covers its inode number, which invalidates a copy. A copy of an open store
     can contain a witness file that is newer than the database.
+I3  Each put writes the totals, even if it is not durable. If only the next flush wrote them, the
+    loss of that flush would look like the loss of the puts before it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import struct
 import threading
@@ -23,11 +26,11 @@ from mpqueue._util import descriptors
 from mpqueue._util.log import warn
 from mpqueue._util.plural import count
 from mpqueue.stores.base import Op, Store
-from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, TOTALS, checksum, scan
+from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, NEXT_DEAD, TOTALS, checksum, scan
 
-_TOTALS = struct.Struct("<QQ")  # commits, puts
-_RECORD = struct.Struct("<16sQQq")
-_ITEM_KEYS = (ITEMS, DEAD_LETTERS)
+_TOTALS = struct.Struct("<QQQ")  # commits, puts, dead_puts
+_RECORD = struct.Struct("<16sQQQqq")
+_MAGIC = b"mpqueue witness "
 
 
 class _Record(NamedTuple):
@@ -36,7 +39,13 @@ class _Record(NamedTuple):
     uuid: bytes = b""
     commits: int = 0
     puts: int = 0
-    depth: int = 0  # The number of items and dead letters, which limits how many can be lost.
+    dead_puts: int = 0  # The number of dead letters that were ever added.
+    depth: int = 0
+    dead_depth: int = 0
+
+
+def _uuid(store: Store) -> bytes:
+    return (store.get(META) or b"")[-16:]
 
 
 class Witness:
@@ -50,25 +59,43 @@ class Witness:
         self._store, self._lock = store, threading.RLock()
         self._file: descriptors.Descriptor | None = None
         self._record: _Record | None = None
-        self._commits = self._puts = 0  # The totals in the database, which may not be durable.
-        path = store + ("/" if os.path.isdir(store) else "-") + "mpqueue-witness"
-        with contextlib.suppress(OSError):
+        self._totals = 0, 0, 0  # The totals in the database, which may not be durable.
+        self._path = path = store + ("/" if os.path.isdir(store) else "-") + "mpqueue-witness"
+        try:
             fd = descriptors.open_or_create(path, os.O_RDWR | os.O_NOFOLLOW, os.stat(store), 0o600)
-            self._inode = os.fstat(fd).st_ino.to_bytes(8)
-            self._file = descriptors.Descriptor(fd, path)
+            file = descriptors.Descriptor(fd, path)
+            # A power cut can replace the contents of a new file with zeros.
+            if (data := os.pread(fd, 4096, 0)).strip(b"\0") and not data.startswith(_MAGIC):
+                raise OSError(errno.EEXIST, "it contains other data")
+            self._inode, self._file = os.fstat(fd).st_ino.to_bytes(8), file
+        except OSError as error:
+            self._problem = error.strerror
 
-    def check(self, store: Store, depth: int) -> int | None:
+    def check(self, store: Store, depth: int, dead_depth: int) -> int | None:
         """Log a warning if commits are lost. Return the estimate of lost items then, or else None.
 
-        `depth` is the number of items and dead letters in the store.
+        `depth` and `dead_depth` are the numbers of items and dead letters in the store.
         """
+        if not self._file:
+            warn(
+                "%s: cannot use the witness file (%s), so lost commits will not be detected; make "
+                "the file writable or move it away, and reopen the store",
+                self._path,
+                self._problem,
+            )
         with self._lock:
-            old, new = self._read(), self._load(store, depth)
-        if old.uuid == new.uuid:
-            lost = max(0, min(old.puts - new.puts, old.depth))
+            intact = self._load_totals(store)
+            old, new = self._read(), _Record(_uuid(store), *self._totals, depth, dead_depth)
+        if not intact:
+            lost, behind = 0, False
+        elif old.uuid == new.uuid:
+            # A lost put matters only if its item was still in the queue or had become a dead
+            # letter. The dead letters that precede the lost commits have survived.
+            dead = max(0, min(old.dead_puts - new.dead_puts, old.dead_depth))
+            lost = max(0, min(old.puts - new.puts, old.depth + dead))
             behind = old.commits > new.commits
         else:  # If the database already has commits, the user has put another queue in its place.
-            lost, behind = 0 if new.commits else max(0, old.depth), False
+            lost, behind = 0 if new.commits else max(0, old.depth + old.dead_depth), False
         if lost or behind:
             warn(
                 "%s: the database has lost durable commits, because one of its files was "
@@ -84,25 +111,35 @@ class Witness:
 
     def commit(self, store: Store, ops: Sequence[Op], durable: bool, appended: int) -> None:
         """Commit `ops`, which put or move `appended` items, and update the file."""
-        growth = appended - sum(value is None and key.startswith(_ITEM_KEYS) for key, value in ops)
+        removed = dead_removed = dead_added = 0
+        for key, value in ops:
+            if value is None:
+                removed += key.startswith(ITEMS)
+                dead_removed += key.startswith(DEAD_LETTERS)
+            elif key == NEXT_DEAD:
+                dead_added = appended
+        growth = appended - removed - dead_removed
         with self._lock:
-            if (record := self._record) is None:  # The process has daemonized.
-                depth = sum(1 for prefix in _ITEM_KEYS for _ in scan(store, prefix))
-                old, new = self._read(), self._load(store, depth)
-                record = old if old.uuid == new.uuid else _Record(new.uuid)
-                record = self._record = record._replace(depth=depth)
-            commits, puts = self._commits, self._puts
-            if durable or appended:
-                commits, puts = commits + 1, puts + max(0, growth)
-                ops = [*ops, (TOTALS, _TOTALS.pack(commits, puts))]
+            record = self._record or self._resume(store)
+            totals = commits, puts, dead_puts = self._totals
+            if durable or appended:  # See I3.
+                totals = commits + 1, puts + max(0, growth), dead_puts + dead_added
+                data = _TOTALS.pack(*totals)
+                ops = [*ops, (TOTALS, checksum(data) + data)]
             store.commit(ops, durable)
-            self._commits, self._puts = commits, puts
-            if durable or getattr(store, "_always_durable", False):
-                self._write(_Record(record.uuid, commits, puts, record.depth + growth))
-            elif growth:
-                self._record = _Record(*record[:3], record.depth + growth)
-                if growth < 0:  # Acked items must not be reported as lost.
-                    self._write(self._record)
+            self._totals = totals
+            if not (durable or appended or growth):
+                return
+            durable = durable or getattr(store, "_always_durable", False)
+            self._record = _Record(
+                record.uuid,
+                *(totals[:2] if durable else record[1:3]),
+                totals[2],  # This only limits the estimate, so it must match the depths.
+                record.depth + appended - dead_added - removed,
+                record.dead_depth + dead_added - dead_removed,
+            )
+            if durable or growth < 0:  # Acked items must not be reported as lost.
+                self._write(self._record)
 
     def close(self) -> None:
         """Close the file."""
@@ -114,19 +151,28 @@ class Witness:
             if self._file:
                 self._file.close()
 
-    def _load(self, store: Store, depth: int) -> _Record:
-        """Read the totals from the database, and return a record that describes it."""
+    def _resume(self, store: Store) -> _Record:
+        """Continue the record in the file after the process has daemonized."""
+        depth, dead = (sum(1 for _ in scan(store, prefix)) for prefix in (ITEMS, DEAD_LETTERS))
+        record, uuid = self._read(), _uuid(store)
+        if not self._load_totals(store) or record.uuid != uuid:
+            record = _Record(uuid)
+        self._record = record._replace(depth=depth, dead_depth=dead)
+        return self._record
+
+    def _load_totals(self, store: Store) -> bool:
+        """Read the totals from the database. If they are corrupt, reset them and return False."""
         value = store.get(TOTALS)
-        if not isinstance(value, bytes) or len(value) != _TOTALS.size:
-            value = bytes(_TOTALS.size)
-        # Clear the highest bit, so that a corrupt total cannot overflow.
-        self._commits, self._puts = (total % (1 << 63) for total in _TOTALS.unpack(value))
-        return _Record((store.get(META) or b"")[-16:], self._commits, self._puts, depth)
+        if isinstance(value, bytes) and value[:8] == checksum(value[8:]):
+            self._totals = _TOTALS.unpack_from(value, 8)
+            return True
+        self._totals = 0, 0, 0
+        return value is None
 
     def _read(self) -> _Record:
         with contextlib.suppress(OSError):
             if self._file:
-                data = os.pread(self._file.fileno(), 8 + _RECORD.size, 0)
+                data = os.pread(self._file.fileno(), 8 + _RECORD.size, len(_MAGIC))
                 if data[:8] == checksum(self._inode + data[8:]):
                     return _Record(*_RECORD.unpack(data[8:]))
         return _Record()
@@ -135,6 +181,6 @@ class Witness:
         self._record, data = record, _RECORD.pack(*record)
         with contextlib.suppress(OSError):
             if self._file:
-                os.pwrite(self._file.fileno(), checksum(self._inode + data) + data, 0)
+                os.pwrite(self._file.fileno(), _MAGIC + checksum(self._inode + data) + data, 0)
                 if sync:
                     os.fdatasync(self._file.fileno())

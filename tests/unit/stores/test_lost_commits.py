@@ -11,6 +11,7 @@ import pytest
 
 import mpqueue
 from mpqueue.stores import LmdbStore, SqliteStore, StoreQueue
+from mpqueue.stores.entry import TOTALS
 
 PAGE = os.sysconf("SC_PAGESIZE")
 
@@ -87,19 +88,59 @@ def test_a_copy_of_an_open_store_reports_nothing(tmp_path: Path) -> None:
     assert state(copy) == (2, 0, 0)
 
 
-def test_an_unusable_witness_file_is_ignored(tmp_path: Path) -> None:
+@pytest.mark.parametrize("lost", [0, 1])
+def test_surviving_dead_letters_are_not_reported(tmp_path: Path, lost) -> None:
+    def process(rejected: int) -> None:
+        with opened(tmp_path) as queue, queue.consumer() as consumer:
+            queue.put_many([b"item"] * (rejected + 1))
+            consumer.reserve().ack()
+            for _ in range(rejected):
+                consumer.reserve().dead_letter()
+
+    process(2)
+    files = snapshot(tmp_path, "jobs")
+    process(lost)
+    restore(files)
+    assert state(tmp_path) == (0, lost, lost)
+
+
+def test_puts_that_outlive_their_flush_are_not_reported(tmp_path: Path) -> None:
+    with opened(tmp_path, durability="none") as queue:
+        queue.put(b"kept")
+        files = snapshot(tmp_path)
+        queue.put(b"lost")
+        queue.flush()
+        files |= snapshot(tmp_path, "*witness")
+    restore(files)
+    assert state(tmp_path) == (1, 1, 1)
+
+
+def test_corrupt_totals_are_not_reported_as_lost_items(tmp_path: Path) -> None:
+    with opened(tmp_path) as queue:
+        queue.put(b"item")
+    with closing(SqliteStore(tmp_path / "jobs")) as store:
+        store.commit([(TOTALS, bytes(len(store.get(TOTALS))))], True)
+    assert state(tmp_path) == (1, 0, 0)
+
+
+def test_an_unusable_witness_file_is_kept_and_reported(tmp_path: Path, caplog) -> None:
     (witness := tmp_path / "jobs-mpqueue-witness").mkdir()
     with opened(tmp_path) as queue:
         queue.put(b"item")
     witness.rmdir()
-    witness.write_bytes(b"\1" * 48)
+    witness.write_bytes(b"other data")
     assert state(tmp_path) == (1, 0, 0)
+    assert witness.read_bytes() == b"other data"
+    witness.write_bytes(bytes(48))  # A power cut can leave zeros, which are replaced silently.
+    assert state(tmp_path) == (1, 0, 0)
+    assert caplog.text.count("cannot use the witness file") == 2
 
 
-def test_a_truncated_lmdb_file_is_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize("sizes", [(15, 2), (1, 1)])
+def test_a_truncated_lmdb_file_is_refused(tmp_path: Path, sizes) -> None:
     with opened(tmp_path, LmdbStore) as queue:
         queue.put(bytes(20 * PAGE))
-    for pages in 15, 2:
+    for pages in sizes:
         os.truncate(tmp_path / "jobs/data.mdb", pages * PAGE)
         with pytest.raises(mpqueue.FormatError, match="truncated"):
             state(tmp_path, LmdbStore)
