@@ -56,7 +56,9 @@ class Witness:
     """
 
     def __init__(self, store: str) -> None:
-        self._store, self._lock = store, threading.RLock()
+        self._store = store
+        self._totals_lock = threading.RLock()  # Orders the commits that write the totals.
+        self._lock = threading.RLock()  # Protects the record, and is not held during a commit.
         self._file: descriptors.Descriptor | None = None
         self._record: _Record | None = None
         self._totals = 0, 0, 0  # The totals in the database, which may not be durable.
@@ -83,7 +85,7 @@ class Witness:
                 self._path,
                 self._problem,
             )
-        with self._lock:
+        with self._totals_lock, self._lock:
             intact = self._load_totals(store)
             old, new = self._read(), _Record(_uuid(store), *self._totals, depth, dead_depth)
         if not intact:
@@ -118,27 +120,35 @@ class Witness:
                 dead_removed += key.startswith(DEAD_LETTERS)
             elif key == NEXT_DEAD:
                 dead_added = appended
-        growth = appended - removed - dead_removed
-        with self._lock:
-            record = self._record or self._resume(store)
-            totals = commits, puts, dead_puts = self._totals
-            if durable or appended:  # See I3.
-                totals = commits + 1, puts + max(0, growth), dead_puts + dead_added
-                data = _TOTALS.pack(*totals)
-                ops = [*ops, (TOTALS, checksum(data) + data)]
-            store.commit(ops, durable)
+        growth, dead_growth = appended - dead_added - removed, dead_added - dead_removed
+        if self._record is None:
+            with self._lock:
+                self._record = self._record or self._resume(store)
+        if not (durable or appended):  # Reserves and acks must not wait for a producer's flush.
+            store.commit(ops, False)
+            if growth or dead_growth:
+                self._update(growth, dead_growth, False)
+            return
+        with self._totals_lock:
+            commits, puts, dead_puts = self._totals
+            totals = commits + 1, puts + max(0, growth + dead_growth), dead_puts + dead_added
+            data = _TOTALS.pack(*totals)
+            store.commit([*ops, (TOTALS, checksum(data) + data)], durable)
             self._totals = totals
-            if not (durable or appended or growth):
-                return
-            durable = durable or getattr(store, "_always_durable", False)
+            self._update(growth, dead_growth, durable or getattr(store, "_always_durable", False))
+
+    def _update(self, growth: int, dead_growth: int, durable: bool) -> None:
+        """Record a commit's changes to the depths, and also the totals if they are `durable`."""
+        with self._lock:
+            assert self._record is not None
+            uuid, commits, puts, _, depth, dead_depth = self._record
+            if durable:
+                commits, puts, _ = self._totals
+            # I1 does not apply to `dead_puts`, which like the depths only limits the estimate.
             self._record = _Record(
-                record.uuid,
-                *(totals[:2] if durable else record[1:3]),
-                totals[2],  # This only limits the estimate, so it must match the depths.
-                record.depth + appended - dead_added - removed,
-                record.dead_depth + dead_added - dead_removed,
+                uuid, commits, puts, self._totals[2], depth + growth, dead_depth + dead_growth
             )
-            if durable or growth < 0:  # Acked items must not be reported as lost.
+            if durable or growth + dead_growth < 0:  # Acked items must not be reported as lost.
                 self._write(self._record)
 
     def close(self) -> None:
@@ -152,13 +162,12 @@ class Witness:
                 self._file.close()
 
     def _resume(self, store: Store) -> _Record:
-        """Continue the record in the file after the process has daemonized."""
+        """Return the record with which to continue after the process has daemonized."""
         depth, dead = (sum(1 for _ in scan(store, prefix)) for prefix in (ITEMS, DEAD_LETTERS))
         record, uuid = self._read(), _uuid(store)
         if not self._load_totals(store) or record.uuid != uuid:
             record = _Record(uuid)
-        self._record = record._replace(depth=depth, dead_depth=dead)
-        return self._record
+        return record._replace(depth=depth, dead_depth=dead)
 
     def _load_totals(self, store: Store) -> bool:
         """Read the totals from the database. If they are corrupt, reset them and return False."""

@@ -4,6 +4,7 @@ import os
 import random
 import shutil
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -113,6 +114,21 @@ def test_puts_that_outlive_their_flush_are_not_reported(tmp_path: Path) -> None:
         files |= snapshot(tmp_path, "*witness")
     restore(files)
     assert state(tmp_path) == (1, 1, 1)
+
+
+def test_an_ack_does_not_wait_for_a_put(tmp_path: Path) -> None:
+    with ThreadPoolExecutor() as pool, opened(tmp_path) as queue, queue.consumer() as consumer:
+
+        def commit(ops, durable) -> None:
+            del queue.store.commit
+            pool.submit(lambda: consumer.reserve().ack()).result(30)
+            queue.store.commit(ops, durable)
+
+        queue.put(b"acked")
+        queue.store.commit = commit
+        queue.put(b"lost")
+    (tmp_path / "jobs").unlink()
+    assert state(tmp_path) == (0, 1, 1)
 
 
 def test_corrupt_totals_are_not_reported_as_lost_items(tmp_path: Path) -> None:
