@@ -34,6 +34,7 @@ from mpqueue._model.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._util import child_status, linux
 from mpqueue._util.process_reaper import ProcessReaper
+from mpqueue.forward import errexit
 from mpqueue.forward.jsonl import line
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
@@ -56,6 +57,7 @@ _SCRIPT = (
     b"trap - INT PIPE CHLD CONT TSTP TTIN TTOU URG WINCH; shopt -s inherit_errexit 2>/dev/null; }; "
     b'set -e; eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
 )
+_ERREXIT_HINT = " (the shell starts with 'set -e', so add '|| true' to any optional step)"
 _PIPE = re.compile(r"(?<![|>])\|(?!\|)")
 # Older versions of dash lack pipefail, so Bash is the fallback. Its options make it skip startup
 # files and make `echo` interpret backslashes, as dash does.
@@ -80,29 +82,7 @@ _BACKGROUND = re.compile(r"(?<![&<>|;])&(?![&>])")
 # The parts of a command in which '&' need not be an operator: strings that contain code,
 # arithmetic, parameter expansions and here-documents.
 _MAY_BE_LITERAL = re.compile(r'".*"|\(\(.*\)\)|\$\{.*?\}|<<.*', re.DOTALL)
-_HERE_DOCUMENT = re.compile(r"(?<!<)<<(?!<).*", re.DOTALL)
-_LEADING_SET = r"(?:set [-+\w ]+[;\n]\s*)*set(?: +[-+]?\w+)* +"
-_CHOOSES_PIPEFAIL = re.compile(_LEADING_SET + r"[-+]\w*o +pipefail\b")
-_DISABLES_ERREXIT = re.compile(_LEADING_SET + r"\+(?:\w*e|o +errexit)")
-# The constructs with which errexit does not work, and the error message for each.
-_ERREXIT_CONFLICTS = {
-    r"&&\s*+(?!(?:exit|break|continue)\b)(?:(?!\|\|)[^;\n{(]|\$[{(])*[;\n]\s*+"
-    r"(?!then\b|do\b|[})]|\Z)": (
-        "in 'A && B; C', the shell ignores a failure of A. Write 'A; B; C', or use 'if'"
-    ),
-    r"[;\n]\s*done\b[^;\n]*(?:&&|\|\|)": (
-        "the shell ignores failures inside a loop that is followed by '&&' or '||'. End the loop "
-        "with ';'"
-    ),
-    r"[{(][^{}();]*;\s*+[^{}()]+[})][^;\n]*(?:&&|\|\|)": (
-        "in '{ A; B; } || C' or '(A; B) && C', the shell ignores a failure of A. Write 'A && B'"
-    ),
-    r">\(": "the shell ignores a failure inside '>(...)'. Use a pipeline or a temporary file",
-    r"[;\n][^;\n|]*\$\{?\?": (
-        "the shell stops at the first failure, before the command can read '$?'. Write "
-        "'A || status=$?'"
-    ),
-}
+_CHOOSES_PIPEFAIL = re.compile(r"(?:set [-+\w ]+[;\n]\s*)*set [-+\w ]*o +pipefail\b")
 
 
 class Command:
@@ -198,7 +178,8 @@ class Command:
                 raise SinkRefused(f"the command cannot be run (exit status {code}); check its path")
             if code not in _PERMANENT_FAILURES:
                 part = " or a part of its pipeline" if "pipefail" in self._shell else ""
-                raise SinkUnavailable(f"the command{part} ended with {_describe(code)}")
+                hint = _ERREXIT_HINT if re.search(r"[;\n]", _code_of(self._command)) else ""
+                raise SinkUnavailable(f"the command{part} ended with {_describe(code)}{hint}")
             if len(batch) == 1:
                 raise RecordRefused(f"exit status {code}")
             batch = batch[: len(batch) // 2]
@@ -266,7 +247,8 @@ class Command:
                 "forward as a separate process"
             ) from None
         finally:
-            if process.poll() is None or process.returncode < 0:
+            # After a failure, errexit skips the commands that would have stopped any helpers.
+            if process.poll() != 0:
                 linux.signal_session(process.pid, signal.SIGKILL)
                 self._killed.add(process.pid)
                 process.wait()
@@ -335,13 +317,10 @@ def _refuse_misuse(command: str) -> None:
             "pipeline is expected to fail, as in '! send | grep ERROR', start the command with "
             "'set +o pipefail;'. If every pipeline must succeed, start it with 'set -o pipefail;'"
         )
-    code = _HERE_DOCUMENT.sub("", code)
-    for pattern, problem in _ERREXIT_CONFLICTS.items():
-        if re.search(pattern, code) and not _DISABLES_ERREXIT.match(code):
-            raise SinkRefused(
-                f"{problem}. If the command checks every exit status itself, start it with "
-                "'set +e;'"
-            )
+    if problem := errexit.find_problem(command):
+        raise SinkRefused(
+            f"{problem}. If the command checks every exit status itself, start it with 'set +e;'"
+        )
 
 
 def _describe(code: int) -> str:

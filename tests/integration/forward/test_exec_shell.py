@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
+from mpqueue.forward import SinkRefused, Source, open_sink
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -115,6 +117,7 @@ def test_a_similar_safe_command_is_run(
         ("cat | sh -c 'kill -PROF $$' secret", "SIGPROF"),
         ("cat | sh -c 'kill -40 $$' secret", "exit status 168"),
         ("cat >batch; sh reject <batch; rm batch", "exit status 1"),
+        ("mkdir .; cat >out", "|| true"),
         ("r=$(cat | sh reject; date)", "exit status 1"),
         ("cat >out; yes | grep -q y", "stops reading"),
         ("set +o pipefail; ! sh reject | grep -q ERROR", "exit status 1"),
@@ -147,3 +150,56 @@ def test_a_pipeline_is_refused_if_no_shell_has_pipefail(
     assert "install Bash" in forward_once("exec:cat | cat >out", code=7)
     assert (len(q), Path("out").exists()) == (1, False)
     assert "1 sent" in forward_once("exec:cat >out || exit 1")
+
+
+@pytest.mark.parametrize(
+    ("command", "cause"),
+    [
+        ("send && curl -w %{http_code} URL; date", "A && B; C"),
+        ("while read l; do send && n=$((n+1)); done", "A && B; C"),
+        ("{ send && date; }; date", "A && B; C"),
+        ("cat <<END\nit's\nEND\nsend && date; date", "A && B; C"),
+        ("case $(date) in a) ;; *) send && date;; esac; date", "A && B; C"),
+        ("send >log; ! grep ERROR log; rm log", "! A; B"),
+        ("{\nsend\necho ${HOME}\n} && date", "inside a group"),
+        ("f() { send; date; }; f || exit 1", "inside a group"),
+        ("if (send; date); then date; else exit 1; fi", "inside a group"),
+        ("send || echo failed >&2", "only prints"),
+        ("send || { echo failed; exit; }", "only prints"),
+        ("if send; then echo sent; else echo failed; fi", "only prints"),
+        ("for i in 1 2 3; do send && break; sleep 1; done", "always fails"),
+    ],
+)
+def test_a_failure_that_errexit_would_miss_is_refused(command: str, cause: str) -> None:
+    with pytest.raises(SinkRefused, match=cause):
+        open_sink(f"exec:{command}").open(Source("uuid", "name", "host", None))
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "send; exit $?",
+        "if send; then date; else exit $?; fi",
+        "cat >batch; set +e; send; status=$?; rm batch; exit $status",
+        "cd . || { echo failed; exit 1; } && send",
+        "while read l; do send || exit; done && date",
+        "(cd . && send); date",
+        "send && # A comment.\ndate\n# Another comment.",
+        'cd . && send -H "json; date=$(date)"',
+        "case $(send || echo 000) in 2*) date && date;; *) exit 1;; esac",
+        'send "$line" || echo "$line" >>unsent',
+        "send\r",
+    ],
+)
+def test_a_command_that_works_with_errexit_is_accepted(command: str) -> None:
+    open_sink(f"exec:{command}").open(Source("uuid", "name", "host", None))
+
+
+def test_a_failed_command_leaves_no_helper_running(
+    q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    command = "exec 9>lock; flock 9; (sleep 20; touch survived) & sh reject; kill $!"
+    forward_once(f"exec:{command}", "--retry-timeout=0s", code=74)
+    with Path("lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Wait until the helper has exited.
+    assert not Path("survived").exists()
