@@ -419,8 +419,9 @@ class PostgresTables:
         if (choice := self._acked()) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
-                "partitions, or a hash or default partition was removed, so unread rows may have "
-                "been lost. If a column was recreated, first delete the rows that lost its value"
+                "partitions, or another table shadows it in search_path, or a hash or default "
+                "partition was removed, so unread rows may have been lost. If a column was "
+                "recreated, first delete the rows that lost its value"
             )
             raise SinkRefused(
                 f"{problem if replaced else IN_DOUBT}. Pass --acked resend to send the acked "
@@ -624,6 +625,11 @@ class PostgresTables:
             if error.sqlstate == requirements.TABLE_ALTERED or _MOVED in str(error):
                 requirements.check_tables(self._session, self._options.allow_weak)
                 raise WriteConflict(_MOVED) from error
+            if error.sqlstate in (requirements.ROWS_CHANGED, requirements.ROWS_DISCARDED):
+                # No lock prevents a new table from shadowing the one that received the rows.
+                (location,) = self._session.execute(f"SELECT {self._location_query()}").fetchone()
+                if as_text(location) != self._location.decode():
+                    raise WriteConflict(_MOVED) from error
             if error.sqlstate == requirements.ROWS_CHANGED:
                 raise SinkRefused(
                     "a trigger changes the payload, headers or enqueued_at of new rows of "

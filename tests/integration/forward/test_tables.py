@@ -14,6 +14,7 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
+from mpqueue.forward.postgres.copy import Copy
 from mpqueue.forward.probe import address_of
 from mpqueue.forward.reconcile import Reconciler
 from test_final_checks import after_the_first_batch
@@ -583,3 +584,26 @@ def test_a_refusal_names_the_table_if_the_encoding_is_sql_ascii(
     client.execute("ALTER TABLE mpq_message SET UNLOGGED")
     text = forward_once(f"{url}&client_encoding=SQL_ASCII", code=7)
     assert "ALTER TABLE mpq_message SET LOGGED" in text
+
+
+def test_a_table_that_is_shadowed_during_a_write_is_reported_as_replaced(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    first = f"before_{q.uuid}"
+    client.execute(f"CREATE SCHEMA {first}")
+    url = url.replace("search_path%3D", f"search_path%3D{first},")
+    partition(client, "seq", DEFAULT)
+    q.put_many([b"1", b"2"])
+    shadow = f"CREATE TABLE {first}.mpq_message (LIKE mpq_message INCLUDING ALL)"
+    end = Copy.end
+
+    def shadow_and_end(copy: Copy) -> None:
+        if client.execute("TABLE mpq_message").rowcount:  # This is the second batch.
+            client.execute(shadow)
+        end(copy)
+
+    with mock.patch.object(Copy, "end", shadow_and_end):
+        text = forward_once(url, "--batch=1", code=7)
+    assert "trigger" not in text
+    assert ("search_path" in text, len(q)) == (True, 1)
