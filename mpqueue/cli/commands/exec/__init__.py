@@ -19,7 +19,7 @@ EXAMPLES = """
 mpqueue exec jobs -j 4 --timeout 5m --backoff 10s,1m -- ./handle.sh
 
 # Environment variables describe the item.
-mpqueue exec jobs -- sh -c 'echo "$MPQUEUE_ID, attempt $MPQUEUE_ATTEMPT"'
+mpqueue exec jobs -- sh -ec 'echo "$MPQUEUE_ID, attempt $MPQUEUE_ATTEMPT"'
 
 # Pass binary bodies unchanged.
 mpqueue exec images --raw -- ./thumbnail.sh
