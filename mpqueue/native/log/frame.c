@@ -126,7 +126,8 @@ uint64_t mpq_frame_next_candidate(const struct mpq_segment *segment, uint64_t of
     before = mpq_min64(before, segment->bytes - MPQ_FRAME_HEADER + 1);
     for (; offset < before; offset += MPQ_FRAME_ALIGN) {
         if (MPQ_UNLIKELY(offset % SEARCH_STEP == 0))
-            mpq_segment_prefetch(segment, offset, mpq_min64(offset + 2 * SEARCH_STEP, before));
+            mpq_segment_prefetch(segment, offset + SEARCH_STEP,
+                                 mpq_min64(offset + 2 * SEARCH_STEP, before));
         __builtin_prefetch(seqs + offset + MPQ_PAGE);
         if (xxh64_load64(seqs + offset) - min_seq <= (1ULL << 40))
             return offset;
