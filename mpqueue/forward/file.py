@@ -185,8 +185,8 @@ class LinesFile:
             if (choice := self._acked()) is None:
                 items = count(sum(last - first + 1 for first, last in absent), "item")
                 raise SinkRefused(
-                    "the file or its .mark file was restored or replaced, and the file and the "
-                    f"rotated files next to it lack up to {items} with sequence numbers from "
+                    "the file or its .mark file was restored or replaced. The current and "
+                    f"rotated files lack up to {items} with sequence numbers from "
                     f"{absent[0][0]} to {absent[-1][1]}. Restore the missing files, pass --acked "
                     "resend to send the acked items again, or pass --acked skip if a reader has "
                     "saved those items"

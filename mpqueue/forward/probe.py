@@ -442,9 +442,10 @@ class Prober:
         bases = tuple(base for base in sent[:-1] if base.position <= skipped)
         if skipped > end_of(bases):
             bases += (sent[-1]._replace(position=skipped),)
-        # A sink at a new address may never have received the earlier records, so mark them as
-        # skipped if it has none. If only the name has changed, the sink did receive them. Keep
-        # checking them in that case, because their absence would be a loss.
+        # A sink at a new address may never have received the earlier records. Mark them as skipped
+        # if the last range was sent under the forwarder's current name, or if the sink has none of
+        # the records. If only the forwarder's name has changed, the same sink received the records,
+        # so the forwarder keeps checking them and treats a missing record as lost.
         found = (self._has_records(state, base) for base in checked(bases))
         if not self._renaming and (bases[-1].name == name or not any(found)):
             bases = skip_until(bases, skipped, uuid)

@@ -211,8 +211,9 @@ def has_empty_successor(path: str, since_ns: int) -> bool:
         return True
     times = {name: descriptors.stat_first(name) for name in names_of(path)[1:]}
     newer = [name for name, found in times.items() if found and found.st_mtime_ns >= since_ns]
-    # Return False if the first file that was rotated after `since_ns` cannot be identified. If
-    # there are several rotated files and all are newer than that time, it may have been deleted.
+    # The next check needs the first file that was rotated after `since_ns`. Return False if no
+    # rotated file is that recent. Also return False if there are several rotated files and all are
+    # that recent, because log rotation may already have deleted the file that the check needs.
     if not newer or 1 < len(newer) == len(times):
         return False
     # Also try to read the next older file. If it is unreadable, it may contain the missing lines,
