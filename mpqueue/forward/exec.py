@@ -34,9 +34,9 @@ from mpqueue._model.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._util import child_status, linux
 from mpqueue._util.process_reaper import ProcessReaper
-from mpqueue.forward import errexit
 from mpqueue.forward.jsonl import line
 from mpqueue.forward.record import Record, Source
+from mpqueue.forward.shell import checks, syntax
 from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
 
 _PERMANENT_FAILURES = (os.EX_DATAERR, 100)
@@ -65,24 +65,6 @@ _PIPEFAIL_SHELLS = (
     ("/bin/sh", "-o", "pipefail"),
     ("/bin/bash", "--norc", "-p", "-O", "xpg_echo", "-o", "pipefail"),
 )
-_QUOTED_OR_COMMENT = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|(?<!\S)#[^\n]*""", re.DOTALL)
-# The constructs that can turn a failure into a success. With pipefail, `! send | grep ERROR`
-# succeeds if `send` fails. Without it, `send | gzip` does. No setting is safe for every command, so
-# the user must choose one if a command has both a pipeline and one of these constructs.
-_CONDITION = re.compile(
-    r"""
-    (?<![^\s;&|(`]) (?: ! | if | until | while (?!\s+(?:IFS=\S*\s+)?read\b) ) [\s(]
-    | \$\{?\?
-    | \|\| (?!\s*exit\b(?!\ +[0_$]))  # `|| exit` preserves the failure.
-    | \A [^|]*+ \| (?>.*?&&) .* [;\n)`]  # `A | B && C; D` runs D even if A fails.
-    """,
-    re.VERBOSE | re.DOTALL,
-)
-_BACKGROUND = re.compile(r"(?<![&<>|;])&(?![&>])")
-# The parts of a command in which '&' need not be an operator: strings that contain code,
-# arithmetic, parameter expansions and here-documents.
-_MAY_BE_LITERAL = re.compile(r'".*"|\(\(.*\)\)|\$\{.*?\}|<<.*', re.DOTALL)
-_CHOOSES_PIPEFAIL = re.compile(r"(?:set [-+\w ]+[;\n]\s*)*set [-+\w ]*o +pipefail\b")
 
 
 class Command:
@@ -109,7 +91,7 @@ class Command:
     @functools.cached_property
     def _shell(self) -> tuple[str, ...]:
         """The command line of a shell that reports a failure in any part of a pipeline."""
-        redirects = "&>" in _code_of(self._command)
+        redirects = "&>" in self._command
         if not (redirects or _PIPE.search(self._command)):
             return ("/bin/sh",)
         # In dash, `A &>FILE` runs A in the background and always succeeds.
@@ -178,7 +160,7 @@ class Command:
                 raise SinkRefused(f"the command cannot be run (exit status {code}); check its path")
             if code not in _PERMANENT_FAILURES:
                 part = " or a part of its pipeline" if "pipefail" in self._shell else ""
-                hint = _ERREXIT_HINT if re.search(r"[;\n]", _code_of(self._command)) else ""
+                hint = _ERREXIT_HINT if _has_sequence(self._command) else ""
                 raise SinkUnavailable(f"the command{part} ended with {_describe(code)}{hint}")
             if len(batch) == 1:
                 raise RecordRefused(f"exit status {code}")
@@ -276,23 +258,8 @@ def _feed(process: subprocess.Popen[bytes], pipe: FileIO, rest: memoryview, dead
     return len(rest)
 
 
-def _code_of(command: str) -> str:
-    """Return a shell command with "_" in place of each comment and each string without code."""
-
-    def replace(text: re.Match[str]) -> str:
-        return text[0] if re.match(r'(?s)".*(`|\$\(|\$\{?\?)', text[0]) else "_"
-
-    return _QUOTED_OR_COMMENT.sub(replace, command).strip()
-
-
-def _ignores_background_command(command: str) -> bool:
-    """Return whether a shell command uses the operator '&' without `wait PID` or `kill PID`."""
-    if re.search(r"\bkill [^;&|\n]*[$%]", command):
-        return False  # The background command is a helper, such as an SSH tunnel.
-    # _code_of() does not understand nested quotes, as in "$(curl "URL")", so remove those first.
-    code = _code_of(re.sub(r'\$\([^()"]*"[^()]*\)', "_", command))
-    waits = re.search(r'(?<![\w-])wait[ \t]+[-$%_"]', code)
-    return not waits and bool(_BACKGROUND.search(_MAY_BE_LITERAL.sub("_", code)))
+def _has_sequence(command: str) -> bool:
+    return any(each.kind == ";" and len(each.parts) > 1 for each in syntax.parse(command).walk())
 
 
 def _refuse_misuse(command: str) -> None:
@@ -304,23 +271,8 @@ def _refuse_misuse(command: str) -> None:
         raise SinkRefused(
             "the whole command is quoted, and no program has that name; remove the quotes"
         )
-    code = _code_of(command)
-    if _ignores_background_command(command):
-        raise SinkRefused(
-            "the '&' runs a command in the background, so its failure would be ignored. If the '&' "
-            "is part of a URL, quote the URL. Otherwise, remove the '&', add 'wait $!', or use "
-            "'setsid -f COMMAND' for work that the batch does not depend on"
-        )
-    if _PIPE.search(code) and _CONDITION.search(code) and not _CHOOSES_PIPEFAIL.match(code):
-        raise SinkRefused(
-            "the command has both a pipeline and a condition, so it could hide a failure. If a "
-            "pipeline is expected to fail, as in '! send | grep ERROR', start the command with "
-            "'set +o pipefail;'. If every pipeline must succeed, start it with 'set -o pipefail;'"
-        )
-    if problem := errexit.find_problem(command):
-        raise SinkRefused(
-            f"{problem}. If the command checks every exit status itself, start it with 'set +e;'"
-        )
+    if problem := checks.find_problem(command):
+        raise SinkRefused(problem)
 
 
 def _describe(code: int) -> str:

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import fcntl
+import functools
+import shlex
+import subprocess
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 import mpqueue
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
 from mpqueue.forward import SinkRefused, Source, open_sink
+from mpqueue.forward.shell.checks import find_problem
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -168,6 +174,15 @@ def test_a_pipeline_is_refused_if_no_shell_has_pipefail(
         ("send || { echo failed; exit; }", "only prints"),
         ("if send; then echo sent; else echo failed; fi", "only prints"),
         ("for i in 1 2 3; do send && break; sleep 1; done", "always fails"),
+        ("while read l; do send || continue; done", "skips an item"),
+        ("status=0; send || status=$?; date", "never uses"),
+        ("while read l; do send & done; wait $!", "background"),
+        ("send a & send b & wait $!", "background"),
+        ('send -d "$(jq -s .)"', "assigned to a variable"),
+        ("for line in $(jq -c .); do send; done", "assigned to a variable"),
+        ("send <(gzip) | cat", "temporary file"),
+        ("xargs -n1 sh -c 'send; date'", "nested"),
+        ('flock lock bash -ec "gzip | send"', "nested"),
     ],
 )
 def test_a_failure_that_errexit_would_miss_is_refused(command: str, cause: str) -> None:
@@ -189,10 +204,39 @@ def test_a_failure_that_errexit_would_miss_is_refused(command: str, cause: str) 
         "case $(send || echo 000) in 2*) date && date;; *) exit 1;; esac",
         'send "$line" || echo "$line" >>unsent',
         "send\r",
+        'body="$(jq -s .)"; send -d "$body" -H "$(date | tr -d :)" $((1 + (2 | 3)))',
+        'while read l; do [ -n "$l" ] || continue; send; done',
+        "status=0; send || status=$?; date; exit $status",
+        "xargs -n1 sh -ec 'send; date'",
+        "if [ -d . ]; then gzip | send; fi",
+        "gzip | send || { echo failed; exit 1; }",
     ],
 )
 def test_a_command_that_works_with_errexit_is_accepted(command: str) -> None:
     open_sink(f"exec:{command}").open(Source("uuid", "name", "host", None))
+
+
+# Constructs around a command X. None of them is meant to ignore a failure. Q is X in quotes.
+CONSTRUCTS = [
+    *("X; date", "date; X", "X && date", "date && X", "X || exit 1", "X | cat", "date | X"),
+    *("( X )", "{ X; }", "{ X; } >/dev/null", "X & wait", "X & wait $!", "f() { X; }; f"),
+    *("a=$( X )", "a=$( X ) b=$(date)", "a=$( X ) date", 'echo "$( X )"', "export a=$( X )"),
+    *("for i in 1 2; do X; done", "if date; then X; fi", "if X; then date; else exit 1; fi"),
+    *("case a in a) X;; esac", "cat <( X )", "sh -c Q", "sh -ec Q", "bash -eo pipefail -c Q"),
+]
+
+
+def nest(inner: str, construct: str) -> str:
+    return construct.replace("X", inner).replace("Q", shlex.quote(inner))
+
+
+@given(st.lists(st.sampled_from(CONSTRUCTS), min_size=1, max_size=3, unique=True))
+def test_an_accepted_command_fails_if_its_program_fails(constructs: list[str]) -> None:
+    """Compare the checks with the behavior of a real shell."""
+    command = functools.reduce(nest, constructs, "/bin/false")
+    if find_problem(command) is None:
+        shell = ["bash", "-e", "-o", "pipefail", "-O", "inherit_errexit", "-c", command]
+        assert subprocess.run(shell, capture_output=True).returncode, command
 
 
 def test_a_failed_command_leaves_no_helper_running(

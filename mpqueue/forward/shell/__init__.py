@@ -1,0 +1,1 @@
+"""Analysis of the shell command of an `exec:` sink."""

@@ -1,0 +1,151 @@
+"""A parser for shell commands.
+
+The parser recovers only the structure of a command. It reports no syntax errors, because the shell
+has already checked the syntax.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+_HERE_DOCUMENT = re.compile(r"""(?ms)(?<!<)<<-? *['"\\]?(\w+)['"]?([^\n]*)\n.*?^\t*\1$""")
+_SPACE = r"(?:[ \t]|\\\n|#[^\n]*)*"
+_WORD_END = r"(?![^\s;&|()<>])"
+_LIST_END = rf"\Z|\)|;;&?|;&|(?:then|elif|else|fi|do|done|esac|\}}){_WORD_END}"
+_QUOTED_PART = r"\\.|\$\{[^{}]*\}|[^\"]"
+_UNQUOTED_PART = r"\\.|\$\{[^{}]*\}|\$'(?:\\.|[^'\\])*'|'[^']*'|[<>][&|]|&>|[^ \t\n;&|()]"
+_PARENTHESES = r"\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)"
+_ARITHMETIC = rf"\({_PARENTHESES}\)"
+_ASSIGNMENTS = r"""(?:\w+\+?=(?:"(?:\\.|[^"\\])*"|[^ "])*+ *)+"""
+_CLOSERS = {"{": "}", "(": ")", "if": "fi", "for": "done", "while": "done", "until": "done"}
+
+
+@dataclass
+class Node:
+    """A command. `kind` is its operator or keyword, ";" for a list, or "" for a simple command.
+
+    The `parts` of a simple command are its substitutions. Its `text` omits their contents and the
+    contents of single quotes, whereas its `source` is complete. `only_assigns` is true if it sets
+    variables without running a program.
+    """
+
+    kind: str
+    parts: list[Node] = field(default_factory=list)
+    text: str = ""
+    source: str = ""
+    only_assigns: bool = False
+
+    def walk(self) -> Iterator[Node]:
+        """Yield this node and all of its descendants."""
+        yield self
+        for part in self.parts:
+            yield from part.walk()
+
+    def edge(self, index: int) -> str:
+        """Return the text of the first (0) or last (-1) simple command in this node."""
+        return self.parts[index].edge(index) if self.kind and self.parts else self.text
+
+
+class _Parser:
+    """A recursive descent parser that replaces each function call with the function's body."""
+
+    def __init__(self, command: str) -> None:
+        self._rest = _HERE_DOCUMENT.sub(r"\2", command)
+        self._functions: dict[str, Node] = {}
+
+    def _take(self, pattern: str) -> str:
+        """Consume and return the text that matches `pattern`, or return an empty string."""
+        found = re.match(pattern, self._rest, re.DOTALL)
+        text = found[0] if found else ""
+        self._rest = self._rest[len(text) :]
+        return text
+
+    def _token(self, pattern: str) -> str:
+        self._take(_SPACE)
+        return self._take(pattern)
+
+    def _skip_separators(self) -> None:
+        while self._token(r"\n|;(?![;&])"):
+            pass
+
+    def sequence(self) -> Node:
+        """Parse a list of commands, up to the token that ends it."""
+        parts = []
+        self._skip_separators()
+        while not re.match(_LIST_END, self._rest):
+            node = self._pipeline()
+            while operator := self._token(r"&&|\|\|"):
+                node = Node(operator, [node, self._pipeline()])
+            parts.append(Node("&", [node]) if self._token("&") else node)
+            self._skip_separators()
+        return Node(";", parts)
+
+    def _pipeline(self) -> Node:
+        self._skip_separators()
+        if self._token("!" + _WORD_END):
+            return Node("!", [self._pipeline()])
+        node = self._command()
+        return Node("|", [node, self._pipeline()]) if self._token(r"\|(?!\|)&?") else node
+
+    def _command(self) -> Node:
+        if header := self._token(r"function +[\w-]+(?: *\(\))?|[\w-]+ *\( *\)"):
+            self._functions[re.findall(r"[\w-]+", header)[-1]] = self._pipeline()
+            return Node(";")
+        if expression := self._token(_ARITHMETIC):
+            return Node("", text=expression)
+        node = Node(self._token(rf"\(|(?:\{{|if|for|while|until|case){_WORD_END}"))
+        if not node.kind:
+            node = self._words()
+            body = self._functions.get(node.text.partition(" ")[0])
+            return Node("(", [body]) if body else node
+        if node.kind == "case":
+            # Skip to the end of each pattern. The first match includes "WORD in".
+            while self._token(r"(?!esac\b)(?:\$\([^)]*\)|[^)])*\)"):
+                node.parts.append(self.sequence())
+                self._take(";;&?|;&")
+                self._skip_separators()
+            self._take("esac")
+        else:
+            if node.kind == "for":
+                self._token(_ARITHMETIC)
+            node.parts.append(self.sequence())
+            while self._take(_LIST_END) not in ("", _CLOSERS[node.kind]):
+                node.parts.append(self.sequence())
+        redirections = self._words().parts
+        return Node("redirected", [node, *redirections]) if redirections else node
+
+    def _words(self) -> Node:
+        """Parse a simple command."""
+        start = self._rest
+        node, quoted = Node("", text=self._token(r"\[\[ .*? \]\]")), False
+        while node.text or not re.match(_LIST_END, self._rest):
+            if self._take(rf"\${_ARITHMETIC}"):
+                part = "0"
+            elif not quoted and self._take(rf"={_PARENTHESES}"):  # This is an array.
+                part = "="
+            elif part := self._take(r"\$\(" if quoted else r"[$<>]\("):
+                substitution = Node(part, [self.sequence()])
+                self._take(r"\)")
+                if not node.text.endswith(" 2> "):  # A filter for stderr handles no items.
+                    node.parts.append(substitution)
+            elif part := self._take(r"`[^`]*`"):
+                node.parts.append(Node("$(", [parse(part[1:-1])]))
+                part = "$("
+            elif part := self._take('"'):
+                quoted = not quoted
+            elif not quoted and self._take(r"(?:[ \t]|\\\n)" + _SPACE):
+                part = " "
+            elif not (part := self._take(_QUOTED_PART if quoted else _UNQUOTED_PART)):
+                break
+            node.text += "''" if part[0] == "'" else part
+        node.text = node.text.strip()
+        node.source = start.removesuffix(self._rest).strip()
+        node.only_assigns = bool(re.fullmatch(_ASSIGNMENTS, node.text))
+        return node
+
+
+def parse(command: str) -> Node:
+    """Return the syntax tree of `command`."""
+    return _Parser(command).sequence()
