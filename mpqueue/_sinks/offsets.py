@@ -95,7 +95,8 @@ class Sequencer:
         self.rejected_up_to = 0
         """The highest sequence number that an earlier run rejected but could not dead-letter.
 
-        Every unresolved item up to this number counts as rejected, unless it was put with a delay.
+        Every unresolved item up to this number is assumed to have been rejected too, except for
+        items that were put with a delay.
         """
 
     def resume_after(self, last: Offset | None) -> None:
@@ -146,10 +147,11 @@ class Sequencer:
     def _is_out_of_order(self, offset: Offset) -> bool:
         if offset <= self._last:
             return offset <= self._returned or not self._was_sent(offset)
-        # A corrupt segment header can give a later epoch to an item that was already sent. Sinks
-        # count records by sequence number, so the item must not be sent under that number again.
-        # An item that was put in the current epoch is new, even if a rollback of the queue has
-        # reused its number. This also keeps a moved item from being moved again.
+        # The offset is above the sink's, but the item may still have been sent, because a corrupt
+        # segment header can raise an item's epoch. Sinks count records by sequence number, so such
+        # an item must be moved to get a new number. Items of the current epoch are exempt. They are
+        # new even if a rollback of the queue has reused their numbers. Moved copies belong to the
+        # current epoch too, so this rule never moves an item twice.
         return (
             offset[1] <= self._last[1]
             and self._was_sent((self._last[0], offset[1]))

@@ -33,9 +33,9 @@ class Peers(Generic[P, T]):
     ) -> dict[P, T | Exception]:
         """Return the result or exception of each server that answers, in the order of `peers`.
 
-        Answers to the probes of earlier calls are ignored, because a server's role can change at
-        any time. If `required` is given, keep waiting until that function returns true for a result
-        or every probe has ended.
+        Late answers to earlier calls are ignored, because a failover may have made them outdated.
+        If `required` is given, keep waiting until that function returns true for a result or every
+        probe has ended.
         """
         limits = {peer: self._wait_limit(peer) for peer in peers}
         # Skip a server whose previous probe is overdue and still running. The `while` loop probes

@@ -1,6 +1,7 @@
 """Reserve ordered batches of items for the forwarder.
 
-I1  Deliveries have no lease, so that an outage does not dead-letter items.
+I1  Reservations have no time limit (lease). Otherwise, they would expire during an outage of the
+    sink, and the items could run out of attempts and be dead-lettered.
 I2  Returning an item to the queue with `Feed.release` does not count as a delivery attempt.
 I3  At most one batch is reserved ahead of the one that is being sent.
 """
@@ -48,10 +49,10 @@ class Feed:
     def take(self, linger: float, timeout: float) -> Batch | None:
         """Return the next batch, or None after `timeout` seconds.
 
-        The previous batch must be settled. An error from prefetching is raised here.
+        The previous batch must be settled. If `prefetch()` has saved an error, raise that error.
         """
-        # Deallocating the previous batch takes time. Keep a reference until prefetch(), which runs
-        # while the forwarder would otherwise be waiting for the server.
+        # Freeing the previous batch takes time, so keep it alive until the next prefetch(). That
+        # method runs while the forwarder is waiting for the server anyway.
         self._settled = self._current if self._prefetched else None
         prefetched, self._prefetched, self._current = self._prefetched, None, None
         if isinstance(prefetched, Exception):
@@ -101,8 +102,9 @@ class Feed:
             except BaseException:
                 _release(items)
                 raise
-            # All of these items were set aside. An item that cannot be moved for lack of space is
-            # delivered again every second, so restarting the timeout could make this loop endless.
+            # None of these items can be sent now, so reserve more, but keep the original deadline.
+            # An item that cannot be moved to the tail for lack of space is redelivered every
+            # second. If each redelivery restarted the timeout, this loop might never end.
             if timeout and (timeout := deadline - time.monotonic()) <= 0:
                 return None
 

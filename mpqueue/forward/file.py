@@ -73,7 +73,7 @@ class LinesFile:
         self._is_backup = False
         self._acked: Callable[[], str | None]
         self.receipt = 0
-        # The last item that was written, if `forward --check` cannot find the output file.
+        # If `forward --check` cannot find the output file, the offset of the last item written.
         self._vanished_at: Offset | None = None
 
     @property
@@ -245,8 +245,9 @@ class LinesFile:
     def close(self) -> None:
         """Implement `Sink.close`."""
         if self._file is not None:
-            # Only the open descriptor shows whether a deleted file was renamed first, so record
-            # that now. If the file still exists, leave it for the next connection to check.
+            # If the file has been deleted, record now whether it was rotated (renamed) first. That
+            # cannot be determined once the descriptor is closed. A file that still exists is
+            # checked by the next connection instead.
             self._acked = lambda: None
             with suppress(OSError, SinkRefused):
                 if not (self._file._lost or os.fstat(self._file._fd).st_nlink):

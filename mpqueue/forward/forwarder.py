@@ -95,9 +95,9 @@ class Forwarder:
             were lost. "resend" sends them again or counts them as lost, "skip" continues without
             them, and None raises `SinkRefused`. The choice is needed after a switch to an empty
             sink or an unused name, for example. It is also needed if the queue has no record of
-            what was sent, or if items are gone after a change to the sink's storage. It applies
-            only until `run()` has connected once. Apart from the problems that earlier runs have
-            reported, "skip" dismisses at most one.
+            what was sent, or if items are gone after a change to the sink's storage. The choice
+            applies only until `run()` has connected once. "skip" dismisses the problems that
+            earlier runs have reported, and at most one new problem.
         trust_backup: For a queue that was restored from a backup, assert that the original queue's
             forwarder neither counted a loss nor raised `SinkRefused` after the backup. If any items
             were forwarded before the backup, the restored queue's first run needs either this
@@ -218,7 +218,9 @@ class Forwarder:
         self._backoff = Backoff()
         self._reached = False
         self._connected = False  # Whether the current run has connected at least once.
-        self._check_progress = 0  # How far a long check of the sink had come at the last failure.
+        # The sink's `_check_progress` at the last failure. It changes while a long check is making
+        # progress, and each change restarts `retry_timeout`.
+        self._check_progress = 0
         self._failing_since: float | None = None
         self._last_error = ""
         self._writes_failing = False  # The sink accepts connections, but writes fail.
@@ -371,7 +373,8 @@ class Forwarder:
     def _check_before_stopping(self, file: StateFile) -> None:
         """Check the sink once, within a time limit, and save the number of records that it lacks.
 
-        Also confirm the records that an interrupted write has stored. Nothing is resent.
+        If the shutdown interrupted a write, mark the records that reached the sink as confirmed.
+        Nothing is resent.
         """
         file.save(file.state)  # close() can reset the saved loss counts only after a save.
         reconciler = self._reconciler(file)
@@ -478,13 +481,14 @@ class Forwarder:
                     recent_until = time.monotonic() + _IDLE_CHECK_S
                     with suppress(Sealed):
                         self._pump(feed, reconciler, once, interval)
-                        # After a short run, verify on the same connection, because reconnecting
-                        # would add much to its duration.
+                        # If the connection is only a few seconds old, use it for the final check.
+                        # Reconnecting would take a large share of such a short run.
                         if time.monotonic() < recent_until:
                             with suppress(SinkUnavailable):
                                 self._verify(reconciler)
                                 return
-                    # Only a new connection is sure to reach the broker's current leader.
+                    # Reconnect for the final check, because the old connection may lead to a server
+                    # that is no longer the broker's leader.
                     resent = self.resent
                     self._connect(reconciler, file)
                 break
@@ -498,8 +502,9 @@ class Forwarder:
                     raise
                 self._pause(error, interval)
                 self._heartbeat()
-        # If the final connection resent records, check that the sink has kept them. A failure is
-        # not retried, because the sink may lose the records every time.
+        # If the final connection resent records, check that the sink has kept them. If the check
+        # fails, raise instead of resending again. A sink that loses the records every time would
+        # otherwise keep the run from ending.
         if self.resent > resent:
             with reconciler.saving_evidence():
                 self._verify(reconciler)
@@ -521,8 +526,9 @@ class Forwarder:
             if now - checked_at >= (_IDLE_CHECK_S if batch is None else busy_check_s):
                 self._verify(reconciler)
                 checked_at = time.monotonic()
-                # Base the interval on the faster of the last two checks. A single slow check may
-                # signal a failover, so it must not delay the next check.
+                # Slow checks are run less often, to leave time for sending. Use the faster of the
+                # last two checks as the measure. A single slow check may signal a failover, so it
+                # must not delay the next check.
                 before, took = took, checked_at - now
                 busy_check_s = max(_BUSY_CHECK_S, min(before, took) / _BUSY_CHECK_SHARE)
                 if batch is None:
@@ -552,7 +558,8 @@ class Forwarder:
         if str(error) != self._last_error:
             self._last_error = str(error)
             self._warn(f"{self._sink.name}: {str(error).removesuffix('.')}; retrying")
-        # Use only half of the interval, to leave time for the connection attempts.
+        # While sleeping, send a heartbeat every half `interval`. The other half allows for the
+        # connection attempt, which delays the following heartbeat.
         delay, step = min(self._backoff.next(), remaining), interval / 2
         while 0 < step < delay:
             time.sleep(step)
@@ -668,7 +675,8 @@ class Forwarder:
 
     def _resend(self, reconciler: Reconciler, batch: list[Record]) -> None:
         while batch:
-            # Save the time first, because the sink may store a write that fails.
+            # Save the time of the resend before writing (I6), because the sink may store the
+            # records even if the write reports a failure.
             reconciler.note_resend(time.time_ns())
             accepted = self._write(reconciler, batch)
             self.resent += accepted

@@ -52,8 +52,9 @@ def _first_queued(
 def recovered_end(queue: Queue[Any]) -> int:
     """Return the sequence number that follows the items of earlier epochs, or 0 if it is unknown.
 
-    Recovery skips many sequence numbers when it starts a new epoch. The segments do not show where
-    the skip began until the next put, so the result is read from the control file.
+    Recovery skips many sequence numbers when it starts a new epoch, and the result is the first
+    skipped number. It is read from the control file, because the segments do not record it until
+    the next put.
     """
     control = read_control(path := Path(queue.path), read_meta(path)[0])
     return control.values["epoch_previous_seq"] if control and control.current else 0
@@ -93,7 +94,8 @@ def newest_resolved(queue: Queue[Any]) -> Position:
         return 0  # Avoid reading the backlog of a queue that has never been consumed.
     control = read_control(path := Path(queue.path), read_meta(path)[0])
     newest, generations = 0, list_segments(path)
-    # If recovery has deleted the last segment, no roll record shows its end until the next put.
+    # The end of a deleted segment is normally read from the next segment's header. If recovery has
+    # deleted the last segment, there is no such header until the next put, so use the control file.
     tail_deleted = control and layout.position_parts(control.tail["position"])[1] == 0
     if tail_deleted and (end := recovered_end(queue)) > 1:
         newest = position_of((queue.stats().epoch, end - 1))
@@ -137,12 +139,12 @@ def is_delayed(queue: Queue[Any], position: Position) -> bool:
 
 
 def verified_until(queue: Queue[Any], ledger: Ledger, stored: Iterable[Offset]) -> Position:
-    """Return the position after which a resend of all acked items can start.
+    """Return the position up to which `--acked resend` can rely on the sink's existing records.
 
     `stored` yields the ascending offsets that were read back from the sink. They are compared with
-    the ledger until a record is missing. The result is the last matching record that the queue no
-    longer stores, or 0. Later records are resent even if the sink has them, because a resend also
-    verifies their bodies.
+    the ledger, up to the first sent record that the sink lacks. Among the records before that one,
+    the result is the last that the queue can no longer resend, or 0 if there is none. Later records
+    are resent even if the sink has them, because a resend also verifies their bodies.
     """
     spans, found = ledger.between(0, ledger.confirmed), map(position_of, stored)
     verified = next_kept = 0
@@ -165,16 +167,18 @@ def missing_records(
 ) -> Iterator[Record]:
     """Yield the records that the sink has lost and that the queue's files still contain.
 
-    Items that were put after the Unix time `latest` are omitted, because they cannot have been
-    sent, whatever their position. If `latest` is 0, there is no such limit. Items that cannot
-    be decoded are omitted too, and reported to `on_undecodable`.
+    `latest` is a Unix time by which every sent item had been put, or 0 if it is unknown. Newer
+    items are omitted even if the ledger lists their positions, which a rollback can reuse. Items
+    that cannot be decoded are omitted too, and reported to `on_undecodable`.
     """
     missing = ledger.between(ledger.sink, ledger.confirmed)
     if not missing:
         return
     first_seq = min(offset_of(span.first)[1] for span in missing)
     in_place: set[int] | None = None
-    previous = ledger.sink  # Corruption can make epochs decrease, but a sink needs ascending ones.
+    # A sink needs ascending positions. Skip any item that breaks this order, as can happen if a
+    # segment's epoch is corrupt.
+    previous = ledger.sink
     with reader.inspect(queue.path) as view:
         for found in view._items(first_seq, unacked_only=False):
             offset = (found.epoch, found.seq)

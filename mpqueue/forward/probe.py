@@ -11,12 +11,14 @@ this queue's UUID and name. There are three kinds, and every connection checks t
 - The records were sent under a former name, and the name was changed with `--acked skip`.
 - The records were sent to another sink, and the operator chose not to send them to this one.
 
-A receipt describes one particular table, stream or file. The prober passes it only with the UUID
-and name for which it was issued. The same address can later lead to another table or stream, so the
-sink must also check that the receipt describes the one that it finds.
+A receipt describes one particular table, stream or file. The forwarder gives a receipt back to the
+sink only when it opens the sink with the same queue UUID and name as before. Even so, the address
+may now lead to another table or stream. The sink must therefore check that the receipt describes
+the table or stream that it has opened.
 
-A question is a problem that requires --acked. "resend" answers every question, because the items
-are then sent again or counted as lost. "skip" can hide a loss, so its scope is limited:
+A question is a possible loss that stops the forwarder until the operator answers it with `--acked
+resend` or `--acked skip`. "resend" answers every question, because the items are then sent again or
+counted as lost. "skip" can hide a loss, so its scope is limited:
 
 I1  "skip" answers the questions that earlier runs have reported for this address and name since the
     last successful connection. `StateFile.questions` lists them.
@@ -125,7 +127,7 @@ class Probe(NamedTuple):
     gaps: list[tuple[Position, Position]]
     """The ranges (after, until] of lost records that were sent under a former UUID or name."""
     unrecorded: Position
-    """The position up to which acked items must be resent although no send is recorded."""
+    """With --acked resend, the end of the acked items that the ledger does not list, or 0."""
     restored: bool
     """Whether this is the first run after a restore, and the original queue had sent records."""
 
@@ -219,12 +221,14 @@ class Prober:
         if last is not None:
             explained = self._explains(last, state)
             # If this queue did not send the sink's last record, resuming after that record could
-            # skip queued items, so _validate() refuses the sink. There is no such risk below the
-            # last confirmed offset, because the ledger shows which of those items were sent.
+            # skip queued items, and _validate() refuses the sink if it would. Waive that check if
+            # the record is older than the last confirmed one. Up to there, the ledger shows which
+            # items were sent, so no unsent item can be skipped.
             self._validate(last, explained or (has_sent and last < (state.epoch, state.seq)))
             if has_sent and not explained and self._choice(_FOREIGN) != "skip":
                 # This queue did not send the sink's last record, so a copy of the queue may have.
-                # If the sink had lost records before that, its offset no longer shows the loss.
+                # The copy's write may have moved the sink offset past records that the sink had
+                # lost, which would hide that loss.
                 raise self._refusal(
                     _FOREIGN,
                     f"the sink has item {last[0]}:{last[1]}, but this queue has no record of "
@@ -298,7 +302,8 @@ class Prober:
     ) -> tuple[Bases, Bases, list[tuple[Position, Position]]]:
         """Check the ranges of records that were sent under the queue's former names or UUIDs.
 
-        Return the ranges that still apply, the parts that the sink has, and the parts that it lost.
+        Return three values: the ranges of `saved` that must still be tracked, the parts of them
+        that the sink has, and the parts that it has lost.
 
         With --acked skip, stop checking a former name whose records are all gone or unreadable.
         However, in a run that switches to an unused name, records that are gone still count as
@@ -337,8 +342,9 @@ class Prober:
             if position >= base.position:
                 verified[base] = base._replace(receipt=receipt)
             elif self._sink_problem and hasattr(self._sink, "_limit_resend"):
-                # The operator has accepted a changed table. If the remaining part of the base kept
-                # the old receipt, the next connection would report the same change again.
+                # The PostgreSQL table was replaced or rewritten, and the operator has answered with
+                # --acked. Save the new table's receipt with the records that the table still has.
+                # With the old receipt, the next connection would report the same change again.
                 part = base._replace(position=position, receipt=invalidated(base.receipt))
                 verified[part] = part._replace(receipt=invalidated(receipt))
             gone = base.name and not position and not self._renaming
@@ -442,10 +448,10 @@ class Prober:
         bases = tuple(base for base in sent[:-1] if base.position <= skipped)
         if skipped > end_of(bases):
             bases += (sent[-1]._replace(position=skipped),)
-        # A sink at a new address may never have received the earlier records. Mark them as skipped
-        # if the last range was sent under the forwarder's current name, or if the sink has none of
-        # the records. If only the forwarder's name has changed, the same sink received the records,
-        # so the forwarder keeps checking them and treats a missing record as lost.
+        # Decide whether later connections must check that the sink has the earlier records. If only
+        # the name has changed, they must, because this same sink received the records. At a new
+        # address, they must only if the last range was sent under a former name and the sink has
+        # some of the earlier records. In all other cases, mark the records as skipped.
         found = (self._has_records(state, base) for base in checked(bases))
         if not self._renaming and (bases[-1].name == name or not any(found)):
             bases = skip_until(bases, skipped, uuid)
@@ -490,8 +496,9 @@ class Prober:
         if self._renaming and self._acked() == "skip":
             return None  # "skip" cannot dismiss a loss during a change of name (I3).
         if not self._file.state.sink or self._file.bases_lost:
-            # If earlier runs have reported no problem, --acked skip dismisses only one in this run.
-            # Reserve it for the missing ledger, so that it does not dismiss the sink's report.
+            # The ledger is missing, so there are two problems: that one and the loss that the sink
+            # reports. If earlier runs have reported nothing, --acked skip may dismiss only one
+            # problem (I2). Assign it to the missing ledger, so that the operator sees the loss.
             self._skippable = self._skippable or {self._question(_NO_LEDGER)}
         # The file and PostgreSQL sinks forget their progress as soon as they are told to resend. If
         # --strict forbids the resend because some items are gone, raise before that happens.
@@ -530,7 +537,8 @@ class Prober:
     def _count_forgotten(self) -> int:
         """Return an upper bound on the lost items that the queue's own count no longer includes.
 
-        Rolling the queue back to a snapshot lowers its count, but the sink stores a copy.
+        Rolling the queue back to a snapshot also rolls back its count of lost items. The sink
+        stores a copy of that count, so the difference shows how many losses were forgotten.
         """
         forgotten = self._omissions.lost - self._file.state.lost
         if forgotten <= 0 or not (ranges := sorted(self._omitted)):
@@ -574,8 +582,8 @@ class Prober:
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
         saved = self._file.state
-        # `offered` normally bounds the items that were sent, but a loss or rejection can reset it.
-        # The queue's newest item is then used as the bound.
+        # `offered` is the offset of the last item that may have been sent. It is reset to zero
+        # after a loss or a rejection. In that case, assume that every item may have been sent.
         if not source.inherited:
             sent_until = saved.offered[1] if saved.offered_seq else queue.stats().next_seq - 1
             source = source._replace(sent_until=sent_until)

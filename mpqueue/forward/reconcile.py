@@ -129,15 +129,17 @@ class Reconciler(Prober):
         self._permitted: Offset = (0, 0)
         # Another consumer may have acked any of the items before this sequence number.
         self._backlog_end = queue.stats().next_seq
-        # `_failures` has counters that change whenever an item is lost, rejected, dead-lettered or
-        # corrupt. The items affected so far are assumed to be below the sequence number
-        # `_failures_end`. _note_omissions() reports only the unsent ranges that start below it.
+        # `_failures` is a snapshot of the counters of lost, rejected, dead-lettered and corrupt
+        # items. All such items so far are assumed to have sequence numbers below `_failures_end`.
+        # _note_omissions() therefore does not tell the sink about numbers skipped beyond that
+        # point.
         self._failures, self._failures_end = _NO_FAILURES, 0
         self._exact = file.resent.exact
         self._resends_by_choice = False  # Whether a resend is due only to --acked resend.
         self._advice = _RETAIN  # How to prevent the loss that is reported next.
         self._rejected_resends = 0  # The number of resent records that this connection rejected.
-        self._skips_missing = False  # Whether --acked skip has given up records that were missing.
+        # Whether --acked skip has abandoned records that the previous sink had lost.
+        self._skips_missing = False
         self._sink_is_new = False  # Whether the sink's address or the queue's name has changed.
         self.exact = not file.state.unreported
         """Whether the saved count of unreported lost items is exact, and not an upper bound."""
@@ -177,10 +179,11 @@ class Reconciler(Prober):
         return found, missing
 
     def _distrust_backup(self, found: Probe) -> Probe:
-        """Treat every record from before the backup as possibly lost, if the operator agrees.
+        """With --acked resend, treat all records from before the backup as lost. Otherwise raise.
 
         After the backup, the original queue may have counted records as lost and sent later ones.
-        The sink offset does not show this, even if it equals the one in the backup.
+        The restored queue cannot detect such a loss from the sink offset, even if that offset
+        equals the one that the backup recorded.
         """
         # Refuse --acked skip here. It ignores every loss, including one that the sink shows now.
         # --trust-backup is safer, because it assumes only that the original queue lost nothing.
@@ -213,8 +216,8 @@ class Reconciler(Prober):
         checked.
 
         A sink that keeps its own list of such items needs no check. For other sinks, the records
-        are read back if possible. A record that is not found may be missing even if the sink had
-        confirmed it, because the sink may have lost it after the snapshot.
+        are read back if possible. Every item that is not found is included, even if the ledger
+        lists it as confirmed, because the sink may have lost it after the snapshot.
         """
         if self._stores_omissions or not found.last:
             return
@@ -224,13 +227,14 @@ class Reconciler(Prober):
             return
         if latest := found.state.offered_time:
             # An item that was put after the last send cannot have been sent. If the ledger lists
-            # it, it has reused a position after a rollback. Refuse the sink now, because the item
-            # could be moved to the tail before count_stored() makes the same check.
+            # its position anyway, the queue was rolled back and has reused that position. Refuse
+            # the sink now. count_stored() makes the same check later, but would miss an item that
+            # had been moved to the tail in the meantime.
             for position in history.queued_until(self._queue, until, latest):
                 if position <= self.ledger.confirmed and self.ledger.was_sent(position):
                     raise self._never_sent(offset_of(position))
-        # A sink normally has the record at its own offset. Do not assume so if `_offset_is_exact`
-        # is false, because the sink may then have copied the offset from the forwarder's state.
+        # The sink offset normally proves that the record at that offset was stored. It does not if
+        # `_offset_is_exact` is false, because the sink may be repeating the forwarder's own value.
         stored = {found.position} if getattr(self._sink, "_offset_is_exact", True) else set()
         for offset in getattr(self._sink, "_read_back", lambda first: ())(offset_of(end + 1)):
             stored.add(position_of(offset))
@@ -249,8 +253,9 @@ class Reconciler(Prober):
         """
         self._rejected_resends, before = 0, self._omissions
         found = self.probe()
-        # A second failover can bring back records that were counted as lost. They stay counted,
-        # because the ledger no longer lists them and could not detect that they were lost again.
+        # A second failover can bring back records that were counted as lost. Keep the count, but
+        # report it as an upper bound. The ledger no longer lists those records, so the forwarder
+        # would not notice if the sink lost them again.
         if self._file.state.unreported and self._omissions.lost < before.lost:
             stored = 0, found.position
             self.exact &= self._omissions.between(*stored) == before.between(*stored)
@@ -260,7 +265,8 @@ class Reconciler(Prober):
         ledger, file = self.ledger, self._file
         self._resends_by_choice = bool(self._sink_asked) and self._acked() == "resend"
         asked, self._sink_asked = self._sink_asked, 0
-        # After a change of name, the sink may still have the records under the former name.
+        # Report any loss under --acked resend as an upper bound if the sink may still have the
+        # records, either because it only suspected a loss or because they are under a former name.
         renamed = self._renaming and self._acked() == "resend"
         for after, until in *found.overtaken, (found.position, ledger.confirmed):
             if (self._resends_by_choice or renamed) and after < until:
@@ -303,8 +309,8 @@ class Reconciler(Prober):
         file.bases_lost = False
         file.set_questions(frozenset())
         # After a rollback of the queue, the sink has a higher count of lost items than the queue.
-        # Catch up with it, so that the next run does not report the same loss again. `forgotten` is
-        # subtracted here because _apply() adds it below.
+        # Adopt the sink's count, so that the next run does not report the same loss again.
+        # `forgotten` is subtracted here because _apply() adds it below.
         if self._omissions.lost > state.lost:
             state = state._replace(lost=self._omissions.lost - forgotten)
             for after, until in self._omitted:
@@ -382,7 +388,8 @@ class Reconciler(Prober):
     def save_missing(self, position: Position | None = None) -> None:
         """Save the number of records that a changed sink lacks, in case the run ends now.
 
-        `position` defaults to the sink offset. If that cannot be read, any record may be missing.
+        `position` is the sink offset. If it is omitted, the sink is asked for it. If the sink does
+        not answer, all confirmed records are counted as missing.
         """
         file = self._file
         try:
@@ -400,7 +407,8 @@ class Reconciler(Prober):
         """Check that the sink still has the records of a former name or of the original queue.
 
         The check is needed only until the sink has a record under this queue's own UUID and name.
-        Before then, neither the sink offset nor a write would reveal that the sink has lost data.
+        Until that record exists, the sink reports no offset for this queue whether or not it has
+        lost data, so neither the offset nor a write would reveal a loss.
 
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
@@ -552,10 +560,11 @@ class Reconciler(Prober):
                 self._failures_end = min(stats.next_seq, offset_of(self.ledger.end)[1] + _LOOKAHEAD)
             ranges = [each for each in ranges if offset_of(each[0])[1] < self._failures_end]
         if ranges or (saved and saved[-1][1] > sink):
-            # If the list is too long, extended() merges its oldest ranges. For example, items 3 and
-            # 7 become 3 to 7, although the sink has 4 to 6. If a power cut then undid the acks of 4
-            # to 6, they would be sent twice, so make the acks durable first. Do not do so during a
-            # resend, because checkpoint() could reclaim the items that are still to be resent.
+            # If the sink's list of omitted items is too long, extended() merges the oldest ranges.
+            # For example, items 3 and 7 become 3 to 7, although the sink has 4 to 6. If a power cut
+            # then undid the acks of 4 to 6, they would be sent twice, so make the acks durable
+            # first. Skip that step during a resend, because checkpoint() could reclaim the items
+            # that are still to be resent.
             if len(saved) > MAX_OMISSIONS and sink >= self.ledger.confirmed:
                 with suppress(MpqueueError):
                     self._queue.checkpoint()
@@ -592,13 +601,15 @@ class Reconciler(Prober):
     def withdraw(self, offset: Offset) -> None:
         """Durably remove an unconfirmed record from the ledger, because the sink has rejected it.
 
-        After a power cut, the ack of the dead letter would otherwise count as a confirmation.
+        Dead-lettering the item also acks it. If the ledger still listed the item after a power cut,
+        the next run would take that ack as proof that the sink had stored the item.
         """
         file, state, position = self._file, self._file.state, position_of(offset)
         file.apply(Change(position - 1, position))
         if self.ledger.end < position:
-            # Reset `offered` too, because a power cut extends the ledger up to that offset. The end
-            # of the ledger is not a valid bound, because it excludes records that were lost.
+            # After a power cut, all items up to the offset `offered` are presumed sent, which would
+            # put this record back in the ledger. Reset `offered` to zero. Lowering it to the
+            # ledger's end would be wrong, because later records may have been sent and lost.
             state, self._permitted = state._replace(offered_epoch=0, offered_seq=0), (0, 0)
         file.save(state)
         file.sync()
@@ -670,7 +681,8 @@ class Reconciler(Prober):
 
     def note_resend(self, now_ns: int) -> None:
         """Save the time of a resend, and whether the count of missing records is exact."""
-        # offer() records presumed items as sent, so after a kill the ledger would appear exact.
+        # A resend changes ledger entries from "probably sent" to "sent". Save the uncertainty
+        # first, or a run that resumes after a kill would report an upper bound as an exact count.
         resent = self._file.resent
         self._file.set_resent(Resend(now_ns, resent.exact and self.ledger.write_off().exact))
         self._file.save(self._file.state)

@@ -57,18 +57,21 @@ class Source(NamedTuple):
     receipt: int = 0
     """The last `receipt` that the sink reported, or 0 if there is none.
 
-    If the record at the offset `confirmed` was lost, or no record is confirmed, the value is
-    negative. `~source.receipt` then gives the value that the sink reported. After a power cut, the
-    receipt can describe an earlier record than `confirmed`.
+    If the record at the offset `confirmed` was lost, or no record is confirmed, this field holds
+    the bitwise complement of the receipt, which is negative. `~source.receipt` recovers the
+    original value. After a power cut, the receipt can describe an earlier record than `confirmed`.
     """
     renamed: bool = False
-    """Whether the name has changed. Records sent under the previous name must then be ignored."""
+    """Whether `name` has changed. If so, the sink must ignore the previous name's records."""
     decrypted_from: str = ""
     """The queue's codec, such as "json+aes", if the bodies have been decrypted, or else ""."""
     acked: Callable[[], str | None] = lambda: None
-    """A function to call if the sink cannot tell whether it has lost the confirmed record. It
-    returns the operator's choice: "resend" to treat the record as lost, "skip" to treat it as
-    delivered, or None to refuse. The result applies only to this occasion."""
+    """A function that reports a possible loss and returns the operator's `--acked` choice.
+
+    The sink calls it if it cannot tell whether it has lost the record at the offset `confirmed`.
+    For "resend", the sink must treat the record as lost, and for "skip" as delivered. For None, the
+    sink must refuse to continue. The result must not be reused for a later loss.
+    """
     offered: Offset = (0, 0)
     """An upper bound on the offsets of the unconfirmed records that this queue may have sent."""
     sent: Callable[[int, int], Sequence[Any]] = lambda after, until: ()
@@ -80,8 +83,8 @@ class Source(NamedTuple):
     notes: str = ""
     """For the built-in sinks only. The value of the sink's `_notes` at the last saved check.
 
-    The text has the data for detecting a loss that does not fit in `receipt`. It can be outdated,
-    or come from another sink.
+    In this text, a sink keeps any data for detecting a loss that is too large for `receipt`. The
+    text can be outdated, or come from another sink.
     """
     heartbeat: Callable[[], object] = lambda: None
     """For the built-in sinks only. A function to call regularly during a long check."""
@@ -94,20 +97,28 @@ class Source(NamedTuple):
     files and call the sink's `_load_omissions()`.
     """
     inherited: bool = False
-    """For the built-in sinks only. Whether `uuid` or `name` is a former one. The sink can then have
-    records after `confirmed` that `sent()` does not list, such as those sent after a backup."""
+    """For the built-in sinks only. Whether the queue has stopped using this `uuid` or `name`.
+
+    If so, the sink can have records after `confirmed` that `sent()` does not list. For example,
+    this queue was restored from a backup, and the original queue kept sending after the backup.
+    """
     annotate: Callable[[Callable[[str], str]], object] = lambda change: None
     """For the built-in sinks only. A function that replaces the saved `notes` with `change(notes)`
     at once, so that evidence survives a check that does not complete."""
     write_off: Callable[[int], bool] = lambda records: False
-    """For the built-in sinks only. A function that counts up to this many records as lost because
-    they were removed unread. It returns False if the sink must refuse to continue instead."""
+    """For the built-in sinks only. A function that reports records that were removed unread.
+
+    Its argument is an upper bound on their number. It returns True if the forwarder will count them
+    as lost. With `strict`, it returns False, and the sink must refuse to continue.
+    """
     read_body: Callable[[Offset], bytes | None] = lambda offset: None
     """For the built-in sinks only. A function that returns the body of a record that may have been
     sent, or None if the queue's files no longer have it. It can read a whole segment."""
     sent_until: int = 1 << 64
-    """For the built-in sinks only. No item with a higher sequence number was sent before this
-    connection, to any destination."""
+    """For the built-in sinks only. An upper bound on the sequence numbers sent so far.
+
+    It covers everything that was sent to any destination before this connection was opened.
+    """
     new_epoch: bool = False
     """For the built-in sinks only. Whether the queue's epoch is later than that of `confirmed`, as
     it is after a reboot or a rollback of the queue's disk."""

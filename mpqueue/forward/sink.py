@@ -71,10 +71,10 @@ _CLIENTS = {"nats": "nats", "postgres": "psycopg", "redis": "redis"}
 class SinkError(MpqueueError):
     """The base class of sink errors."""
 
-    # A function that marks a receipt (the sink's saved data for detecting a loss) as untrusted. A
-    # sink sets it if a server setting may have discarded confirmed records, and the forwarder
-    # applies it to each saved receipt. The next connection then treats missing records as possibly
-    # lost, even if the operator has corrected the setting in the meantime.
+    # A sink sets this function if a server setting may have discarded confirmed records. The
+    # forwarder passes each saved receipt (the sink's data for detecting a loss) through the
+    # function, which marks the receipt as untrusted. The next connection therefore treats missing
+    # records as possibly lost, even if the operator has corrected the setting in the meantime.
     _distrust: Callable[[int], int] | None = None
     # A function that adds this error's reason to the JSON text that the forwarder saves for the
     # sink, so that the next run can show the same reason.
@@ -82,7 +82,7 @@ class SinkError(MpqueueError):
     # The sink offset, if it is known despite the error, or (0, 0) if the sink has no records. For
     # SinkChanged, it is the offset on the new primary.
     _kept: Offset | None = None
-    # The problem for which this error requires --acked, if any.
+    # If the operator must pass --acked to get past this error, a description of the problem.
     _problem = ""
 
     def _with_offset(self, offset: Offset | None) -> Self:
@@ -111,7 +111,7 @@ class SinkRefused(SinkError):
 
 
 class LoginFailed(SinkRefused):
-    """The server rejected the credentials, which says nothing about the records that it has."""
+    """The server rejected the credentials. This does not mean that it has lost any records."""
 
 
 class SinkLost(SinkError):
@@ -127,8 +127,9 @@ class Sink(Protocol):
 
     A sink may define the following optional attributes.
 
-    `address` identifies the destination if `name` omits a part that distinguishes it from others.
-    It may contain secrets, because it is never shown and only its hash is saved.
+    `address` is a string that identifies the destination. Define it if two different destinations
+    can have the same `name`. It may contain secrets, because it is never shown and only its hash is
+    saved.
 
     The forwarder sets `prefetch` to a function that reserves the next batch. `write()` may call
     that function before it waits for the server.
@@ -159,8 +160,9 @@ class Sink(Protocol):
         """Read the offset of the last record that the sink has stored for this queue.
 
         This method must also check every property of the sink that can change while the connection
-        is open, such as its durability settings and its role. The forwarder calls it after
-        `open()`, at regular intervals, and before it reports success.
+        is open, such as the server's durability settings and whether it is still the primary. The
+        forwarder calls the method after `open()`, at regular intervals, and before it reports
+        success.
 
         Returns:
             The offset, or None if the sink has no offset for this queue.

@@ -78,7 +78,9 @@ def servers(url: str) -> list[SplitResult]:
             raise ValueError("the URL's list of hosts has an empty entry; remove the extra comma")
         try:
             valid = parts.port != 0
-        except ValueError:  # If the host was omitted, the message contains the password.
+        except ValueError:
+            # Hide urllib's message, which quotes the port. In SCHEME://USER:PASSWORD without a
+            # host, the apparent port is the password.
             valid = False
         if not valid:
             raise ValueError("a port in the URL is invalid; use a number from 1 to 65535")

@@ -65,7 +65,10 @@ class Watchdog:
             self._deadline = math.inf
 
     def limit_request(self, began: float) -> None:
-        """Stop restarting the block's timeout if the request sent at `began` is overdue."""
+        """If the request sent at time `began` is overdue, stop extending the timeout for new data.
+
+        Otherwise, a server that keeps sending notices but no result would never time out.
+        """
         if time.monotonic() - began > self._extension_s:
             self._extension_s = 0
 

@@ -25,12 +25,13 @@ I6  An inbox that cannot create or fully use the table stops using both the rows
     applies while the inbox cannot read the file of copies.
 I7  A backup of the queue includes the copies. The restored queue checks the counters that it has
     inherited, but advances only its own, because the original queue may still be in use.
-I8  I2 holds only for the queue's current copies. After the file was deleted or the queue was rolled
-    back, a backup may have a newer copy, and advancing the row would hide a loss from that backup.
-    A counter without a copy from the current epoch therefore continues in a new row, called a
-    *branch*. The old row is kept unchanged, and a copy is compared with the row of its own branch.
-I9  A check replaces a missing copy with the counter's row. Deleting the file therefore accepts only
-    the losses that occur before the next check.
+I8  A backup of the queue can have a newer copy than the queue itself, if the queue was rolled back
+    or its file of copies was deleted. The queue would then advance a row that has lost commits, and
+    a queue restored from that backup could no longer detect the loss. To prevent this, a counter
+    that has no copy from the current epoch continues in a new row, called a *branch*. The old row
+    is kept unchanged, and each copy is compared with the row of its own branch.
+I9  The operator accepts a loss by deleting the file of copies. The next check recreates the copies
+    from the rows, so any loss after that check is detected again.
 """
 
 from __future__ import annotations
@@ -69,15 +70,16 @@ _PRIVILEGES = ("SELECT", "INSERT", "UPDATE", "DELETE")
 # The owner of each counter that a transaction is using, by counter ID. Other processes need not be
 # excluded, because a queue has only one consumer.
 _owners: dict[str, object] = {}
-# The IDs of the counters whose last copy could not be written. They begin no branch, because each
-# transaction would then add a row.
+# The IDs of the counters whose last copy could not be written. These counters keep their row
+# instead of starting a new one (I8). Otherwise, every transaction would add a row for as long as
+# the file is unwritable.
 _uncopied: set[str] = set()
 # The database address and the name of each unusable counter table that was reported in a warning.
 _reported: set[tuple[str, str]] = set()
 
 
 class _Unusable(Exception):
-    """The current role does not have full access to the counter table."""
+    """The database user does not have full access to the counter table."""
 
 
 class _Counter(NamedTuple):
@@ -221,7 +223,9 @@ class CommitCounters:
                 break
         try:
             copies, unreadable = self._read_copies()
-            if self._names[0] in unreadable:  # The file may prove a loss (I6).
+            # If the file of copies is unreadable, commit without advancing a counter. Advancing it
+            # could hide a loss that the file would reveal later (I6).
+            if self._names[0] in unreadable:
                 with self._database.transaction(before_commit):
                     yield
                 return
@@ -300,9 +304,9 @@ class CommitCounters:
         )
         for permitted, filtered in (found := self._database.read(sql, [self._table])):
             if filtered:
-                raise _Unusable("row-level security applies to the role")
+                raise _Unusable("row-level security applies to the database user")
             if not permitted:
-                raise _Unusable("the role lacks a privilege")
+                raise _Unusable("the database user lacks a privilege")
         return bool(found)
 
     @contextlib.contextmanager
@@ -341,7 +345,7 @@ class CommitCounters:
     def _begin_branch(
         self, counter_id: str, last: _Counter, items: int, copies: dict[str, _Counter]
     ) -> _Counter:
-        """Like `_advance()`, but only verify the current row, and store the sum in a new one."""
+        """Like `_advance()`, but insert the new value as a new row and keep the old row (I8)."""
         if counter_id in copies:
             last = self._advance(counter_id, last, 0, copies)
         new = last.advanced(items)._replace(branch=f"@{os.urandom(8).hex()}", epoch=self._epoch)

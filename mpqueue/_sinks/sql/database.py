@@ -137,7 +137,7 @@ class Database(Protocol):
         """Try to exclude other relays of an outbox for one batch, and yield True on success."""
 
     def settings(self) -> tuple[dict[str, str], str]:
-        """Return the durability settings and a description of their weakness ("" if none)."""
+        """Return the durability settings, and why they can lose a commit ("" if they cannot)."""
 
     def address(self) -> str:
         """Return text that distinguishes this database from others that are in use."""
@@ -188,11 +188,11 @@ def require_durable(database: Database, allow_weak: bool) -> bool:
 
 
 def sync_visible_commits(database: Database) -> None:
-    """Make the last commit of a killed process durable. Call this after reading its rows.
+    """Make the rows that were just read durable, in case their writer was killed mid-commit.
 
-    SQLite can recover a commit that was written but never synced. PostgreSQL makes a durable commit
-    visible only after syncing it. The database file itself must not be opened here, because closing
-    it would release SQLite's locks.
+    SQLite can show the rows of a commit that was written but never synced. PostgreSQL needs no
+    action, because it syncs a durable commit before making it visible. The database file itself
+    must not be opened here, because closing it would release SQLite's locks.
     """
     if database.kind == "sqlite" and (file := database.address()):
         for path in f"{file}-wal", f"{file}-journal", os.path.dirname(file):
@@ -218,7 +218,7 @@ def _fetch_all(cursor: sqlite3.Cursor, sql: str, arguments: Sequence[object]) ->
 
 
 def text(value: Any) -> str:
-    """Decode a text column, which is bytes under a text_factory or the SQL_ASCII encoding."""
+    """Return a text value as str. It can be bytes if text_factory or SQL_ASCII is in use."""
     return value.decode() if isinstance(value, bytes) else str(value)
 
 

@@ -2,8 +2,8 @@
 
 from mpqueue._sinks.sql.database import Database
 
-# Earlier versions do not report the setting that `Postgres.track_insert()` depends on. An item
-# could then be acked before its outbox rows are committed.
+# Older PostgreSQL servers do not report the setting that `Postgres.track_insert()` depends on. An
+# item could then be acked before its outbox rows are committed.
 _POSTGRES_MIN = 14
 
 # Queries for the watched tables that lack a trigger. The parameter is the name of the outbox table.
@@ -33,7 +33,7 @@ INCOMPLETE = {
 }
 
 # This query returns a row if PostgreSQL's row-level security may hide outbox rows from the current
-# role. It returns none if the policies allow reading every row.
+# database user. It returns none if the policies allow reading every row.
 HIDDEN = """
     SELECT 1 FROM to_regclass(?) AS outbox WHERE row_security_active(outbox) AND (
         SELECT bool_or(polpermissive AND allows_all) AND bool_and(polpermissive OR allows_all)

@@ -154,10 +154,11 @@ def order_guard(database: Database, table: str, key: list[str], prefix: str, eve
     else:
         equal = same(list(columns), "NEW", " COLLATE BINARY")
         changed = f"NOT EXISTS (SELECT 1 {source} {same(key, 'NEW')} AND {equal})"
-    # Abort only if a trigger, and not a foreign key action, may have changed the row. Newer
-    # triggers are looked up below, but TEMP triggers cannot be listed from inside a trigger. A TEMP
-    # trigger is therefore assumed whenever a foreign key action is impossible. The SQL condition
-    # `no_action` tests for that: such an action requires a delete or a change to a unique key.
+    # The row may have been changed by another trigger, which is an error, or by a foreign key
+    # action such as ON UPDATE CASCADE, which is allowed. A trigger is blamed in two cases. Either
+    # the table has a newer trigger (`newer`), or no foreign key action can have run, because the
+    # statement neither deleted the row nor changed a unique key (`no_action`). The second case
+    # catches TEMP triggers, which cannot be listed from inside a trigger.
     no_action = "1" if event == "insert" else "0"
     if event == "update":
         unique = database.read(

@@ -1,8 +1,8 @@
 """Send several statements, including one COPY, to PostgreSQL as one request and one transaction.
 
 psycopg requires COPY to be a separate request, so the transaction would take four round trips.
-Using libpq directly takes two, and the caller can work during both. The caller must enforce a
-timeout with `mpqueue.forward.watchdog`.
+Using libpq directly takes two, and the caller can do other work while it waits for either reply.
+The caller must enforce a timeout with `mpqueue.forward.watchdog`.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Copy:
         self._flush()
 
     def run(self, data: bytes) -> None:
-        """Take all four steps, with `data` as the only chunk."""
+        """Wait until the server is ready, send `data`, end the COPY and wait for the commit."""
         self.wait_ready()
         self.write(data)
         self.end()

@@ -1,8 +1,8 @@
 """Recognize errors that report corruption, and detect that a file of mpq_message was truncated.
 
-The file's size is no evidence, because VACUUM also shortens the file after readers have deleted
-rows. However, VACUUM removes the index entries first. An entry that points past the end of the file
-therefore proves corruption, and PostgreSQL reports it if an index scan follows that entry.
+A shorter file does not prove corruption, because VACUUM also shortens the file after readers have
+deleted rows. However, VACUUM removes the index entries first. An entry that points past the end of
+the file therefore proves corruption, and PostgreSQL reports it if an index scan follows that entry.
 """
 
 from __future__ import annotations
@@ -15,17 +15,20 @@ from psycopg import errors
 
 from mpqueue._model.offset import Offset
 
-# VACUUM FULL replaces the free space map, from which older servers keep choosing a missing page.
+# The message recommends VACUUM FULL because it rebuilds the free space map. With the old map, older
+# versions of PostgreSQL keep trying to insert rows into a page that no longer exists.
 CORRUPT = (
     "the database is corrupt, so unread rows may have been lost. Repair it (after a truncated "
     "file, run REINDEX TABLE, delete any unreadable rows and run VACUUM FULL), and then pass "
     "--acked resend"
 )
 # Force an ordinary index scan, because the other kinds of scan ignore missing pages. Also turn off
-# JIT compilation, which the very high cost estimate of a disabled kind of scan would trigger.
+# JIT compilation. PostgreSQL gives a disabled kind of scan a very high cost estimate, and would
+# waste time compiling any query that still needs such a scan.
 _DISABLED = "enable_seqscan", "enable_bitmapscan", "enable_indexonlyscan", "jit"
 FORCE_INDEX_SCAN = "; ".join(f"SET LOCAL {setting} = off" for setting in _DISABLED)
-# Payloads above about 2 kB are stored in a separate TOAST file. The upper limit keeps checks fast.
+# Payloads above about 2 kB are stored in a separate TOAST file. The check reads one of them, but
+# skips those above 64 MiB to stay fast.
 _IS_TOASTED = "pg_column_size(payload) > 2032 AND octet_length(payload) <= 64 << 20"
 _MAY_READ_PAYLOADS = "has_column_privilege('mpq_message', 'payload', 'SELECT')"
 _RECENT_ITEMS = 1000
@@ -33,7 +36,9 @@ _RECENT_ITEMS = 1000
 
 def is_corruption(error: errors.Error) -> bool:
     """Return whether the server has found a corrupt or missing file of a table or an index."""
-    # The last two SQLSTATEs have other causes too. PostgreSQL 12 uses XX000 for missing TOAST data.
+    # XX001 and XX002 always mean corruption. 58P01 (missing file) and XX000 (internal error) count
+    # only if the server's storage code raised them. PostgreSQL 12 uses XX000 for missing TOAST
+    # data.
     return error.sqlstate in ("XX001", "XX002") or (error.sqlstate, error.diag.source_file) in (
         ("58P01", "md.c"),
         ("XX000", "tuptoaster.c"),

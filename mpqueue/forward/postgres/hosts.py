@@ -1,8 +1,8 @@
 """Check the replication of a PostgreSQL cluster, and detect that it has two primaries.
 
 A former primary that was not stopped, or that has restarted, accepts writes that are discarded when
-it rejoins. A higher timeline does not show which server will be kept, because a standby can be
-promoted by mistake. The sink therefore waits until only one of them accepts writes.
+it rejoins. The sink cannot simply choose the most recently promoted server, because a standby can
+be promoted by mistake. It therefore waits until only one server accepts writes.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from mpqueue.forward.background import Peers
 from mpqueue.forward.sink import SinkChanged
 from mpqueue.forward.watchdog import Watchdog
 
-# A login costs more than a batch, so checks reuse their session to a standby. The session expires
-# after this time, because the host name may have come to refer to another server.
+# Logging in takes longer than writing a batch, so checks reuse their session to a standby. The
+# session expires after this time, because the host name may have come to refer to another server.
 _KEEP_SESSION_S = 4.0
 # The processes that serve replication clients other than standbys: logical subscribers, base
 # backups, and archivers such as pg_receivewal, which store the write-ahead log but never replay it.

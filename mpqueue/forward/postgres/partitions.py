@@ -126,8 +126,8 @@ def compare_partitions(
         )
     if replaced or (drained and not dropped):
         highest = dropped = 0
-    # Unless `highest` was just reset, keep it even if its partition was dropped. An older table
-    # that is attached later could otherwise be mistaken for a new one.
+    # A partition counts as new if its OID is above `highest`. Do not lower that value just because
+    # the newest partition was dropped, or an older table that is attached later could count as new.
     packed = _SUMMARY.pack(max([highest, *hashes]), dropped, *_sums(hashes))
     return int.from_bytes(packed), replaced
 

@@ -16,7 +16,8 @@ class Statements:
     def __init__(self, session: Any, enabled: bool) -> None:
         self._session = session
         self._names: dict[bytes, bytes] = {}
-        # At login, a pooler reports a process ID of its own choice instead of the server's.
+        # Detect a connection pooler. The process ID that it reports at login is made up, and so
+        # differs from pg_backend_pid().
         query = f"SELECT WHERE pg_backend_pid() = {session.info.backend_pid}"
         self._enabled = enabled and bool(session.execute(query).rowcount)
 

@@ -21,13 +21,15 @@ from mpqueue.pipeline import ONCE_ID
 _PAGE = 20_000
 _PAGE_BYTES = 16 << 20
 _OFFSETS = (
-    # Concatenation makes the server read each value. A key alone could come from a stale index, and
-    # a length alone from a pointer into a corrupt TOAST file.
+    # Appending '' forces the server to read each whole value, which proves that it is readable.
+    # Otherwise, the server could take the keys from a stale index, and the lengths from the row
+    # without opening the possibly corrupt TOAST file that stores large values.
     "SELECT epoch, seq, octet_length(payload || ''), octet_length(headers::text || '') FROM "
     "(SELECT epoch, seq, payload, headers, sum(octet_length(payload)) OVER "
     "(ORDER BY epoch, seq ROWS UNBOUNDED PRECEDING) AS total FROM mpq_message "
     "WHERE queue = %s AND (epoch, seq) > (%s, %s) AND payload IS NOT NULL "
-    # A column that was recreated has lost its values, and has a higher number.
+    # Return no rows if headers or payload was dropped and added again, which erases its values.
+    # Such a column has a number (attnum) above the original 4 or 5.
     "AND (SELECT max(attnum) <= 5 FROM pg_attribute "
     "WHERE attrelid = 'mpq_message'::regclass AND attname IN ('headers', 'payload')) "
     "ORDER BY epoch, seq LIMIT %s) AS page "
@@ -41,7 +43,8 @@ def offsets(
     session: Any, queue: UUID, watchdog: Watchdog, heartbeat: Callable[[], object]
 ) -> Iterator[Offset]:
     """Yield the ascending offsets of a queue's rows, if the user is permitted to read them."""
-    # A restored table has no statistics, so the server would sort it for every page.
+    # Force the use of the index. A restored table has no planner statistics, so the server would
+    # otherwise sort the table again for each page of results.
     query, after = f"{FORCE_INDEX_SCAN}; {_OFFSETS}", (0, 0)
     with suppress(errors.InsufficientPrivilege):
         while True:
@@ -83,7 +86,8 @@ def compare(session: Any, queue: UUID, batch: Sequence[Record]) -> set[Offset]:
 
 
 def _lacks(text: str | bytes | None, headers: Mapping[str, str]) -> bool:
-    # A restored queue adds ONCE_ID to items that the original queue sent without it.
+    # Ignore the ONCE_ID header, because a queue that was restored from a backup adds it to items
+    # that the original queue sent without it.
     try:
         stored = json.loads(as_text(text)) if text else {}
         return any(stored[name] != value for name, value in headers.items() if name != ONCE_ID)

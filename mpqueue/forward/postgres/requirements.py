@@ -153,7 +153,8 @@ def check_access(session: Any, allow_weak: bool) -> None:
 def check_writable(session: Any) -> list[str]:
     """Raise if this user cannot write. Otherwise, describe the features that may reject a row.
 
-    No trial row is inserted, because a rollback does not undo every effect of a trigger or default.
+    The check does not insert a test row and roll it back, because a rollback does not undo every
+    effect of a trigger or default.
     """
     session.execute(
         "LOCK ONLY mpq_message IN ROW EXCLUSIVE MODE; "

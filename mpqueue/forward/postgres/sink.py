@@ -126,8 +126,8 @@ _MOVE = (
     "UPDATE mpq_source SET epoch = %b, next_seq = %b "
     f"WHERE epoch = %b AND next_seq = %b AND queue = %b AND name = %b AND {_SHOW_WARNINGS}"
 )
-# Terminates this queue's leftover transactions. Recent ones are spared, because a connection pooler
-# may just be handing their session to another client.
+# Terminates the sessions in which this queue has left a transaction open. A recent transaction is
+# spared, because it may belong to another client to which a pooler has just given the session.
 _END_ABANDONED = (
     "SELECT pg_blocking_pids(pid), wait_event = 'SyncRep', pg_terminate_backend(pid) "
     "FROM pg_stat_activity "
@@ -177,9 +177,8 @@ _IDENTITY = (
     "AND refobjid = 'mpq_message'::regclass AND classid = 'pg_type'::regclass AND deptype = 'i'))"
 )
 # Identifies the table, its files and the running server. Every write checks that this value is
-# unchanged. If the table was emptied, the write would otherwise hide the loss, because the next
-# check would find the queue's last row. A connection pooler can also switch to another server
-# between transactions.
+# unchanged. Otherwise, a write to a truncated table would add new rows and could hide the loss. The
+# server is included because a connection pooler can switch servers between transactions.
 _LOCATION = (
     "concat_ws(' ', 'mpq_message'::text::regclass::oid, %s, "
     "extract(epoch FROM pg_postmaster_start_time()))"
@@ -307,7 +306,8 @@ class PostgresTables:
             self._server, self._unverified = identify(self._session), []
             if self._checking:
                 self._unverified += requirements.check_writable(self._session)
-            # A primary forgets a disconnected standby unless the standby has a replication slot.
+            # A disconnected standby without a replication slot is invisible on the primary. Assume
+            # that one exists if the URL lists one or the previous connection found a failover risk.
             expects_standby = bool(self._hosts.standbys or self._rollback_risk)
             self._rollback_risk = find_rollback_risk(self._session, expects_standby)
             if not self._server.cluster:
@@ -389,7 +389,7 @@ class PostgresTables:
         """
         if self._plain or not (found := list(self._session.execute(_CONSTRAINTS, [partitions]))):
             return 0
-        # Select by the bounds, because the user may have no privileges on the partitions.
+        # Query the parent table, because the user may lack privileges on the partitions.
         bounds = " OR ".join(as_text(each) for (each,) in found)
         rows = f"mpq_message WHERE queue = '{self._queue}' AND seq <= {until} AND ({bounds})"
         query = f"SELECT count(*) FROM (SELECT FROM {rows} LIMIT {ROWS_LIMIT}) AS found"
@@ -432,10 +432,11 @@ class PostgresTables:
     def _limit_resend(
         self, verify: Callable[[Iterator[Offset]], Position], records: Iterator[Record]
     ) -> Position:
-        """Pass the offsets of the existing rows to `verify`, and resend only after its result.
+        """Return the position up to which the table's rows are intact and need no resend, or 0.
 
-        `records` yields the sent records that the queue still stores. The other rows are trusted
-        only if at least one of these records has a row and none differs from its row.
+        `verify` computes that position from the offsets of the rows. Its result is used only if the
+        rows match `records`, the sent records that the queue still stores: at least one of those
+        records must have a row, and none may differ from its row.
         """
         with self._errors(), suppress(SinkRefused):
             rows = readback.offsets(self._session, self._queue, self._watchdog, self._heartbeat)
@@ -469,7 +470,7 @@ class PostgresTables:
         with self._errors(), self._watchdog.limit():
             requirements.check_durability(self._session, self._options.allow_weak)
             requirements.check_tables(self._session, self._options.allow_weak)
-        # This server has just answered. If another primary is found now, both are running at once.
+        # This server has just answered, so finding another primary means that two are running.
         self._hosts.check_only_primary(self._server)
         with self._errors(), self._watchdog.limit():
             self._plain = bool(
@@ -511,7 +512,8 @@ class PostgresTables:
         self.receipt = after_write(self.receipt)
         stored: set[Offset] | None = None
         with self._errors():
-            # Do not rely on a unique violation, because `pg_restore -t` omits the primary key.
+            # Look for existing rows first. After `pg_restore -t`, no primary key rejects
+            # duplicates.
             if batch[0].offset <= self._newest_row:
                 stored = self._stored_offsets(batch) or None
             while True:
@@ -575,7 +577,7 @@ class PostgresTables:
         effect, but a pooler in statement mode refuses them.
         """
         text = psycopg.ClientCursor(self._session).mogrify(statement, values)
-        # Avoid mpq_message if possible, because its statement triggers may expect at least one row.
+        # Prefer mpq_source for the empty COPY, because a trigger on mpq_message may expect rows.
         copy = _COPY_SOURCE if self._session.execute(_SOURCE_ACCEPTS_COPY).rowcount else _COPY
         Copy(self._session.pgconn, b"%b%b; %b" % (_LOCK, text.encode(), copy)).run(_BEGIN + _END)
 
@@ -626,7 +628,7 @@ class PostgresTables:
                 requirements.check_tables(self._session, self._options.allow_weak)
                 raise WriteConflict(_MOVED) from error
             if error.sqlstate in (requirements.ROWS_CHANGED, requirements.ROWS_DISCARDED):
-                # No lock prevents a new table from shadowing the one that received the rows.
+                # The check may have read a new mpq_message that comes earlier in the search path.
                 (location,) = self._session.execute(f"SELECT {self._location_query()}").fetchone()
                 if as_text(location) != self._location.decode():
                     raise WriteConflict(_MOVED) from error

@@ -1,8 +1,8 @@
 """Detect the entries that another client has added to a queue's stream.
 
-An entry that is added with `XADD KEY *` receives the id of the queue's next item, so that item
-appears to be stored. To tell its own entries apart, the sink records the last id of each write in a
-second key.
+If another client adds an entry with `XADD KEY *`, Redis gives it the id that the queue's next item
+would get. That item would then appear to be stored, although it was never sent. To tell its own
+entries apart, the sink records the last id of each write in a second key.
 
 If that key is missing or does not match the stream, the writer of the newest entry is unknown. The
 sink then refuses to ack the queued item that has this entry's id. If the item is already acked, the

@@ -5,10 +5,10 @@ the group is assumed to have read the entries in between, unless a check shows t
 as XGROUP SETID moved it. Redis does not report where a group started, so a new group is assumed to
 have started at 0.
 
-An entry is *acked* once a check finds that a group has read it and that it is not pending. The ack
-remains valid if the group is moved, destroyed or rolled back. However, commands such as XGROUP
-DELCONSUMER also clear pending entries, and so look like acks. If an entry becomes pending again in
-the same group, that group's ack therefore no longer counts.
+An entry is *acked* once a check finds that a group has read it and that it is not pending. The sink
+remembers the ack even if the group is moved, destroyed or rolled back. However, commands such as
+XGROUP DELCONSUMER also clear pending entries, and so look like acks. If an entry becomes pending
+again in the same group, that group's ack therefore no longer counts.
 
 An entry is *uncertain* if it may have been acked at a time when no check could observe the ack. A
 removed entry is lost if some group has missed it and it is neither acked nor uncertain.
@@ -58,7 +58,7 @@ class Progress(NamedTuple):
 
     @property
     def start(self) -> int:
-        """The position from which the group has read without a gap."""
+        """The position after which the group has read every entry, up to its current position."""
         starts = (after for after, until in self.read if after < self.position <= until)
         return next(starts, self.position)
 
@@ -66,7 +66,8 @@ class Progress(NamedTuple):
         """Return the progress after another check of a stream that ends at `last`.
 
         `continuous` is false if a restart, failover or rollback may have happened since the last
-        check. Any of them can change the group's count and erase its pending entries.
+        check. Those events can change the group's count of read entries and clear its list of
+        pending entries.
         """
         position, used, counted = group
         if not used:
@@ -97,9 +98,9 @@ class History(NamedTuple):
     original: bool = False
     """Whether this is known to be the queue's first stream, and not one that a resend created."""
     postponed: int | None = None
-    """If the groups could not be listed, the sequence number after which removals are unchecked."""
+    """Set if XINFO GROUPS was denied. Removals after this sequence number still need a check."""
     unlisted: int | None = None
-    """If XPENDING was denied, the sequence number after which pending entries are unchecked."""
+    """Set if XPENDING was denied. Entries removed after this sequence number may lack an ack."""
 
     @property
     def acked(self) -> list[Range]:
@@ -146,9 +147,9 @@ class History(NamedTuple):
         history = self._replace(term=term, groups=now, former=former)
         if self.term == _ROLLED_BACK:  # The rollback explains why any groups are gone.
             return history
-        # A group that has disappeared may have acked more entries after the last check, and then
-        # handed over to a new group. Mark the entries from the old group's start to the highest
-        # start of any remaining group as possibly acked.
+        # A group that was destroyed may have acked more entries after the last check. Another group
+        # may have taken over where it stopped. Mark the entries as possibly acked from the old
+        # group's `start` up to the highest `start` of the remaining groups.
         handover = max((each.start for each in now.values()), default=0)
         uncertain = merge([*self.uncertain, *((each.start, handover) for each in gone)])
         return history._replace(uncertain=uncertain)
@@ -169,7 +170,8 @@ class History(NamedTuple):
         """Return the history with the findings of a check added.
 
         `acked` replaces the acks of the groups that it lists. The entries up to `trimmed` have been
-        removed from the stream, so only their newest ranges are kept, to limit the history's size.
+        removed from the stream, so the history saves space by keeping only the newest
+        `_REMOVED_MAX` ranges of such entries in each list.
         """
 
         def compact(*ranges: Range) -> list[Range]:

@@ -1,7 +1,7 @@
 """Store the list of a queue's lost and dead-lettered items in Redis.
 
-The list is the only entry of a second stream, so that the Redis user needs permission for no other
-commands.
+The list is stored as the only entry of a second stream. Any other data type would require the Redis
+user to have permission for additional commands.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ def load(client: Any, stream: str) -> str:
 def save(client: Any, stream: str, text: str) -> None:
     """Replace the list.
 
-    The entry has an explicit id, so that Redis rejects the request if the network delays it until
-    another connection has saved a newer list.
+    The entry gets an explicit id, one higher than the previous entry's. If the request is delayed
+    until another connection has saved a newer list, Redis rejects that id and keeps the newer list.
     """
     key = _KEY % stream
     try:

@@ -172,10 +172,11 @@ class Primary:
         return redis.Redis(connection_pool=pool, single_connection_client=True)
 
     def check_elected(self) -> None:
-        """Raise unless the sentinels still name the connected server.
+        """Raise unless the sentinels still report the connected server as the primary.
 
-        A primary that is cut off from the sentinels keeps accepting writes after they have replaced
-        it, and later discards them. A Redis Cluster node rejects such writes by itself.
+        A primary that is cut off from the sentinels keeps accepting writes after they have promoted
+        another server. Those writes are discarded when it rejoins as a replica. A Redis Cluster
+        node rejects such writes by itself.
         """
         if self.topology != "sentinel":
             return
@@ -209,7 +210,8 @@ class Primary:
             ranges = (each.split(b"-") for each in own[0].split()[6:] if b"[" not in each)
             if any(int(each[0]) <= slot <= int(each[-1]) for each in ranges):
                 return False
-            # ASKING and EXISTS would fail, because this node may consider the cluster down.
+            # List the slot's keys, because a node that considers the cluster down rejects EXISTS,
+            # even after ASKING.
             return key in run("CLUSTER", "GETKEYSINSLOT", slot, _SLOT_KEYS_MAX)
         finally:
             pool.disconnect()
@@ -233,7 +235,8 @@ class Primary:
             host, port = sentinel.execute_command("SENTINEL GET-MASTER-ADDR-BY-NAME", name)
         state, primary = masters[name], (os.fsdecode(host), int(port))
         is_up = group.check_master_state(state, name)
-        # An isolated sentinel cannot win the election, so it never leaves the state wait_start.
+        # Count a failover as under way only after this sentinel has been elected to lead it. A
+        # sentinel that is cut off from the others also starts failovers, but stays in wait_start.
         elected = state.get("failover-state", "wait_start") != "wait_start"
         planned = is_up and "failover_in_progress" in state["flags"]
         is_leaving = (elected or planned) and primary == (state["ip"], state["port"])
@@ -241,7 +244,7 @@ class Primary:
         return _View(list(masters), epoch, primary, is_up, is_leaving, replicas)
 
     def _ask_sentinels(self) -> Address:
-        """Ask all sentinels for the primary, and return the newest answer."""
+        """Ask all sentinels for the primary, and trust the one with the newest configuration."""
         name = self._master_name
         results = self._sentinels.ask(
             self._listed, lambda result: isinstance(result, _View) and name in result.names

@@ -50,8 +50,9 @@ class Receipt(NamedTuple):
     server: int = 0
     """A nonzero hash of the server's run ID if this stream replaced an incomplete one, or else 0.
 
-    A failover or restart can bring the incomplete stream back with the same counters, so the sink
-    uses the run ID to notice those events. See also OUTGROWN.
+    The replacement happens when the operator renames a stream that has lost entries, and the
+    forwarder resends the items. A failover or restart can bring the incomplete stream back with the
+    same counters. Both events change the run ID, so the sink can notice them. See also OUTGROWN.
     """
     removed: int = 0
     """The number of entries that were ever removed. It is saved modulo MODULUS, and is UNKNOWN in a
@@ -114,7 +115,8 @@ class Receipt(NamedTuple):
         """Return this receipt, or an empty one if it cannot describe the current stream.
 
         After a change of address, the receipt can come from a stream that began at a later item.
-        The current stream then has more entries than the receipt and the ledger can explain.
+        That case is recognized because the current stream's count of added entries is higher than
+        the receipt's count plus everything that can have been sent since.
         """
         most = max(0, now.seq - self.seq) - count_certain(sent(now.seq, self.seq))
         return Receipt() if self.added and now.added > self.added + most else self

@@ -14,14 +14,15 @@ def links(info: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def count(client: Any, info: dict[str, Any]) -> int:
-    """Return the number of connected replicas, or 1 if there may only be disconnected ones.
+    """Return the number of connected replicas. If it is 0 but one may be offline, return 1.
 
     A replication backlog without a connected replica suggests that a replica has disconnected.
     However, a backup with `redis-cli --rdb` or an atomic slot migration also leaves a backlog. The
     command statistics tell these apart, because only replicas use PSYNC.
     """
     found: int = info.get("connected_slaves") or info.get("repl_backlog_active", 0)
-    promoted = info.get("second_repl_offset") != -1  # The former primary is then a missing replica.
+    # If this server was promoted, count its former primary as a replica even while that is offline.
+    promoted = info.get("second_repl_offset") != -1
     if found and not promoted and not any(link["offset"] for link in links(info)):
         with suppress(ResponseError):
             commands = client.info("commandstats")

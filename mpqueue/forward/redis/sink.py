@@ -97,8 +97,8 @@ class RedisStream:
         self._server = 0  # A hash of the server's run ID, which changes at every restart.
         self._hides_skips = False  # Whether the server counts trimmed entries as read.
         self._term = 0  # A hash that changes at every restart and every promotion.
-        # For each stream, the `_term` of the last check and an upper bound on the number of entries
-        # that each consumer group had missed. See _deficit().
+        # Maps each stream to two results of its last check: the value of `_term`, and an upper
+        # bound on the entries that each consumer group had missed. See _deficit().
         self._deficits: dict[str, tuple[int, dict[str, int]]] = {}
         self._histories: dict[str, History] = {}
         self._stored_until: dict[bytes, int] = {}  # The cached results of _count_until().
@@ -132,8 +132,8 @@ class RedisStream:
             self._client = self._primary.connect(self._key)
             with suppress(errors.ResponseError):  # The name is optional, and may be denied.
                 self._client.client_setname(f"mpqueue-forward:{source.host}:{source.name}")
-            # Check the server's role before the test write, whose error would not explain that the
-            # role is wrong.
+            # Check that the server is a primary before the test write. A replica or sentinel would
+            # reject the write with a less helpful error.
             self._check_settings()
             self._primary.reached = True
             self._check_writable()
@@ -145,8 +145,8 @@ class RedisStream:
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
         last = self._check_stream()
-        # Ask the sentinels last. If the server was slow to answer, they may have replaced it during
-        # the check, and Redis would later discard the next batches.
+        # Ask the sentinels after the stream check, because they may promote another server while
+        # that check is running. Batches that are written to the old primary would be lost.
         self._primary.check_elected()
         self.unverified += self._primary.unverified
         return last
@@ -393,9 +393,9 @@ class RedisStream:
     def _check_inherited(self, stream: dict[str, Any], known: Receipt) -> None:
         """Raise SinkRefused if the stream of a former UUID or name may be an incomplete copy.
 
-        The original queue may have added entries after the backup. The restored queue's ledger does
-        not list those entries, so they could make up for missing ones in the stream's count of
-        added entries. They are therefore subtracted before the count is compared with the ledger.
+        The check compares the stream's count of added entries with the ledger. If this queue was
+        restored from a backup, the original queue may have added entries that the ledger does not
+        list. Those entries are subtracted from the count first, or they could mask missing ones.
         """
         now = counters(stream)
         if self._ledger_end is None or known.trimmed >= self._ledger_end:
@@ -408,8 +408,8 @@ class RedisStream:
 
         if now.seq <= end or not is_short(now.seq - end):
             return
-        # The test above assumed an entry for every sequence number after `end`, but the original
-        # queue may have skipped some numbers. Repeat it after counting the stored entries.
+        # is_short() was told that every sequence number after `end` has an entry, but the original
+        # queue may have skipped some numbers. Count the actual entries and test again.
         start = max(end, *removed_until(stream))
         later = start - end + self._count_after(start, last_id_of(stream))
         if is_short(later) and self._acked() != "skip":
@@ -479,7 +479,8 @@ class RedisStream:
                 listed = found[-1] if len(found) == _OBSERVED_MAX else last
             # Redis counts trimmed entries as read whenever it recomputes a group's count. That
             # happens at the group's first read, can happen after a restart or failover, and always
-            # happens in Redis 8 and Valkey 9.
+            # happens in Redis 8 and Valkey 9. In those cases, the group may not really have read
+            # the trimmed entries, so record them as only possibly acked.
             earlier = before.groups.get(name, Progress())
             shows_skips = before.term == self._term and not self._hides_skips
             trusted = trimmed if shows_skips else earlier.position
@@ -589,8 +590,9 @@ class RedisStream:
         most = min(stream["length"], self._source.count_possible(max(delivered, trimmed), last))
         ahead = self._sent(max(delivered, trimmed, deleted), last)
         least = stream["length"] if delivered <= trimmed else count_certain(ahead)
-        # Where the ledger is incomplete, count the entries instead. That is slow, so do it only if
-        # the group may have skipped entries, or if a restart has invalidated the saved deficit.
+        # If the ledger does not show exactly how many entries the group has left to read, count
+        # them using the stream. That is slow, so do it only if a trim has passed the group's last
+        # known position, or if a restart or failover has invalidated the saved deficit.
         overtaken = self._checked_position(group) < trimmed
         outdated = self._deficits[self._key][0] != self._term
         due = overtaken or (outdated and delivered - trimmed <= _RECOUNT_MAX)
@@ -605,7 +607,9 @@ class RedisStream:
         earlier = saved.get(group["name"].hex(), 0)
         if term != self._term:
             return most
-        if not changed:  # Do not save an increase, because this check has not examined its cause.
+        # If no entries were removed, this check did not look for losses. Do not save a higher
+        # value, because a later check detects a loss by the increase over the saved one.
+        if not changed:
             return min(most, earlier)
         # A group that was already past every removed entry cannot have missed any more.
         passed = self._checked_position(group) >= max(removed_until(stream))
@@ -639,8 +643,8 @@ class RedisStream:
         growth = self._deficit(stream, group)[0] - deficits.get(group["name"].hex(), 0)
         if growth <= 0 or not term or term != self._term:
             return Missed(0, 0, 0)
-        # A trim removes the oldest entries, and the group reads those first. The entries that it
-        # missed are therefore the newest `growth` of the removed ones.
+        # The group reads in order, so among the removed entries, it has read the older ones and
+        # missed the newer ones. Find the range that covers the newest `growth` removed entries.
         end, size = max(removed_until(stream)), self._source.count_possible
         width = bisect_left(range(end), growth, key=lambda width: size(end - width, end))
         return Missed(end - width, end, growth)
@@ -695,14 +699,15 @@ class RedisStream:
             if self._primary.topology not in ("sentinel", "cluster"):
                 text += "; forward to the primary, or use redis+sentinel:// to follow failovers"
             error = SinkChanged(text)
-            # Only a synchronized, read-only replica shows what its primary has.
+            # Use the replica's last ID as the new primary's, but only if the replica is connected
+            # to that primary and accepts no writes of its own.
             if info.get("master_link_status") == "up" and info.get("slave_read_only"):
                 with suppress(errors.ResponseError):
                     error._kept = _offset(last_id_of(self._client.xinfo_stream(self._key)))
             raise error
 
     def _check_settings(self) -> None:
-        """Check the server's role and its settings, and read its limit on the size of a body.
+        """Check that the server is a primary with safe settings, and read its body size limit.
 
         Unless `allow_weak` is set, raise SinkRefused if the server may evict the stream or is too
         old. Weak persistence causes only a warning.
@@ -725,7 +730,8 @@ class RedisStream:
         # A promotion sets master_replid2. Unlike master_replid, it is not changed by a backup.
         term = f"{info.get('run_id')} {info.get('master_replid2')}"
         self._term = _native.xxh64(term.encode()) if "run_id" in info else 0
-        # Earlier versions saved a hash of master_replid. An upgrade must not look like a failover.
+        # Earlier versions of mpqueue saved a hash of master_replid instead. Convert such a hash, so
+        # that an upgrade of mpqueue is not mistaken for a failover.
         former = _native.xxh64(f"{info.get('run_id')} {info.get('master_replid')}".encode())
         if self._deficits[self._key][0] == former:
             self._deficits[self._key] = self._term, self._deficits[self._key][1]
@@ -760,7 +766,7 @@ class RedisStream:
 
 @contextmanager
 def _if_permitted() -> Iterator[None]:
-    """Ignore the rejection of a command, unless the server rejects all commands for the moment."""
+    """Ignore an error reply, except BUSY, which is temporary and does not mean "forbidden"."""
     try:
         yield
     except errors.ResponseError as error:
