@@ -42,8 +42,8 @@ class Delays:
     def add_stored(self, seq: int, due_ns: int) -> None:
         """Delay an item until the Unix time `due_ns`."""
         before, now, after = time.monotonic(), time.time_ns() / 1e9, time.monotonic()
-        # Keep the previous clock offset unless the system time was set. Each measurement differs
-        # slightly, which could reorder items.
+        # Convert every due time with the same offset between the two clocks, unless the system time
+        # was set. Each measurement of the offset differs slightly, which could reorder items.
         if not now - after - _CLOCK_STEP_S <= self._offset <= now - before + _CLOCK_STEP_S:
             self._offset = now - after
         self.add(seq, due_ns / 1e9 - self._offset)

@@ -49,9 +49,10 @@ NEXT_DEAD = META + b"\5"
 """The store key for the next dead letter's sequence number, which prevents reuse of a number."""
 
 RETRY_TURN = META + b"\6"
-"""The store key that saves, across restarts, how long repeatedly failed items must wait.
+"""The store key that saves when the items that keep failing get their next turn.
 
-Its value is a sequence number. Unread items below that number are delivered first. See ready.py.
+Its value is a sequence number. After a restart, the consumer delivers the unread items below that
+number before it retries the failing ones. See ready.py.
 """
 
 TOTALS = META + b"\7"
@@ -150,14 +151,14 @@ def is_intact(value: object) -> bool:
     first, epoch, length = _HEAD.unpack_from(value)
     if first >= 1 << 63:
         return bool(first == xxh64(memoryview(value)[8:]) | 1 << 63)
-    # If corruption has cleared the highest bit of a checksum, the field that is read as the epoch
-    # holds zeros or a time in nanoseconds.
+    # The value appears to have format 1, but could be of format 2 with a corrupt checksum. In that
+    # case, `epoch` was read from the enqueue time or from zeroed bytes, and is out of range.
     return bool(0 < epoch < _EPOCH_LIMIT and _HEAD.size + length <= len(value))
 
 
 def unpack(value: bytes) -> Entry:
     """Parse a store value into an entry, or raise FormatError if it is corrupt."""
-    # Do not raise Corrupt, which tells the caller that the next call continues after the item.
+    # Corrupt would be the wrong exception, because it promises that the item has been skipped.
     if not is_intact(value):
         raise FormatError(
             "an item in the store has become corrupt; close the StoreQueue and open it again to "
@@ -238,8 +239,9 @@ def begin_epoch(store: Store) -> tuple[str, int, bool]:
     elif store.seek(b"") is not None:
         raise FormatError(f"{store!r}: contains data that is not a queue; use an empty store")
     epoch = max(before + 1, time.time_ns() // 1000)
-    # A durable commit also syncs the last commit of a killed process. Otherwise, a put could be
-    # dropped as the duplicate of an item that a power cut then removes.
+    # Commit durably, which also syncs any item that a killed process left unsynced. Otherwise, a
+    # repeated put could be dropped as a duplicate of that item, and a power cut could then lose the
+    # only copy.
     store.commit([(META, _META.pack(FORMAT, sealed, epoch, identity))], True)
     return identity.hex(), epoch, bool(sealed)
 

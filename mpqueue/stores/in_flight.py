@@ -48,7 +48,7 @@ BUSY_POLL_S = 0.001  # The polling interval while another thread loads or settle
 
 
 class InFlight(Generic[T]):
-    """The base of `Role`. None of its methods calls the store."""
+    """The in-memory part of the consumer's implementation. No method here calls the store."""
 
     def __init__(self, queue: stores.StoreQueue[T], consumer: stores.StoreConsumer[T]) -> None:
         self._consumer_ref = weakref.ref(consumer)
@@ -62,20 +62,23 @@ class InFlight(Generic[T]):
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._reported_reentry = False  # See StoreItem._report_reentry().
         self._returned = ReadyItems(queue._retry_turn)
-        # A Queue loads its retries when a consumer opens. To get the same order, read all repeated
-        # failures and postponed items (whose count is 0) before any item that was demoted.
+        # An earlier consumer may have left items that failed at least twice, or that were released
+        # with a delay (their count is 0). Read past the last of them before retrying any, so that
+        # all of them are sorted first. This gives the same delivery order as `mpqueue.Queue`.
         retries = (seq for seq, count in queue._counts.items() if count != 1)
         self._returned.let_others_go_first(max(retries, default=0) + 1)
         self._oldest_unread: tuple[int, int] | None = None  # See Role._find_unread().
         self._inherited_turn = queue._retry_turn  # See Role._inherit().
-        self._end_at_open = queue._written  # Later puts do not overtake inherited retries.
+        # Items that are put from now on do not overtake the retries that an earlier consumer left.
+        self._end_at_open = queue._written
         self._round_left = 0  # See _count_postponement().
         self._in_flight: dict[int, Delivery] = {}
         # The deliveries whose lease has expired. Each can still be acked until its item is
         # redelivered or moved, or rewind() is called. native/retry/lease.c has the same rule.
         self._expired: dict[int, Delivery] = {}
         # A duplicate put returns the seq of the put that stored the key, but a moved item has a new
-        # seq. For moved items that were delivered, these map each number to the other. Several
+        # seq. Once a moved item has been delivered, `_moved_to` maps its old seq to the new one,
+        # and `_moved_from` does the reverse. The values of `_moved_to` are sets, because several
         # items can have the same key after a redrive.
         self._moved_to: dict[int, set[int]] = {}
         self._moved_from: dict[int, int] = {}
@@ -107,7 +110,10 @@ class InFlight(Generic[T]):
         self._reserve_lock: Any = threading.RLock()
 
     def _close_if_dropped(self) -> None:
-        """Close the consumer if only settled items refer to it. The caller holds the lock."""
+        """Close the consumer if the application has dropped it and has settled all of its items.
+
+        The caller holds the lock.
+        """
         if not self.closed and self._consumer_ref() is None:
             self._check()
             unsettled = self._in_flight or any(each.received for each in self._expired.values())
@@ -127,7 +133,9 @@ class InFlight(Generic[T]):
         or whose lease has expired. The caller holds the lock.
         """
         if self.closed:
-            if self._auto_closed:  # The caller treats its item like any other settled item.
+            # The consumer closed itself because every item was settled. Do not raise, so that using
+            # one of those items behaves as it would with an open consumer.
+            if self._auto_closed:
                 return
             raise error(f"{self.queue.path}: this consumer was closed")
         if self._process != process_key():
@@ -427,7 +435,7 @@ class InFlight(Generic[T]):
         dead-lettered, unless it was already alone in flight.
 
         If the item has failed repeatedly, up to OTHERS_PER_FAILURE unread items are scheduled ahead
-        of all repeated failures. To make this item wait for them, call `_rank_retry()` too.
+        of the demoted items. This method does not demote the item itself; `_rank_retry()` does.
         """
         queue, count = self.queue, self._in_flight[seq].attempts
         self._returned.note_failure(seq)

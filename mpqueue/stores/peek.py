@@ -1,8 +1,9 @@
 """Peek at the items that follow a retry, without changing the delivery order.
 
-A peek normally advances the consumer's read position. However, an item that has been read goes
-before every retry that was demoted (see ready.py). The items that follow such a retry must
-therefore stay unread. native/consumer/peek.c has the same rule.
+A peek normally advances the consumer's read position, and adds the items that it passes to the
+ready list. There they would sort ahead of any demoted item (one that keeps failing; see ready.py).
+The items that are to be delivered after a demoted item are therefore read directly from the store,
+without advancing the read position. native/consumer/peek.c has the same rule.
 """
 
 from __future__ import annotations

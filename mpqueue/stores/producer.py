@@ -52,8 +52,9 @@ from mpqueue.stores.stats import Counters
 T = TypeVar("T", default=bytes)
 
 NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved)
-# A small put stops leaving space to a larger one if no space is freed for this many seconds. This
-# is less than PUT_WARN_SECONDS, so the small put proceeds before it would log a warning.
+# On a full queue, a small put waits behind an older, larger one. It stops waiting for that put if
+# no space is freed for this many seconds. This is less than PUT_WARN_SECONDS, so the small put
+# proceeds before it would log a warning.
 _NO_PROGRESS_S = 3.0
 
 
@@ -314,7 +315,11 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     def _prepare_keys(
         self, keys: Sequence[bytes | None]
     ) -> tuple[Sequence[bytes | None], list[bytes | None]]:
-        """Return the keys to store and their hashes. Refuse a retry with `key=item.key`."""
+        """Return the deduplication keys in their stored form, and their hashes.
+
+        Raise ValueError if the caller passed `key=item.key` for an item that it received from this
+        queue, and the put would be dropped as a duplicate of that item.
+        """
         cipher = self._cipher
         stored = keys if cipher is None else [key and cipher.encrypt_key(key) for key in keys]
         hashes = self._dedup.hashes(stored, self.path)

@@ -13,7 +13,7 @@ from mpqueue.stores.entry import ITEMS, KEYS, QUARANTINE, checksum, extension_of
 
 
 def quarantine(store: Store, corrupt: Mapping[bytes, object]) -> Corrupt:
-    """Move the given pairs out of the queue, and return the exception that reports them."""
+    """Move the corrupt items out of the queue, and return the exception that reports them."""
     deletions: list[Op] = []
     copies: list[Op] = []
     for key, value in corrupt.items():

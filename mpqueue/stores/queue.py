@@ -125,7 +125,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
                 f"{self.path}: another queue has this store open; use that queue or close it",
             )
         self.uuid, self.epoch, self._sealed = entries.begin_epoch(store)
-        # An exception would also make the remaining items inaccessible.
+        # Only warn about a corrupt index. Raising would make the intact items inaccessible too.
         if hasattr(store, "_index_is_intact") and not store._index_is_intact():
             warn(
                 "%s: the database's index is corrupt, so some items may never be delivered; keep "
@@ -300,7 +300,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         return None
 
     def _own_consumer(self) -> Role[T] | None:
-        """Return the role of the open consumer, or None.
+        """Return the `Role` object that implements the open consumer, or None.
 
         The queue refers to it weakly, so dropping the consumer allows another one to be opened.
         """
@@ -348,7 +348,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             return max(0, self._depth - in_flight - self._count_delayed())
 
     def _expire_leases(self) -> None:
-        """End the deliveries whose lease has expired, unless this thread is inside the queue."""
+        """End the deliveries whose lease has expired, unless this thread already holds the lock."""
         reentrant = self._state_lock._is_owned()  # type: ignore[attr-defined]
         with self._state_lock:
             role = self._own_consumer()

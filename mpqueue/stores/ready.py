@@ -4,33 +4,34 @@ The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). Th
 queue's state lock.
 
 Items are normally delivered in sequence order. An "unread" item is one that the consumer has not
-reached yet. A "repeated failure" is an item that has had at least two unsuccessful attempts. An
-attempt that ended in a crash of the consumer counts as unsuccessful. To "postpone" an item is to
-release it with a delay. An item that was postponed twice or more is treated as a repeated failure.
-An "inherited" item is a retry that an earlier consumer left in the queue. A "round" of retries ends
-when every retry that was ready at its start has been delivered.
+reached yet. A "failing" item is one that has had at least two unsuccessful attempts. An attempt
+that ended in a crash of the consumer counts as unsuccessful. To "postpone" an item is to release it
+with a delay. An item that was postponed twice or more is treated as a failing item. An "inherited"
+item is a retry that an earlier consumer left in the queue. A "round" of retries ends when every
+retry that was ready at its start has been delivered.
 
-The following rules let other items go before repeated failures. They do not apply in the
+The following rules let other items go before failing items. They do not apply in the
 dead-letter queue, or if the queue's `backoff` is empty or ends with a delay of 0.
 
-I1  Each of these events lets up to OTHERS_PER_FAILURE unread items go before all repeated failures:
+I1  Each of these events lets up to OTHERS_PER_FAILURE unread items go before all failing items:
     - An item fails for the second or a later time. For a crash, see I2 instead.
     - An item is postponed for the second or a later time. This counts only once per round.
-    - A new consumer reads a repeated failure that is due.
+    - A new consumer reads a failing item that is due.
     - A new consumer reads a postponed item that became due after the oldest unread item was put.
 I2  If the consumer crashed during an item's second or later attempt, all unread items that are
     already queued go before that item. With `max_attempts`, the item keeps its place instead.
-I3  Repeated failures do not starve each other: they are delivered in the order in which they became
+I3  Failing items do not starve each other: they are delivered in the order in which they became
     due. An inherited item may have no due time, as after a crash. Inherited items therefore form
     two groups. Items with a due time are sorted by that time, and items without one by their
     attempts, fewest first. Each consumer picks the first group at random.
-I4  A pass (one call of drain()) delivers repeated failures last, so an application that always
-    leaves its loop early would never reach them. They therefore become "overdue" once
+I4  A pass (one call of drain()) delivers failing items last, so an application that always leaves
+    its loop early would never reach them. To prevent that, failing items become "overdue" once
     OTHERS_PER_FAILURE items have overtaken them, and the next pass delivers them before any unread
     item. If the last item of a pass fails, the count of overtaking items restarts at 0.
 
-Two more kinds of items let others go first: those that the application keeps releasing, and
-"deferred" items, which may have crashed the consumer and await their retry (see isolation.py).
+Two more kinds of items let others go first. One is an item that the application keeps releasing.
+The other is a "deferred" item: it may have crashed the consumer, and has been placed behind all
+other ready items until its turn to be retried comes (see isolation.py).
 """
 
 from __future__ import annotations
@@ -54,9 +55,9 @@ class ReadyItems:
     the order is:
 
     - Ordinary items, which have rank 0.
-    - Items that were deferred until end_deferral() was called, which have rank 1.
-    - Repeated failures that an earlier consumer left, in two groups (I3).
-    - Other repeated failures.
+    - Items that may have caused a crash and whose turn has come (end_deferral()), with rank 1.
+    - Failing items that an earlier consumer left, in two groups (I3).
+    - Other failing items.
     - Deferred items, which may have caused a crash and are waiting for their turn.
     """
 
@@ -71,12 +72,12 @@ class ReadyItems:
         self._next_retry_rank = _FIRST_RETRY_RANK
         # drain() skips the retries that become due while it runs. Their ranks start at this value.
         self._pass_end = 0
-        # If the first unread item of the current pass has at least this sequence number, repeated
-        # failures are overdue and go first. If this is 0, they go last (I4).
+        # The current drain() delivers the failing items first if it starts reading at or beyond
+        # this sequence number. If the value is 0, it delivers them last (I4).
         self._pass_turn = 0
         self._next_pass_turn = inherited_turn
         self.shared_turn = inherited_turn
-        """The next consumer delivers unread items below this seq before repeated failures (I1).
+        """The next consumer delivers unread items below this seq before failing items (I1).
 
         The value is saved in the store. If it is 0, the next consumer chooses its own limit.
         """
@@ -153,23 +154,23 @@ class ReadyItems:
         return len(self._sorted) - self._find((_DEFERRED_RANK, 0))
 
     def end_deferral(self) -> None:
-        """Move the deferred items from the end of the order to just before repeated failures."""
+        """Move the deferred items from the end of the order to just before failing items."""
         for _ in range(self.count_deferred()):
             seq = self._sorted.pop()[1]
             self._ranks[seq] = 1
             self.add(seq)
 
     def pop_deferred(self) -> int | None:
-        """Remove and return the first deferred seq, or return None."""
+        """Remove and return the first seq that rank_deferred() has placed last, or return None."""
         count = self.count_deferred()
         return self._sorted.pop(-count)[1] if count else None
 
     def has_rank(self, seq: int) -> bool:
-        """Return whether an item was demoted or deferred since its last delivery."""
+        """Return whether an item was placed later in the order since its last delivery."""
         return seq in self._ranks
 
     def clear_rank(self, seq: int) -> None:
-        """Forget that an item was demoted or deferred."""
+        """Forget that an item was placed later in the delivery order."""
         self._ranks.pop(seq, None)
 
     def let_others_go_first(self, end: int) -> None:
@@ -198,14 +199,14 @@ class ReadyItems:
             self._next_pass_turn = read_seq + OTHERS_PER_FAILURE
 
     def end_pass(self) -> None:
-        """If the last item from drain() failed, make the repeated failures go last again (I4)."""
+        """If the last item from drain() failed, make the failing items go last again (I4)."""
         if self._pass_failed:
             self._next_pass_turn = self.shared_turn = 0
 
     def note_pass_delivery(self, seq: int, was_unread: bool) -> None:
         """Record that drain() has delivered an item.
 
-        Once it has delivered an unread item, repeated failures go last for the rest of that call.
+        After drain() delivers an unread item, failing items go last for the rest of that call.
         """
         self._pass_seq, self._pass_failed = seq, False
         if was_unread:
@@ -219,9 +220,9 @@ class ReadyItems:
         """Remove and return the next sequence number that drain() should deliver, or None.
 
         A pass is one call of drain(), and `seqs` is the range of sequence numbers that it has not
-        visited yet. Items that must let others go first, such as repeated failures, come at the end
-        of the pass unless they are overdue (I4). The pass skips deferred items, and repeated
-        failures that became ready after it began.
+        visited yet. Items that must let others go first, such as failing items, come at the end
+        of the pass unless they are overdue (I4). The pass skips deferred items, and failing items
+        that became ready after it began.
         """
         index = self._find((0, seqs.start))
         if index < len(self._sorted) and self._sorted[index] < (0, seqs.stop):

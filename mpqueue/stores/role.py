@@ -1,7 +1,8 @@
 """The state and operations that a StoreConsumer shares with its items.
 
-Items refer to the role instead of the StoreConsumer, so they do not keep that object alive. Once
-the application has dropped it and settled every item, the queue can open another consumer.
+A StoreConsumer is a thin wrapper around a `Role` object. Items refer only to the `Role`, so they do
+not keep the StoreConsumer alive. The queue can therefore detect that the application has dropped
+the StoreConsumer, and allows a new one as soon as every item is settled.
 
 This module reserves items, and settle.py settles them.
 """
@@ -121,7 +122,10 @@ class Role(SettleMixin[T], Generic[T]):
         return True
 
     def _check_sealed(self, ignored: int = 0) -> None:
-        """Raise Sealed if delivery has ended, apart from `ignored` items. The lock is held."""
+        """Raise Sealed if the queue is sealed or shut down and has only `ignored` items left.
+
+        After an immediate shutdown, raise even if more items remain. The caller holds the lock.
+        """
         queue = self.queue
         drained = queue._depth == ignored
         if queue._immediate_shutdown or (queue._is_shutdown and drained):
@@ -405,7 +409,8 @@ class Role(SettleMixin[T], Generic[T]):
             if to_blame:
                 self._sole_seq = item.seq
             if item.attempts > 2:
-                # This item has failed twice, so the wait of such items behind unread ones is over.
+                # An item that has failed twice is being retried, so such items have now had their
+                # turn. Clear the saved sequence number that they were waiting for.
                 self._returned.shared_turn = 0
         self._unstored.difference_update(seqs)  # close() no longer has to store these counts.
         return attempts.writes(self.queue, seqs) + self._turn_writes()
@@ -433,7 +438,8 @@ class Role(SettleMixin[T], Generic[T]):
                 return 0.0
             expiry = self._next_expiry()
             if expiry == math.inf and self.queue.lease_timeout is not None:
-                # A lease leaves the heap if it ends while its item's outcome is being committed.
+                # Check the items in flight too. If a lease ends while its item's ack or nack is
+                # being committed, the lease is dropped from the heap but the item stays in flight.
                 leases = (delivery.due for delivery in self._in_flight.values() if delivery.due)
                 expiry = next(leases, math.inf)
             delay = max(0.0, min(self.queue._delays.next_due(), expiry) - time.monotonic())
@@ -444,7 +450,7 @@ class Role(SettleMixin[T], Generic[T]):
 
     @defer_signals()
     def skip_to(self, seq: int) -> None:
-        """Leave the unread items below `seq` to the next consumer."""
+        """Skip the unread items below `seq`. They stay queued for the next consumer."""
         with self._lock:
             self._lowest_skipped = min(self._lowest_skipped, self._read_seq)
             self._read_seq = max(self._read_seq, seq)

@@ -33,7 +33,8 @@ _TO_OPEN = 64 << 10  # The space for the -shm file and the first pages of a new 
 # offset, length).
 _IN_USE_LOCKS = (("", 0x4000_0002, 510), ("-shm", 128, 1))
 # SQLite closes its files only when the last statement is freed. Free-threaded Python frees a cached
-# statement in the thread that created it, which would defeat session._close_in_isolation().
+# statement in the thread that created it, but session._close_in_isolation() needs the files to be
+# closed in its own thread. The statement cache is therefore disabled on such builds.
 _CACHED_STATEMENTS = 0 if "t" in sys.abiflags else 128
 
 

@@ -4,12 +4,15 @@ A database silently reverts to an earlier state if its write-ahead log or newest
 The queue therefore counts its commits and puts in the database, and copies the totals to a witness
 file. A database whose totals are below those in the file has lost commits.
 
-I1  Totals are copied only after they are durable in the database. The file can thus lag but never
-    lead, so a commit does not sync it, and ignores errors in writing it.
-I2  The file's checksum covers its inode number, which invalidates a copy. A copy of an open store
-    can contain a witness file that is newer than the database.
-I3  Each put writes the totals, even if it is not durable. If only the next flush wrote them, the
-    loss of that flush would look like the loss of the puts before it.
+I1  Totals are copied only after they are durable in the database. The file's totals can therefore
+    be lower than the database's, but never higher. An outdated file causes no false alarm, so a
+    commit does not sync the file, and ignores errors in writing it.
+I2  The file's checksum covers its inode number, so a copied witness file is ignored. If a store is
+    copied while it is open, the copied witness file can be newer than the copied database, and
+    would cause a false alarm.
+I3  Every put updates the totals in the database, even if its commit is not durable. Suppose that
+    only the next flush updated them. If the database lost just that flush, the earlier puts would
+    be reported as lost although they had survived.
 """
 
 from __future__ import annotations
@@ -74,7 +77,7 @@ class Witness:
             self._problem = error.strerror
 
     def check(self, store: Store, depth: int, dead_depth: int) -> int | None:
-        """Log a warning if commits are lost. Return the estimate of lost items then, or else None.
+        """If commits were lost, warn and return the estimated number of lost items, or else None.
 
         `depth` and `dead_depth` are the numbers of items and dead letters in the store.
         """
@@ -91,8 +94,8 @@ class Witness:
         if not intact:
             lost, behind = 0, False
         elif old.uuid == new.uuid:
-            # A lost put matters only if its item was still in the queue or had become a dead
-            # letter. The dead letters that precede the lost commits have survived.
+            # Losing a put loses nothing if its item was already acked. Limit the estimate to the
+            # items that were still queued, plus the dead letters that the lost commits added.
             dead = max(0, min(old.dead_puts - new.dead_puts, old.dead_depth))
             lost = max(0, min(old.puts - new.puts, old.depth + dead))
             behind = old.commits > new.commits
@@ -107,7 +110,8 @@ class Witness:
                 count(lost, "item", "were"),
             )
         with self._lock:
-            # If the old record reappeared after a power cut, it would lead the database (I1).
+            # Sync the file if its totals decrease. Otherwise, a power cut could bring back the
+            # higher totals, and the next open would report a loss again (I1).
             self._write(new, sync=old.commits > new.commits or old.puts > new.puts)
         return lost if lost or behind else None
 
@@ -124,7 +128,9 @@ class Witness:
         if self._record is None:
             with self._lock:
                 self._record = self._record or self._resume(store)
-        if not (durable or appended):  # Reserves and acks must not wait for a producer's flush.
+        # A reserve or an ack that is not durable leaves the totals unchanged. It therefore does not
+        # need `_totals_lock`, which a producer may be holding during a flush.
+        if not (durable or appended):
             store.commit(ops, False)
             if growth or dead_growth:
                 self._update(growth, dead_growth, False)
@@ -144,7 +150,8 @@ class Witness:
             uuid, commits, puts, _, depth, dead_depth = self._record
             if durable:
                 commits, puts, _ = self._totals
-            # I1 does not apply to `dead_puts`, which like the depths only limits the estimate.
+            # Copy `dead_puts` even if it is not durable (an exception to I1). Like the depths, it
+            # only caps the estimate of lost items, and cannot signal a loss by itself.
             self._record = _Record(
                 uuid, commits, puts, self._totals[2], depth + growth, dead_depth + dead_growth
             )
@@ -155,7 +162,7 @@ class Witness:
         """Close the file."""
         with self._lock:
             # The user may restore a backup over a closed store. Clear the number of commits, so
-            # that this is reported only if it discards items.
+            # that such a restore causes a warning only if it discards items.
             if self._record:
                 self._write(self._record._replace(commits=0))
             if self._file:
