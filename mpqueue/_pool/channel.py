@@ -144,7 +144,7 @@ class WorkerEnd:
             os.write(descriptor, self.delimiter)
 
     def die_with_supervisor(self) -> None:
-        """Start a session, and make the kernel kill its first group when the supervisor dies.
+        """Start a session, and have the kernel kill this process group when the supervisor dies.
 
         The trigger is the closing of the pipe `lifeline`, whose write end only the supervisor has.
 

@@ -247,7 +247,10 @@ def _result_or_error(get: Callable[[], object]) -> object:
 
 
 async def _wait_without_tasks(result: object) -> object:
-    """Wait only for `result`. The puts of the tasks that it starts do not belong to a later job."""
+    """Wait for `result`, but not for the asyncio tasks that it starts.
+
+    begin_block() keeps the puts of those tasks from being mistaken for puts of a later job.
+    """
     uncommitted.begin_block()
     return await _wait(result)
 

@@ -5,8 +5,10 @@ discarded SQLAlchemy session holds its locks until it is garbage collected. A se
 connection that jobs share refuses all work after a disconnect or an aborted transaction.
 
 The worker cannot safely roll back a connection, which may belong to another thread or event loop.
-The pool replaces the worker instead, but only after a connection has refused a later job. Many
-handlers reconnect by themselves, and a new worker may be unable to start during an outage.
+The pool replaces the worker instead. It does not do so at the first database error, but only when a
+later job finds the connection unusable. Replacing the worker earlier would often be needless,
+because many handlers reconnect by themselves. It would also be risky, because a new worker may be
+unable to start during an outage.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ _CLOSED = (
     "cursor already closed",
 )
 
-_kept_sessions: weakref.WeakSet[Any] = weakref.WeakSet()  # These have survived a collection.
+# The sessions that were still open after gc.collect(), and so are presumably shared by jobs.
+_kept_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def was_unusable(error: BaseException) -> bool:
@@ -60,11 +63,11 @@ def _first_database_error(error: BaseException | None, seen: set[int]) -> object
 
 
 def free_discarded_sessions() -> None:
-    """Free the SQLAlchemy sessions that a failed job has discarded in a transaction.
+    """Free the SQLAlchemy sessions that a failed job has dropped with a transaction still open.
 
-    Free the job's exception first, because its traceback can keep a session alive.
+    The caller must first drop the job's exception, because its traceback can keep a session alive.
     """
-    # A collection is slow, so do not repeat it for a session that jobs share.
+    # Garbage collection is slow, so skip it if every open session has survived an earlier one.
     if any(session not in _kept_sessions for session in _open_sessions()):
         gc.collect()
         _kept_sessions.update(_open_sessions())

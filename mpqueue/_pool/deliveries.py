@@ -1,7 +1,8 @@
 """Reserve items for a supervisor, and settle them by the outcome of their jobs.
 
 The queue stores attempt counts and retry delays, so they survive a crash of the supervisor. A
-delivery counts as an attempt only after begin(), so prefetching an item does not use up an attempt.
+delivery counts as an attempt only after begin(), so an item that is reserved but whose job never
+starts does not use up an attempt.
 
 The deliveries have no leases. The supervisor enforces its own timeout, and a lease could expire on
 a healthy job while the supervisor is suspended or overloaded.
@@ -83,12 +84,13 @@ class Deliveries:
         # The number of consecutive failures to dead-letter an item while no other job could run.
         self._idle_rejects = 0
         self._dead_before = consumer.queue.stats().dead_items
-        # A dead letter whose job fails stays in place, because it cannot be dead-lettered again.
+        # Whether the queue being consumed is itself a dead-letter queue. Its items cannot be
+        # dead-lettered again, so one that is rejected or runs out of attempts is left in the queue.
         self._in_place = _is_dead_letter_queue(os.path.realpath(consumer.queue.path))
         self.left_in_place = 0  # These items stay in flight until the consumer closes.
 
     def close(self) -> None:
-        """Complete the summary, make the acks durable and release the consumer role."""
+        """Complete the summary, make the acks durable and close the consumer."""
         self.release(self._output.abandon())
         with contextlib.suppress(MpqueueError):
             if self._summary.dead_lettered > self._moved():
@@ -161,7 +163,7 @@ class Deliveries:
         return [item for item in items if item not in rejected]
 
     def _stop_if_sealed(self) -> None:
-        """End the run if a sealed queue has only the dead letters that were left in place."""
+        """End the run if a sealed dead-letter queue has only the items that failed again."""
         queue = self.consumer.queue
         if self.left_in_place and queue.stats().sealed and len(queue) <= self.left_in_place:
             self._stop(None)
@@ -205,7 +207,7 @@ class Deliveries:
         else:
             self._ack(items)
 
-    def settle_deferred(self, signalled: bool) -> bool:
+    def ack_after_output(self, signalled: bool) -> bool:
         """Ack each job whose output has been delivered to stdout.
 
         Return True if other output is still waiting to be delivered. `signalled` is true if a

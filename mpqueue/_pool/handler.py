@@ -204,7 +204,9 @@ def _run_jobs(
             result = None
             stray_errors.collect_kept_tasks()
             report = _report(position, error)
-            # A worker's first failure always counts, so that no job can be retried forever.
+            # If an earlier job left the database connection unusable, retry this job in a new
+            # worker without counting an attempt. That does not apply to a worker's first failure.
+            # Otherwise, a job that breaks its own connection would be retried forever.
             if has_failed and connections.was_unusable(error):
                 report = Report("broken_connection", position)
             has_failed = True

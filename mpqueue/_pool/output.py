@@ -185,8 +185,10 @@ class OpenFiles:
                     raw = _layers(stream)[-1]
                     raw.write = functools.partial(_write_standard_stream, raw, unbuffered)
         original, recording = builtins.open, _RecordingOpen(self._record)
-        # Some modules, such as tarfile, keep their own reference to open(). Skip the others with
-        # has_value(), because a forked worker copies every page on which a reference count changes.
+        # Some modules, such as tarfile, keep their own reference to open(), so replace it there
+        # too. has_value() finds those modules without changing the reference counts of their
+        # globals. In a forked worker, each such change would force the kernel to copy a memory
+        # page.
         for name, module in list(sys.modules.items()):
             if name != "_io" and type(module) is ModuleType and has_value(vars(module), original):
                 names = [key for key, value in vars(module).copy().items() if value is original]

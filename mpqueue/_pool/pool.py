@@ -155,7 +155,7 @@ class WorkerPool(Generic[T]):
         count as an attempt. In a daemon thread, the pool shuts down when the program exits, as if
         stop() had been called.
 
-        All acks are durable on return, and the consumer role is released.
+        All acks are durable on return, and another consumer can open the queue.
 
         Args:
             until_empty: Also return when no item is ready, in flight or delayed.
@@ -168,7 +168,7 @@ class WorkerPool(Generic[T]):
                 first workers. A replacement worker is retried with a backoff instead, until the
                 pool has had no worker for about a minute.
             KeyMismatch: An item needs a newer encryption key. The item stays queued.
-            ConsumerBusy: Another consumer still held the role after `wait` seconds.
+            ConsumerBusy: The queue still had another consumer after `wait` seconds.
             MpqueueError: The queue failed, for example because the disk is full. Unfinished jobs
                 stay queued.
             OSError: A worker cannot write to stdout or to a file that stays open between jobs.

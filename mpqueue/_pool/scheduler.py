@@ -45,7 +45,8 @@ RECALL_SECONDS = 0.06
 BATCH_BYTES = 1 << 20
 QUIT_SECONDS = 5.0  # The time that a worker gets to exit, even if less of the grace period is left.
 LINGER_POLL_SECONDS = 0.05
-# A starting pool stops if this many workers in a row are killed in one slot before they are ready.
+# During startup, a worker that is killed before it is ready is replaced. The pool stops if that
+# happens this many times in a row to a worker and its replacements.
 KILLED_STARTS = 10
 # The seconds to wait after each consecutive failure to replace a worker. The last value repeats.
 START_DELAYS = (0, 1, 2, 4, 8, 16, 30)
@@ -93,8 +94,10 @@ class Scheduler(Supervisor):
         self._reaper: ProcessReaper | None = None
 
     def run(self) -> None:
-        # A frozen program, or one that embeds Python, has no interpreter to run the reaper. It
-        # relies on the lifelines alone.
+        # The reaper is a helper process that kills the workers' subprocesses if the supervisor
+        # dies. A frozen program, or one that embeds Python, has no interpreter to run it. In that
+        # case, only each worker's own process group is killed (see
+        # WorkerEnd.die_with_supervisor()).
         program = "" if getattr(sys, "frozen", False) else sys.executable or ""
         if "python" in os.path.basename(program) and os.access(program, os.X_OK):
             try:
@@ -156,7 +159,7 @@ class Scheduler(Supervisor):
                 idle.pop().send(items, ordered)
         return False
 
-    def release_prefetched(self) -> None:
+    def release_unstarted(self) -> None:
         for worker in self.busy():
             if not worker.recalled:
                 self._recall(worker)
@@ -361,8 +364,9 @@ class Scheduler(Supervisor):
         if details:
             error.add_note(details.rstrip())
         if not slot.has_started:
-            # A SIGKILL or SIGTERM may be unrelated to the application, unless it recurs, as it does
-            # when loading the application exhausts the memory.
+            # Stop the pool, unless the worker died from SIGKILL or SIGTERM, which may be unrelated
+            # to the application. Stop anyway if the kills recur, as they do when loading the
+            # application exhausts the memory.
             if not killed or slot.failures >= KILLED_STARTS:
                 self.stop(error)
             return
@@ -379,7 +383,7 @@ class Scheduler(Supervisor):
             self.monitor.report(text, details if slot.failures == 1 else "")
 
     def _usable_slots(self) -> int:
-        """Return the number of slots, except those that still fail after all START_DELAYS."""
+        """Return the pool's size, minus the workers that still fail to start after START_DELAYS."""
         return sum(slot.failures <= len(START_DELAYS) for slot in self._slots)
 
     def _queue_is_gone(self) -> bool:

@@ -1,8 +1,8 @@
-"""The event loop that holds the consumer role and supervises the processes that run jobs.
+"""The event loop that consumes the queue and supervises the processes that run jobs.
 
 The loop runs in one thread. It sleeps until a child process reports or exits, an item or a signal
 arrives, or a deadline passes. Subclasses decide how a job is passed to a child and how its outcome
-is read. This module handles timeouts, shutdown and waiting for the consumer role.
+is read. This module handles timeouts, shutdown and waiting for another consumer to exit.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ PollTarget = tuple[int, int, Callable[[], object]]  # A descriptor, poll events 
 _ROLE_POLL_S = 0.1
 _STALL_POLL_S = 0.5
 # How often to check whether output has been read. The kernel has no event for data leaving a pipe.
-_DEFERRED_POLL_S = 0.01
+_OUTPUT_POLL_S = 0.01
 _REAP_INTERVAL_S = 1.0
 _SLEEP_MAX_S = 86_400  # poll() rejects timeouts of more than about 24 days.
 
@@ -117,7 +117,7 @@ class Supervisor(ABC):
         """Return the descriptors that the loop must watch for the children."""
 
     @abstractmethod
-    def release_prefetched(self) -> None:
+    def release_unstarted(self) -> None:
         """Release the items whose jobs have not started."""
 
     @abstractmethod
@@ -125,10 +125,10 @@ class Supervisor(ABC):
         """End all children, and release any items that they still have."""
 
     def finish(self) -> None:  # noqa: B027
-        """Do any final work after the consumer role was released. Signals are still handled."""
+        """Do any final work after the consumer was closed. Signals are still handled."""
 
     def ready(self) -> bool:
-        """Return whether jobs can be started. The consumer role is not taken until they can."""
+        """Return whether jobs can be started. The consumer is not opened until they can."""
         return True
 
     def next_deadline(self) -> float:
@@ -158,7 +158,7 @@ class Supervisor(ABC):
     def _wait_for_last_output(self) -> None:
         # Children may have written more output while they were exiting.
         while self.has_role and self._awaits_output(time.monotonic()):
-            self.sleep(time.monotonic() + _DEFERRED_POLL_S)
+            self.sleep(time.monotonic() + _OUTPUT_POLL_S)
 
     def _release_role(self) -> None:
         if self.has_role:
@@ -173,13 +173,14 @@ class Supervisor(ABC):
         exhausted, wake_at = False, math.inf
         if not (self.has_role or self.stopping) and self.ready() and not self._take_role(now):
             wake_at = now + _ROLE_POLL_S
-        deferred = False
+        output_pending = False
         if self.has_role:
-            deferred = self._awaits_output(now)
+            output_pending = self._awaits_output(now)
             wake_at = self.monitor.update(self.summary)
             exhausted = not (self.stopping or self.output.full) and self.dispatch()
             if self.deliveries.left_in_place:
-                # Sealing the queue does not wake a consumer that has items in flight.
+                # Poll to notice if the queue is sealed. The dead letters that failed again stay in
+                # flight, and sealing does not wake a consumer that has items in flight.
                 wake_at = min(wake_at, now + _STALL_POLL_S)
         if not self._renice_children():
             wake_at = min(wake_at, now + linux.RENICE_INTERVAL_S)
@@ -188,8 +189,8 @@ class Supervisor(ABC):
             self.sessions = linux.reap_orphans(self.sessions | {each.pid for each in self.busy()})
         if self.sessions:
             wake_at = min(wake_at, self._reap_at)
-        if deferred:
-            wake_at = min(wake_at, now + _DEFERRED_POLL_S)
+        if output_pending:
+            wake_at = min(wake_at, now + _OUTPUT_POLL_S)
             if now >= self._stall_check_at and (exhausted or self.output.full) and not self.busy():
                 self._stall_check_at = now + _STALL_POLL_S
                 self._announce_stall()
@@ -203,7 +204,7 @@ class Supervisor(ABC):
         return True
 
     def _renice_children(self) -> bool:
-        """Pass on this process's nice value. Return False if the call must be repeated."""
+        """Give busy children this process's nice value. Return False if that must be retried."""
         for child in self.busy():
             child.reniced = child.reniced or linux.pass_on_niceness(child.pid)
             if not child.reniced:
@@ -250,7 +251,7 @@ class Supervisor(ABC):
 
     def _awaits_output(self, now: float) -> bool:
         """Ack the jobs whose output was delivered. Return whether to wait for the other output."""
-        if not self.deliveries.settle_deferred(self.shutdown.requested) or self.shutdown.immediate:
+        if not self.deliveries.ack_after_output(self.shutdown.requested) or self.shutdown.immediate:
             return False
         # The grace period does not apply to a run that ended because the queue was drained.
         if self.policy.grace is None or not (self.shutdown.requested or self.error):
@@ -335,10 +336,10 @@ class Supervisor(ABC):
 
     def _handle_shutdown(self) -> None:
         if self.stopping or self.shutdown.requested:
-            # Take back the prefetched jobs first, so that none starts after stop() has announced
-            # the shutdown.
+            # First take back the jobs that are reserved but have not started, so that none starts
+            # after stop() has announced the shutdown.
             if self.has_role:
-                self.release_prefetched()
+                self.release_unstarted()
             self.stop()
         if self.monitor.output_stalled() and self.policy.grace is None:
             self._grace_ends = 0.0

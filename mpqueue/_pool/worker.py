@@ -208,7 +208,8 @@ class Worker(Child):
     def signal(self, number: int) -> None:
         """Send a signal to the worker and its subprocesses.
 
-        The second signal reaches a worker that has not created its session yet.
+        The signal goes to the worker's session, and also directly to the worker in case it has not
+        created that session yet.
         """
         if not self._pid_was_reused():
             super().signal(number)
@@ -225,9 +226,10 @@ class Worker(Child):
         return self._exited
 
     def _pid_was_reused(self) -> bool:
-        """Return whether another process has the worker's PID, so that its session has ended.
+        """Return whether the worker's PID now belongs to an unrelated process.
 
-        A fork server can reap the worker long before a suspended supervisor notices the exit.
+        That can happen if a fork server reaps the worker while the supervisor is suspended. The
+        kernel reuses the PID only after every process in the worker's session has ended.
         """
         return self.has_exited() and linux.pid_was_reused(self.pid, self.start_time)
 

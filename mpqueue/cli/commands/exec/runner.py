@@ -155,7 +155,7 @@ class Runner(Supervisor):
         report_at = min(reports, default=math.inf) + _REPORT_AFTER_S
         return min(super().next_deadline(), report_at, self._resume_at)
 
-    def release_prefetched(self) -> None:
+    def release_unstarted(self) -> None:
         self._probe = None
         if remaining := self._search.end():
             self.deliveries.release(remaining)
@@ -179,7 +179,7 @@ class Runner(Supervisor):
             if command.stdout:
                 command.stdout.close()
             self.deliveries.release(command.items)
-        self.release_prefetched()
+        self.release_unstarted()
 
     # ---- starting commands
 
@@ -412,7 +412,7 @@ class Runner(Supervisor):
         if len(items) == 1:
             retried = self.deliveries.has_attempts_left(items[0])
             if retried and self._args.jobs == 1 and self.deliveries.strict_order:
-                self.release_prefetched()  # The rest of the batch must not overtake the retry.
+                self.release_unstarted()  # The rest of the batch must not overtake the retry.
             self.deliveries.fail(items[0], cause, _failure_reason(cause, tail))
             return
         self.summary.failed += 1
