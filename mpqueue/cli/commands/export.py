@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from select import PIPE_BUF
 from typing import BinaryIO
 
 from mpqueue._util.plural import count
@@ -30,7 +31,6 @@ mpqueue export jobs/dead > dead-letters.jsonl
 mpqueue export jobs --frame full | ssh host mpqueue import jobs --frame full
 """
 
-_CHUNK_BYTES = 1 << 16
 # _Writer withholds the last two bytes of its output until the export is complete. In a JSON line,
 # these bytes are the closing brace and the newline. An encoded item is longer than two bytes in
 # every format, so an interrupted export ends in the middle of an item.
@@ -48,19 +48,28 @@ class _Writer:
     def __init__(self, out: BinaryIO) -> None:
         self._out = out
         self._pending = bytearray()
-        # Do not buffer the first item. If the export were interrupted before any output, it would
-        # look like the complete export of an empty queue.
-        self._limit = 0
 
     def write(self, item: bytes) -> None:
+        # Do not buffer the first item. If the export were interrupted before any output, it would
+        # look like the complete export of an empty queue.
+        is_first = not self._pending
+        if len(self._pending) + len(item) > PIPE_BUF:
+            self._flush()
         self._pending += item
-        if len(self._pending) >= self._limit:
-            chunk, self._pending = self._pending, self._pending[-_WITHHELD_BYTES:]
-            self._out.write(memoryview(chunk)[:-_WITHHELD_BYTES])
+        if is_first:
+            self._flush()
+
+    def _flush(self) -> None:
+        chunk, self._pending = self._pending, self._pending[-_WITHHELD_BYTES:]
+        data = memoryview(chunk)[:-_WITHHELD_BYTES]
+        # A signal can cut a longer write to a pipe short at any byte. All boundaries between items
+        # are in the first PIPE_BUF bytes, which the kernel writes atomically.
+        for part in data[:PIPE_BUF], data[PIPE_BUF:]:
+            self._out.write(part)
             self._out.flush()
-            self._limit = _CHUNK_BYTES
 
     def finish(self) -> None:
+        self._flush()
         self._out.write(self._pending)
 
 
