@@ -41,13 +41,18 @@ from mpqueue._core.queue import Queue
 from mpqueue._model import extension, layout
 from mpqueue._native import BatchLoop, body_of, interrupts, xxh64
 from mpqueue._sinks.sql import database
-from mpqueue._sinks.sql.commit_counters import CommitCounters, counter_table_definition
+from mpqueue._sinks.sql.commit_counters import (
+    CommitCounters,
+    counter_table,
+    counter_table_definition,
+)
 from mpqueue._sinks.sql.database import (
     Connection,
     DatabaseRolledBack,
     TransactionError,
     WeakDurability,
 )
+from mpqueue._sinks.sql.unlogged_tables import UnloggedTables
 from mpqueue._util import log
 from mpqueue._util.durations import as_seconds
 from mpqueue.codecs.encrypted import _Bound
@@ -197,7 +202,7 @@ class Inbox:
             or a duplicate is queued or is a dead letter. Other rows can be removed sooner.
         allow_weak: Accept database settings under which a power cut can undo a commit. The
             effect of an acked item can then be lost, and no rollback is detected under these
-            settings.
+            settings. Also accept transactions that write only unlogged PostgreSQL tables.
 
     Raises:
         DatabaseRolledBack: The database has lost commits of this queue's items. The message states
@@ -256,6 +261,9 @@ class Inbox:
         )
         if durable:  # The transaction of a duplicate may write nothing, and so sync nothing.
             database.sync_visible_commits(self._database)
+        self._unlogged: UnloggedTables | None = None
+        if self._database.kind == "postgres" and not allow_weak:
+            self._unlogged = UnloggedTables(self._database, self._table, counter_table(self._table))
         self._reported_rollback = False
         self._counters: CommitCounters | None = None
         if durable and isinstance(consumer.queue, Queue):
@@ -295,6 +303,8 @@ class Inbox:
             UnsettledItem: The block tried to ack the item, or left a put unfinished, such as one in
                 an uncommitted `Batch`. The transaction was rolled back.
             ValueError: The item belongs to another consumer.
+            WeakDurability: The block wrote unlogged PostgreSQL tables and no logged table. The
+                transaction was rolled back, and the item was nacked.
         """
         with self.once_many([item]) as fresh:
             yield bool(fresh)
@@ -316,6 +326,7 @@ class Inbox:
             TransactionError: See `once()`.
             UnsettledItem: The block left a loop over the items early, or left a put unfinished.
                 Nothing was committed.
+            WeakDurability: See `once()`.
         """
         batch = list(items)
         for item in batch:
@@ -522,6 +533,8 @@ class Inbox:
                 "transaction was rolled back; raise an exception to retry an item, or dead-letter "
                 "it before entering the block"
             )
+        if self._unlogged and fresh:
+            self._unlogged.check()
         self._require_reserved(batch)
         sql = f"UPDATE {self._table} SET seq = ? WHERE queue = ? AND id = ?"
         queue = self._consumer.queue

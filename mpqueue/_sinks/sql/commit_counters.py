@@ -105,7 +105,7 @@ def _newest(rows: _Rows, counter_id: str, before: float = math.inf) -> _Counter:
     return next((row for row in candidates if row.time < before), _Counter())
 
 
-def _counter_table(inbox_table: str) -> str:
+def counter_table(inbox_table: str) -> str:
     """Append the suffix to the SQL name of an inbox table, inside the quotes if it has any."""
     return f'{inbox_table[:-1]}{_SUFFIX}"' if inbox_table.endswith('"') else inbox_table + _SUFFIX
 
@@ -113,7 +113,7 @@ def _counter_table(inbox_table: str) -> str:
 def counter_table_definition(inbox_table: str) -> str:
     """Return the statement that creates the counter table for an inbox table."""
     return (
-        f"CREATE TABLE IF NOT EXISTS {_counter_table(inbox_table)} (queue TEXT NOT NULL, "
+        f"CREATE TABLE IF NOT EXISTS {counter_table(inbox_table)} (queue TEXT NOT NULL, "
         "id TEXT NOT NULL, items BIGINT NOT NULL, advanced_at_us BIGINT NOT NULL, "
         "PRIMARY KEY (queue, id, advanced_at_us))"
     )
@@ -134,7 +134,7 @@ class CommitCounters:
 
     def __init__(self, database: Database, inbox_table: str, queue: Queue[Any]) -> None:
         self._database, self._queue = database, queue
-        self._inbox_table, self._table = inbox_table, _counter_table(inbox_table)
+        self._inbox_table, self._table = inbox_table, counter_table(inbox_table)
         # The rows and the file of copies are identified by the queue's UUID. A queue that was
         # restored from a backup has a new UUID (I7).
         self._key = queue.uuid

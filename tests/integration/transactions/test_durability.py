@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import pickle
 import sqlite3
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -118,3 +119,35 @@ def test_unsafe_postgres_server_settings_are_rejected(
             assert _check_durability(connection, c, False)[name] == "off"
     finally:
         switch("on")
+
+
+@pytest.mark.parametrize(
+    ("sql", "refused"),
+    [
+        ("INSERT INTO scratch VALUES (1)", True),
+        ("INSERT INTO scratch SELECT count(*) FROM kept; CREATE TEMP TABLE t AS SELECT 1", True),
+        ("INSERT INTO split VALUES (1)", True),
+        ("INSERT INTO scratch VALUES (1); INSERT INTO kept TABLE scratch", False),
+        ("INSERT INTO scratch VALUES (1); INSERT INTO split TABLE scratch LIMIT 0", False),
+        ("CREATE TEMP TABLE t AS TABLE scratch", False),
+    ],
+)
+def test_an_effect_that_is_only_in_unlogged_tables_is_refused(
+    postgres: Backend, open_queue: OpenQueue, sql: str, refused: bool
+) -> None:
+    connection, q = postgres.connect(autocommit=True), open_queue()
+    q.put_many([b"1", b"2", b"3"])
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        connection.execute(
+            "CREATE TABLE kept (n int); CREATE UNLOGGED TABLE scratch (n int); "
+            "CREATE TABLE split (n int) PARTITION BY LIST (n); "
+            "CREATE UNLOGGED TABLE part PARTITION OF split DEFAULT"
+        )
+        with Inbox(connection, c, allow_weak=True).once(c.reserve()):
+            connection.execute("INSERT INTO scratch VALUES (0)")
+        with inbox.once(c.reserve()):
+            connection.execute("INSERT INTO kept VALUES (0)")
+        outcome = pytest.raises(WeakDurability, match="only UNLOGGED") if refused else nullcontext()
+        with outcome, inbox.once(c.reserve()):
+            connection.execute(sql)
+    assert len(q) == refused

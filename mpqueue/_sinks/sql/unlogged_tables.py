@@ -1,0 +1,64 @@
+"""Refuse an inbox transaction whose whole effect a PostgreSQL crash would erase.
+
+A crash empties unlogged tables but preserves the inbox table and the acks. An unlogged table that
+is written together with a logged one is assumed to hold scratch data. Temporary tables are ignored.
+
+The transaction's locks show which tables it has written, even through views, triggers or functions.
+Reading pg_locks briefly blocks other sessions, so it is read only if the session's statistics show
+a write to an unlogged table. The statistics alone do not suffice, because they can include earlier
+transactions.
+"""
+
+from __future__ import annotations
+
+import math
+
+from mpqueue._sinks.sql.database import Database, WeakDurability, text
+from mpqueue._util.deadlines import monotonic
+
+_REFRESH_S = 1.0  # Listing the unlogged tables scans pg_class, so the list is cached this long.
+_UNLOGGED = (
+    "SELECT oid FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r' "
+    "AND has_table_privilege('pg_locks', 'SELECT') "
+    "AND has_function_privilege('pg_lock_status()', 'EXECUTE')"
+)
+_MAYBE_WRITTEN = (
+    "SELECT 1 FROM unnest(?::oid[]) AS id WHERE pg_stat_get_xact_tuples_inserted(id) + "
+    "pg_stat_get_xact_tuples_updated(id) > 0 OR NOT current_setting('track_counts')::bool LIMIT 1"
+)
+# A partitioned table stores no rows, so it is left out if one of its partitions was written.
+_WRITTEN = (
+    "WITH locked AS (SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() "
+    "AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')) "
+    "SELECT oid::regclass::text, relpersistence = 'u' FROM pg_class "
+    "WHERE oid = ANY (ARRAY(TABLE locked)) AND relkind IN ('r', 'p', 'f', 'm') "
+    "AND relpersistence != 't' AND (relkind != 'p' OR oid NOT IN "
+    "(SELECT inhparent FROM pg_inherits WHERE inhrelid = ANY (ARRAY(TABLE locked)))) "
+    "AND (coalesce(pg_partition_root(oid), oid) IN (to_regclass(?), to_regclass(?))) IS NOT TRUE"
+)
+
+
+class UnloggedTables:
+    """Checks the transactions of one inbox. Writes to the inbox's own tables do not count."""
+
+    def __init__(self, database: Database, inbox_table: str, counter_table: str) -> None:
+        self._database = database
+        self._own = inbox_table, counter_table
+        self._oids: list[int] = []
+        self._listed_at = -math.inf
+
+    def check(self) -> None:
+        """Raise WeakDurability if the open transaction has written only unlogged tables."""
+        read = self._database.read
+        if monotonic() - self._listed_at >= _REFRESH_S:
+            self._oids, self._listed_at = [oid for (oid,) in read(_UNLOGGED)], monotonic()
+        if not (self._oids and read(_MAYBE_WRITTEN, [self._oids])):
+            return
+        written = read(_WRITTEN, self._own)
+        if written and all(unlogged for _, unlogged in written):
+            names = ", ".join(sorted(text(name) for name, _ in written))
+            raise WeakDurability(
+                f"the transaction was rolled back because it wrote only UNLOGGED tables ({names}), "
+                "which a crash would empty; run ALTER TABLE ... SET LOGGED, use a TEMPORARY table "
+                "for scratch data, or pass allow_weak=True to accept the risk"
+            )
