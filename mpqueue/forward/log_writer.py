@@ -23,6 +23,8 @@ I3  If the checkpoint vanishes or an unknown file replaces the log, the end of t
 I4  If a restored log has fewer lines than the ledger has records, logd only warns. The backup may
     have omitted rotated files, but they may equally have been deleted on purpose. Lines have no
     IDs, so logd cannot tell which records are absent.
+I5  If a log that should be new ends with earlier records, it is a restored copy, and the later
+    records are written again. Other contents do not imply a loss, because a rotation explains them.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ import os
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import takewhile
+from itertools import chain, takewhile
 from operator import attrgetter, itemgetter
 from types import SimpleNamespace
 from typing import Any, BinaryIO
@@ -71,6 +73,9 @@ from mpqueue.forward.sink import RecordRefused, SinkChanged, SinkRefused
 from mpqueue.pipeline import ONCE_ID
 
 _COMPARED_RECORDS = 8  # This many consecutive records are compared with the end of a log.
+# A new log is a restored copy only if it has this many consecutive records. A single line from
+# another program, such as a blank one, can equal a record by chance.
+_RESTORED_RECORDS = 2
 # The notes in the state file normally hold `LogWriter.style`, the name of the log's line format.
 _MIXED = "mixed"  # Replaces that name if the log may have lines in several formats.
 _SHARED = " shared"  # Is appended to the notes if another queue has also written to the log.
@@ -108,12 +113,13 @@ class LogFile:
         resume: Callable[[str, Offset], Offset],
         rewind: Rewind,
         locate: Callable[[Offset, bytes, bool], Offset | None],
+        recognize: Callable[[Offset], Offset],
     ) -> RotatingFile:
         """Open and lock the file. The arguments are passed to `RotatingFile`."""
         self.release()
         options: dict[str, Any] = dict(self._options, resume=resume, rewind=rewind, locate=locate)
         with self._naming_errors():
-            self._file = RotatingFile(self.address, self._uuid, **options)
+            self._file = RotatingFile(self.address, self._uuid, recognize=recognize, **options)
         return self._file
 
     @contextmanager
@@ -301,7 +307,7 @@ class LogWriter(Forwarder):
     def _attach(self) -> None:
         """Open the log, and warn if it was restored without some of its older records (I4)."""
         ledger, resending = self._state.ledger, self._is_rewriting()
-        log = self._file.attach(self._resume, self._rewind, self._locate)
+        log = self._file.attach(self._resume, self._rewind, self._locate, self._recognize)
         if not log.was_restored and (resending or self._resumed_at >= ledger.confirmed):
             return
         files = filter(None, (read(name, summarize) for name in names_of(log.path)))
@@ -595,8 +601,28 @@ class LogWriter(Forwarder):
             self.lost_is_exact = False
         if found >= end:
             return last
-        self._warn(f"{self._file.name}: the log was replaced, and no rotated copy is next to it")
-        if found < file.ledger.confirmed:
+        return self._resume_after(found, "the log was replaced, and no rotated copy is next to it")
+
+    def _recognize(self, last: Offset) -> Offset:
+        """Return the offset after which to resume writing to a log that should be new (I5)."""
+        end = position_of(last)
+        log = read(self._file.address, summarize) if end else None
+        if log is None or log.lines < _RESTORED_RECORDS:
+            return last
+        best, found = (0, 0), end
+        for position, at, matched, _ in self._matches(log.ending):
+            # In a tie, prefer the last record, so that a complete log is not written again.
+            better = (at, matched) > best or ((at, matched) == best and position == end)
+            if better and matched >= _RESTORED_RECORDS:
+                best, found = (at, matched), position
+        if found >= end:
+            return last
+        return self._resume_after(found, "the log was replaced by an older copy")
+
+    def _resume_after(self, found: Position, why: str) -> Offset:
+        """Durably note that the log lacks the records after `found`, and return that offset."""
+        self._warn(f"{self._file.name}: {why}")
+        if found < self._state.ledger.confirmed:
             self._begin_rewriting()
         self._count_as_lost(0)  # This only syncs the state file.
         return offset_of(found)
@@ -616,10 +642,22 @@ class LogWriter(Forwarder):
         - The matching record is the oldest stored one.
         - The file contains only the matching record.
         """
+        best, found, convincing = (0, 0), 0, False
+        for position, at, matched, is_convincing in self._matches(ending):
+            if (at, matched) > best:
+                best, found, convincing = (at, matched), position, is_convincing
+        return found if convincing or self._stores_all(0, self._state.ledger.confirmed) else 0
+
+    def _matches(self, ending: bytes) -> Iterator[tuple[Position, int, int, bool]]:
+        """Yield a tuple for each stored record that appears in the last bytes of a log.
+
+        The tuple has the record's position, the offset of its end, the number of consecutive
+        records that match up to it, and whether it meets a condition that `_find()` lists.
+        """
         ledger, log = self._state.ledger, _Ending(ending)
         recent: deque[bytes] = deque(maxlen=_COMPARED_RECORDS)
-        best, found, convincing = (0, 0), 0, False
-        for record in self._stored(0, ledger.end) if ending else ():
+        batches = self._in_batches(self._stored(0, ledger.end) if ending else ())
+        for record in chain.from_iterable(batches):
             recent.append(record.body)
             at, run, matched = log.end_of(record.body), b"", 0
             for body in reversed(recent) if at else ():
@@ -627,10 +665,9 @@ class LogWriter(Forwarder):
                 if not log.text.endswith((b"\n" + run)[len(log.text) - at - CHUNK :], 0, at):
                     break
                 matched += 1
-            if matched and (at, matched) > best:
-                best, found = (at, matched), position_of(record.offset)
+            if matched:
                 convincing = matched >= min(2, len(recent)) or record.body == ending
-        return found if convincing or self._stores_all(0, ledger.confirmed) else 0
+                yield position_of(record.offset), at, matched, convincing
 
     def _stores_all(self, after: Position, until: Position) -> bool:
         return sum(1 for _ in self._stored(after, until)) >= self._count_records(after, until)

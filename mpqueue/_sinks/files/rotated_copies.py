@@ -5,7 +5,19 @@ be searched for. The copy is named like the file with a number or date added, an
 It is recognized by its first line, and is complete if it also has the last 64 bytes that were
 written (the "tail") at the same offset.
 
-This module changes no file. `rotating_file` decides which entries to write again.
+This module changes no file. `rotating_file` decides which entries to write again. As in that
+module, F is the output file and P is the position of its last entry.
+
+A rotated file is checked for lost entries in the same way as F. Even if it is complete, P is
+rewound if the new F ends with an earlier entry, because a restore can begin with a rename. If no
+rotated file is found, the outcome depends on the state of F:
+
+- F was emptied, deleted while open, or rotated or restored empty. If entries contain their
+  positions, the caller decides whether to reset P. Otherwise P is rewound, so that the lines of F
+  are written again. A line that is erased a second time is reported as lost instead.
+- F has other data, so it may be a copy from before a rotation. P is rewound to its last entry. If
+  entries do not contain their positions, the caller finds that entry from the last bytes of F.
+- F is missing or is a new, empty file. P is kept, with a warning unless a rename was observed.
 """
 
 from __future__ import annotations

@@ -38,15 +38,7 @@ an older copy. P is then rewound, so that those entries can be written again:
 - If entries do not contain their positions, the loss is detected because F has the same first line
   as before but fewer lines, or other bytes before S. The caller computes P from what remains.
 
-If another program rotates F, the rotated file is checked for lost entries in the same way (see
-`rotated_copies`). If no rotated file is found, the outcome depends on the state of F:
-
-- F was emptied, deleted while open, or rotated or restored empty. If entries contain their
-  positions, the caller decides whether to reset P. Otherwise P is rewound, so that the lines of F
-  are written again. A line that is erased a second time is reported as lost instead.
-- F has other data, so it may be a copy from before a rotation. P is rewound to its last entry. If
-  entries do not contain their positions, the caller finds that entry from the last bytes of F.
-- F is missing or is a new, empty file. P is kept, with a warning unless a rename was observed.
+See `rotated_copies` for the checks that follow a rotation by another program.
 """
 
 from __future__ import annotations
@@ -90,6 +82,7 @@ class RotatingFile:
         position_of: Callable[[bytes], Position | None] | None = None,
         rewind: Rewind | None = None,
         locate: Callable[[Position, bytes, bool], Position | None] | None = None,
+        recognize: Callable[[Position], Position] = lambda last: last,
         resume: Callable[[str, Position], Position] | None = None,
         audit: Audit | None = None,
         on_missing: Callable[[bool], bool] | None = None,
@@ -115,6 +108,8 @@ class RotatingFile:
             locate: Is used with `rewind` if the file was replaced and no rotated copy is found. It
                 receives the last position, the last bytes of the new file, and whether that file
                 predates the checkpoint. It returns the new position, or None for a new log.
+            recognize: Is used with `rewind` if the file should be new, as after a rotation. It
+                receives the last position, and returns an earlier one if the file is an older log.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It is called before `rewind`.
             audit: Compares a changed file with the ledger. It requires `on_missing`.
@@ -142,7 +137,7 @@ class RotatingFile:
         self._position: Position = (0, 0)
         # Where writing resumes if the file loses all its entries. See Checkpoint.start_epoch.
         self._start: Position = (0, 0)
-        self._rewind, self._locate = rewind, locate
+        self._rewind, self._locate, self._recognize = rewind, locate, recognize
         self._choose_position = resume
         self._lines, self._head = 0, Head()
         self._saved: Checkpoint | None = None
@@ -488,12 +483,14 @@ class RotatingFile:
         were written between those two steps are in neither file.
         """
         undecided, self._undecided = self._undecided, False
-        if not self._head.start:
-            return  # The file had no lines.
+        if not self._head.start:  # The file had no lines.
+            self._rewind_to(self._recognize(self._position))
+            return
         match self._copy_search().find(self._file):
             case Fate.IN_PLACE:
                 pass  # _adopt() or _check_previous_file() checks whether the last lines remain.
             case Fate.ROTATED:
+                self._rewind_to(self._recognize(self._position))
                 self._forget_lines()
             case line_files.Contents() as incomplete_copy:
                 self._rewind_to_copy(incomplete_copy)
@@ -527,7 +524,7 @@ class RotatingFile:
     def _handle_missing_copy(self, *, known_loss: bool) -> None:
         """Decide whether lines that are in no file were erased or were rotated to another place.
 
-        The module's docstring lists the outcomes. `known_loss` is true if the file was deleted, or
+        `rotated_copies` lists the outcomes. `known_loss` is true if the file was deleted, or
         if an earlier check found a loss that still requires --acked.
         """
         if (before := self.position) is None:
