@@ -95,7 +95,7 @@ class DedupWindow:
             del self._known[digest]
 
     def restore(self, digest: bytes, seq: int) -> None:
-        """Add a key hash back, as the newest, after a failed attempt to dead-letter its item."""
+        """Add a key hash back, as the newest, after a failed attempt to remove its item."""
         if self.window is not None:
             self._known.setdefault(digest, seq)
 

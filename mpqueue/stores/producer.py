@@ -397,13 +397,15 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         bounded: bool = True,
         hashes: Sequence[bytes | None] = (),
     ) -> Put:
-        """Put (body, metadata) pairs. `also` lists other store writes to make in the same commit.
+        """Put (body, metadata) pairs.
 
+        To move an item, pass the operations that delete its original as `also`.
         `enqueued_at` is a Unix time in nanoseconds, and defaults to now. If `bounded` is false, the
         items are accepted even if the queue is full or sealed.
         """
         for body, _ in bodies:
-            if len(body) > self.max_item:
+            # A moved item is exempt, because it may have been put under a higher limit.
+            if len(body) > self.max_item and not also:
                 raise TooLarge(
                     f"{self.path}: an item of {len(body)} bytes is larger than max_item "
                     f"({self.max_item}); nothing was put"

@@ -13,7 +13,6 @@ import contextlib
 import errno
 import os
 import struct
-import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
@@ -140,7 +139,6 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         dead._dedup = DedupWindow(store, None)
         dead.capacity = dead.lease_timeout = dead.max_attempts = None
         dead._encode = dead._decode = None
-        dead.max_item = sys.maxsize  # An item may have been put under a higher limit.
         dead._sealed = False
         dead._start(entries.DEAD_LETTERS)
         if corrupt := self._corrupt | dead._corrupt:

@@ -13,7 +13,7 @@ import math
 import struct
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain, islice, takewhile
 from typing import Generic
@@ -29,7 +29,7 @@ from mpqueue.exceptions import NoSpace, Sealed
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
-from mpqueue.stores.entry import KEYS, key_of
+from mpqueue.stores.entry import key_of
 from mpqueue.stores.in_flight import POLL_S
 from mpqueue.stores.item import Delivery, StoreItem
 from mpqueue.stores.peek import peek_after_retry
@@ -571,25 +571,19 @@ class Role(SettleMixin[T], Generic[T]):
             stored = (each for each, _ in entries.scan(queue.store, queue._prefix, start))
             seqs = chain(read, takewhile(lambda each: each < end, stored))
             while batch := list(islice(seqs, _DISCARD_BATCH)):
-                self._discard(batch, self._release_keys(batch))
+                self._discard(batch)
                 discarded += len(batch)
         return discarded
 
-    def _release_keys(self, seqs: list[int]) -> list[Op]:
-        """Forget the items' deduplication keys, and return the operations that delete the keys."""
+    def _read_for_keys(self, seqs: list[int]) -> Iterator[StoreItem[T]]:
+        """Yield the given items, or nothing if deduplication is disabled."""
         queue = self.queue
-        if queue._dedup.window is None:
-            return []
-        ops: list[Op] = []
-        for seq in seqs:
-            if (value := queue.store.get(key_of(queue._prefix, seq))) is not None and (
-                released := self._release_key(StoreItem(self, seq, entries.unpack(value), 0, None))
-            ):
-                ops.append((key_of(KEYS, released[1]), None))
-        return ops
+        for seq in () if queue._dedup.window is None else seqs:
+            if (value := queue.store.get(key_of(queue._prefix, seq))) is not None:
+                yield StoreItem(self, seq, entries.unpack(value), 0, None)
 
     @defer_signals()
-    def _discard(self, seqs: list[int], also: Sequence[Op]) -> None:
+    def _discard(self, seqs: list[int]) -> None:
         """Delete ready or delayed items, given in order. The caller holds the reserve lock."""
         with self._lock:
             self._check()
@@ -598,7 +592,8 @@ class Role(SettleMixin[T], Generic[T]):
             self._in_flight.update((seq, Delivery(committing=True)) for seq in seqs)
             self._read_seq = max(self._read_seq, seqs[-1] + 1)
         try:
-            self._settle(seqs, also=also)
+            with self._releasing_keys(self._read_for_keys(seqs)) as deletions:
+                self._settle(seqs, also=deletions)
         finally:
             self._return_all(seqs)
         with self._lock:

@@ -358,6 +358,22 @@ class SettleMixin(InFlight[T], Generic[T]):
             with self._lock:
                 self.queue._counters["dead_items"] += 1
 
+    @contextlib.contextmanager
+    def _releasing_keys(self, items: Iterable[StoreItem[T]]) -> Iterator[list[Op]]:
+        """Forget the items' deduplication keys, and restore them if the block raises.
+
+        The block receives the operations that delete the keys from the store, and must commit them.
+        """
+        released: list[tuple[bytes, int]] = []
+        try:
+            released.extend(filter(None, map(self._release_key, items)))
+            yield [(key_of(KEYS, seq), None) for _, seq in released]
+        except BaseException:
+            with self._lock:
+                for digest, seq in released:
+                    self.queue._dedup.restore(digest, seq)
+            raise
+
     def _release_key(self, item: StoreItem[T]) -> tuple[bytes, int] | None:
         """Forget an item's deduplication key in memory, so that a put can use the key again.
 
@@ -402,26 +418,21 @@ class SettleMixin(InFlight[T], Generic[T]):
         # detects duplicates by ID and put time.
         original = extension.integer(item._metadata(), layout.EXT_ENQUEUED)
         requeued = to is self.queue
-        seqs, released = [item.seq], None
+        seqs = [item.seq]
         with self._lock:
             self._require(item)
             self._begin_commit(seqs)
         try:
-            ops = self._removal(item.seq)
             becomes_dead = layout.EXT_REASON in metadata and not requeued
-            if becomes_dead and (released := self._release_key(item)):
-                ops.append((key_of(KEYS, released[1]), None))
-            to._put(
-                [(moved.body, moved.extension)],
-                timeout,
-                ops,
-                enqueued_at=moved.enqueued_at if requeued else original,
-                bounded=not requeued,
-            )
+            with self._releasing_keys([item] if becomes_dead else []) as deletions:
+                to._put(
+                    [(moved.body, moved.extension)],
+                    timeout,
+                    self._removal(item.seq) + deletions,
+                    enqueued_at=moved.enqueued_at if requeued else original,
+                    bounded=not requeued,
+                )
         except BaseException:
-            if released:
-                with self._lock:
-                    self.queue._dedup.restore(*released)
             self._abort_commit([item.seq])
             raise
         item._settled = True

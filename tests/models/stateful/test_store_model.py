@@ -168,7 +168,7 @@ class StoreMachine(RuleBasedStateMachine):
         """Return whether the API specifies the exact effect of a call in the current state."""
         files = self.sides[0]
         if name in ("reopen", "replace_consumer", "rewind", "nack_now"):
-            # The order of repeated failures is partly random, unless the backoff is 0.
+            # The order of failing items is partly random, unless the backoff is 0.
             return files.most_attempts < 2 or not any(self.options["backoff"])
         if name == "next_delay" and "max_attempts" in self.options:
             # The result may be a polling interval while a suspect is in flight.

@@ -104,7 +104,7 @@ static void test_leases_expire_exactly_when_due(void)
                 break;
             }
             CHECK_STATUS(status, MPQ_OK, error);
-            for (; first != item.seq; first++) /* Only repeated failures may be passed over. */
+            for (; first != item.seq; first++) /* Only demoted items may be passed over. */
                 CHECK(first < ITEMS && (model[first].state != READY || model[first].attempts >= 2));
             CHECK(model[first].state == READY);
             CHECK_EQ(item.attempts, ++model[first].attempts);

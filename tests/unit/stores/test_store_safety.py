@@ -306,3 +306,26 @@ def test_a_pipeline_refuses_a_store_without_advice_about_asyncio() -> None:
         q.put(b"job")
         with c.reserve() as item, pytest.raises(TypeError, match=r"Queue, not StoreQueue$"):
             pipeline.forward(item, q, b"result")
+
+
+def test_a_failed_purge_keeps_the_deduplication_keys() -> None:
+    with stores.StoreQueue(stores.MemoryStore(), key_window=10) as q:
+        seq = q.put(b"item", key="key")
+        full = mock.patch.object(q.store, "commit", side_effect=NoSpace(errno.ENOSPC, "full"))
+        with full, pytest.raises(NoSpace):
+            q.purge()
+        assert (q.put(b"item", key="key"), len(q)) == (seq, 1)
+        assert q.purge() == 1
+        assert q.put(b"item", key="key") != seq
+
+
+def test_an_item_can_be_moved_after_max_item_is_lowered() -> None:
+    store = stores.MemoryStore()
+    with stores.StoreQueue(store) as q:
+        q.put(b"large")
+    with stores.StoreQueue(store, max_item=1) as q, q.consumer() as consumer:
+        consumer.requeue(consumer.reserve_many(1)[0])
+        consumer.reserve_many(1)[0].dead_letter()
+        assert q.dead.redrive() == 1
+        with consumer.reserve_many(1)[0] as item:
+            assert item.value == b"large"
