@@ -247,17 +247,24 @@ static void segment_of_later_epoch(struct mpq_queue *queue, int failing)
     close_queue(queue);
 }
 
+/* Starts a new segment and reopens the queue in a new epoch. Stores the name of the previous
+ * segment in `previous`, and that of the new one in failing_name. */
+static struct mpq_queue *roll_and_rebuild(struct mpq_queue *queue, char *previous)
+{
+    name_tail_segment(queue, previous);
+    put_ok(queue, body, sizeof body);
+    name_tail_segment(queue, failing_name);
+    mpq_store(queue->control->fault, 1);
+    close_queue(queue);
+    return open_queue(&args);
+}
+
 static void epoch_of_corrupt_segment(struct mpq_queue *queue, int failing)
 {
     static const char zeros[MPQ_SEGMENT_FIRST];
     char corrupt[MPQ_NAME_MAX];
     const uint64_t epoch = queue->control->epoch;
-    name_tail_segment(queue, corrupt);
-    put_ok(queue, body, sizeof body);
-    name_tail_segment(queue, failing_name);
-    mpq_store(queue->control->fault, 1);
-    close_queue(queue);
-    queue = open_queue(&args);
+    queue = roll_and_rebuild(queue, corrupt);
     overwrite(corrupt, 0, zeros, sizeof zeros);
     struct mpq_consumer *consumer = open_consumer(queue);
     struct mpq_item item;
@@ -280,12 +287,7 @@ static void epoch_of_repaired_segment(struct mpq_queue *queue, int failing)
     const uint64_t epoch = queue->control->epoch;
     name_tail_segment(queue, lost);
     put_ok(queue, body, sizeof body);
-    name_tail_segment(queue, corrupt);
-    put_ok(queue, body, sizeof body);
-    name_tail_segment(queue, failing_name);
-    mpq_store(queue->control->fault, 1);
-    close_queue(queue);
-    queue = open_queue(&args);
+    queue = roll_and_rebuild(queue, corrupt);
     CHECK(unlinkat(mpq_dir_fd(queue), lost, 0) == 0);
     close_queue(queue);
     overwrite(corrupt, 0, zeros, sizeof zeros);
