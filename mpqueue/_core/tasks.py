@@ -61,6 +61,7 @@ if TYPE_CHECKING:
 POLL_SECONDS = 0.1
 WARN_ITEMS = 1000
 UNACKED_MAX = 32768  # Limits the memory that get() uses if task_done() calls are missing.
+_AT_LIMIT = "get() has reached its limit of {:,} unacked items"
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
 # An ack is deferred if task_done() does not say which item is finished. Deferred acks are applied
@@ -736,7 +737,7 @@ class Tasks(FastTasks):
             stall = self._stall = progress, now
         prolonged = now - stall[1] >= SLOW_WARN_SECONDS
         noticeable = now - stall[1] >= STALL_WARN_SECONDS
-        problem = "unacked items " + ("block further deliveries" if withheld else "fill the queue")
+        problem = _AT_LIMIT.format(UNACKED_MAX) if withheld else "unacked items fill the queue"
         if self._others_working():  # Another thread may still finish the items, so only warn.
             if prolonged and (withheld or self.deferred):
                 self._warn(problem)
@@ -747,8 +748,7 @@ class Tasks(FastTasks):
         # No other thread is working on an item. Unless the application passes items between
         # threads, nothing will ack them, so raise after a long wait. Also raise if get() times out
         # while UNACKED_MAX keeps it from returning ready items, because Empty would be misleading.
-        abandoned = not self._handed_off and (prolonged or (withheld and left <= 0))
-        if deadlocked or abandoned:
+        if deadlocked or (not self._handed_off and (prolonged or (withheld and left <= 0))):
             raise UnfinishedTasks(self._explain(problem))
 
     def _may_owe_acks(self) -> bool:

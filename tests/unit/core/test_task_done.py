@@ -217,8 +217,9 @@ def test_missing_task_done_warns_and_then_raises(
         q.get()
         with pytest.warns(RuntimeWarning, match=REMEDIES):
             consume(1100)
-        with pytest.raises(mpqueue.UnfinishedTasks, match=REMEDIES):
+        with pytest.raises(mpqueue.UnfinishedTasks, match=REMEDIES) as raised:
             consume(2000)
+        raised.match("its limit of 1,536 unacked items")
         assert len(q) == 2000
 
 
