@@ -267,8 +267,23 @@ static void the_count_stays_exact_while_many_delays_end_out_of_order(void)
     end();
 }
 
+static void cached_statistics_follow_the_clock_and_the_scan(void)
+{
+    start(4, 0);
+    PUT(1, 8, 100 * SECOND);
+    PUT(2, 8, 10 * SECOND);
+    CHECK_EQ(stats().oldest_age_ns, 0);
+    monotonic += 15 * SECOND;
+    CHECK_EQ(stats().oldest_age_ns, 5 * SECOND);
+    PUT(3, 8, 0);
+    ack(take(2)); /* The consumer now counts item 1, so the index must drop it. */
+    CHECK_EQ(stats().delayed_items, 1);
+    end();
+}
+
 int main(void)
 {
+    RUN(cached_statistics_follow_the_clock_and_the_scan);
     RUN(the_count_stays_exact_while_many_delays_end_out_of_order);
     RUN(a_delayed_item_is_skipped_until_due_and_then_delivered_in_order);
     RUN(a_due_time_survives_a_restart_and_a_rebuild);
