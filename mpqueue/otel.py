@@ -119,8 +119,8 @@ class Traced:
 
     @functools.cached_property
     def _id_prefix(self) -> str:
-        # stats() is too slow to call for every put, and an open handle keeps its epoch.
-        return f"{self.queue.uuid}:{self.queue.stats().epoch}"
+        # The counters are too slow to read for every put, and an open handle keeps its epoch.
+        return f"{self.queue.uuid}:{self.queue._counter_stats().epoch}"
 
     def put(
         self,

@@ -467,7 +467,7 @@ class Relay:
         # The id and fingerprint of each row that was put but not yet deleted.
         self._put = {(number, digest) for number, digest in state_file.load(self._put_path)}
         self._saved: set[tuple[int, int]] | None = None
-        self._epoch = queue.stats().epoch
+        self._epoch = queue._counter_stats().epoch
 
     def _acquire_lock(self, table: str, deadline: float) -> Callable[[], object]:
         while (release := self._database.try_relay_lock(table)) is None:

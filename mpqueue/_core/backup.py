@@ -92,7 +92,7 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
         stack.enter_context(_explaining_file_limit())
         # Read the count of dead letters before taking the snapshot. Otherwise, a first dead letter
         # that is added in between would cause a false warning below.
-        had_dead_letters = queue.stats().dead_items > 0
+        had_dead_letters = queue._counter_stats().dead_items > 0
         snapshot, letters = _take_snapshots(queue, stack)
         if had_dead_letters and letters is None:
             log.warn(
@@ -126,7 +126,7 @@ def _advance_watermark(queue: Queue) -> None:
     """
     # Ignore errors, because a queue on a failing disk must still be copied.
     with contextlib.suppress(MpqueueError, OSError):
-        if queue.stats().unsynced_items:
+        if queue._counter_stats().unsynced_items:
             queue.flush()
 
 

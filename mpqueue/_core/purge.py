@@ -30,7 +30,7 @@ def purge(consumer: Consumer[Any]) -> int:
 
 def _discard(consumer: Consumer[Any]) -> int:
     queue = consumer.queue
-    end = queue._stats()["next_seq"]
+    end = queue._bounded_stats()["next_seq"]
     discarded = limit = position = 0
     deadline = monotonic() + _PUT_TIMEOUT_S
     while True:

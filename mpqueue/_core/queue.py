@@ -36,7 +36,7 @@ from mpqueue._model.options import (
     to_native,
     warn_if_ignored,
 )
-from mpqueue._model.stats import Member, Stats, member
+from mpqueue._model.stats import Member, Stats, member, with_delays
 from mpqueue._model.stats import from_native as stats_from_native
 from mpqueue._native import process_key
 from mpqueue._util import log
@@ -149,6 +149,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
     """
 
     __module__ = "mpqueue"
+    _final_stats: dict[str, Any] | None = None
 
     @overload
     def __init__(
@@ -403,7 +404,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         return stats["depth"], 0 if stale else stats["unfinished_items"]
 
     def _consumer_is_other(self) -> bool:
-        return bool(self._stats()["consumer_is_other"])
+        return bool(self._bounded_stats()["consumer_is_other"])
 
     def shutdown(self, immediate: bool = False) -> None:
         """Shut down this handle, like `queue.Queue.shutdown` in Python 3.13.
@@ -430,7 +431,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         disk uses the average size of all items ever put instead. The check of `max_segments` uses
         the larger of the two averages.
         """
-        now, options = self._stats(), self.options
+        now, options = self._bounded_stats(), self.options
         free, backlog, depth = now["free_bytes"], now["backlog_bytes"], now["depth"]
         frame = sizing.expected_frame(backlog, depth, now["enqueued_bytes"], now["enqueued_items"])
         if sizing.is_full(free, backlog, depth) or self._free_on_disk(now, options) < frame:
@@ -465,7 +466,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             yield from view._items()
 
     def _exhausted(self) -> bool:
-        return sizing.is_full(self._stats()["free_bytes"], 0, 0)
+        return sizing.is_full(self._bounded_stats()["free_bytes"], 0, 0)
 
     def purge(self) -> int:
         """Durably discard all ready and delayed items, and reclaim their disk space.
@@ -615,8 +616,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
         Returns:
             The current values or, on a closed handle, those that were saved when close() began.
-            If close() skipped counting the delayed items of a long backlog, this method briefly
-            reopens the queue and returns the current values.
+            If close() skipped counting the delayed items of a long backlog, the first call briefly
+            reopens the queue to count them. It raises `Closed` if the queue no longer exists.
         """
         now = self._complete_stats()
         with suppress(Closed):
@@ -624,12 +625,16 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             now = {**now, "free_bytes": free}
         return stats_from_native(now)
 
+    def _counter_stats(self) -> Stats:
+        return stats_from_native(self._bounded_stats())
+
     def _complete_stats(self) -> dict[str, Any]:
-        if not (stats := self._stats())["delays_unknown"]:
+        if not (stats := self._final_stats or self._stats())["delays_unknown"]:
             return stats
         with suppress(FileNotFoundError, NotAQueue), Queue(self.path, create=False, raw=True) as q:
             if q.uuid == self.uuid:
-                return q._stats()
+                self._final_stats = with_delays(stats, q._stats())
+                return self._final_stats
         raise Closed(f"{self.path}: the queue was removed; read its statistics before closing it")
 
     def members(self) -> list[Member]:

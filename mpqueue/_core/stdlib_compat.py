@@ -161,6 +161,13 @@ class StdlibMixin(Generic[T]):
                         raise
             return tasks
 
+    def _counter_stats(self) -> Stats:
+        """Return stats() without reading a long backlog.
+
+        The numbers of ready and delayed items, the oldest age and the free space may be wrong.
+        """
+        return self.stats()
+
     def _quick_stats(self) -> Stats:
         """Return stats(), except that the floor and the age of the oldest item may be unset."""
         return self.stats()

@@ -365,3 +365,15 @@ def member(entry: Sequence[Any]) -> Member:
     for name in _MEMBER_SECONDS:
         values[name] /= 1e9
     return Member(**values)
+
+
+def with_delays(saved: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
+    """Complete the raw statistics that close() saved, using the current number of delayed items."""
+    waiting = max(0, saved["depth"] - saved["reserved_items"])
+    delayed = min(waiting, now["delayed_items"])
+    return saved | {
+        "delayed_items": delayed,
+        "ready_items": waiting - delayed,
+        "oldest_age_ns": now["oldest_age_ns"],
+        "delays_unknown": 0,
+    }

@@ -310,10 +310,10 @@ class QueueHandler(logging.handlers.QueueHandler):
                 return
             self.dropped = self._unreported_drops = 0
             self._dropping = self._too_large = False
-            # stats() reattaches the handle. The put would too, but its timeout may be too short for
-            # that. Ignore any error here, because the put will report it.
+            # This call reattaches the handle. The put would too, but its timeout may be too short
+            # for that. Ignore any error here, because the put will report it.
             with contextlib.suppress(mpqueue.MpqueueError, OSError):
-                self.queue.stats()
+                self.queue._counter_stats()
             self._process = process_key()
 
     def flush(self) -> None:

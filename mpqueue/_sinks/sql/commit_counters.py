@@ -140,7 +140,7 @@ class CommitCounters:
         self._key = queue.uuid
         self._keys, self._epoch = [self._key], -1
         with contextlib.suppress(MpqueueError, OSError):  # The queue itself reports these errors.
-            self._epoch = queue.stats().epoch
+            self._epoch = queue._counter_stats().epoch
             self._keys += [uuid for uuid, _ in read_meta(self._directory)[0].previous_uuids]
         self._insert = (
             f"INSERT INTO {self._table} (queue, id, items, advanced_at_us) VALUES (?, ?, ?, ?)"

@@ -232,7 +232,7 @@ class _Importer:
         self._waited = self._exceeded = False
         self._uuids = queues.uuids(queues.meta(queue.path))
         self._warned: set[str] = set()
-        discarded = queue.stats().items_skipped
+        discarded = queue._counter_stats().items_skipped
         self._key_suffix = f"/{discarded}" if discarded else ""
         # Maps the hash of a recent line's ID, body and headers to two values: the due time of the
         # first line with that hash, and the number of such lines so far.
@@ -507,7 +507,7 @@ class _Importer:
                     for id in self._identities(each)
                 }
         if self._floor is None:
-            self._floor = self._queue.stats().floor
+            self._floor = self._queue._counter_stats().floor
         found = self._queued.get(identity, source)
         return found != source and int(found.rpartition(":")[2]) >= self._floor
 

@@ -104,6 +104,40 @@ def test_close_does_not_read_a_long_backlog_but_its_counts_stay_exact(spool: Pat
         q.put_many([b""] * 700, delay=3600)
     assert q._stats()["delays_unknown"]
     assert (len(q), q.qsize(), q.stats().delayed_items) == (10_700, 10_000, 700)
+    assert q.stats().oldest_ready_age_seconds > 0
+
+
+def test_a_closed_handle_with_a_long_backlog_keeps_its_statistics(
+    open_queue: OpenQueue, spool: Path
+) -> None:
+    with open_queue() as q:
+        q.put_many([b""] * 10_000, atomic=False, delay=3600)
+    with open_queue() as other:
+        other.put(b"later")
+        other.put(b"later", delay=3600)
+    saved = q.stats()
+    assert (saved.depth, saved.delayed_items, q.qsize()) == (10_000, 10_000, 0)
     mpqueue.destroy(spool)
+    assert q.stats().depth == 10_000
+
+
+def test_full_does_not_read_a_long_backlog(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put_many([b""] * 20_000, atomic=False, delay=3600)
+    assert not q.full()
+    assert q._bounded_stats()["delays_unknown"]
+    assert q.stats().delayed_items == 20_000  # The count resumes where it stopped.
+
+
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_closed_handle_cannot_count_the_delayed_items_of_a_removed_queue(
+    open_queue: OpenQueue, spool: Path, replaced: bool
+) -> None:
+    with open_queue() as q:
+        q.put_many([b""] * 10_000, atomic=False, delay=3600)
+    mpqueue.destroy(spool)
+    if replaced:
+        open_queue()
+    assert len(q.dead) == 0
     with pytest.raises(mpqueue.Closed, match="the queue was removed"):
         q.stats()

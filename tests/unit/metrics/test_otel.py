@@ -380,3 +380,10 @@ def test_process_refuses_a_block_that_only_starts_background_work(
         with traced.process(item):
             executor.submit(len, item.body).result()
         assert len(q) == 0
+
+
+def test_a_put_does_not_read_a_long_backlog(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put_many([b""] * 20_000, atomic=False, delay=3600)
+    otel.Traced(q, tracer_provider=Recorder().tracers).put(b"x")
+    assert q._bounded_stats()["delays_unknown"]

@@ -584,6 +584,8 @@ static PyMethodDef queue_methods[] = {
     {"_abandoned_items", queue_abandoned_items, METH_O,
      "Count the unread items below the given seq whose put failed. The result can be too low."},
     {"_stats", queue_stats, METH_NOARGS, "Return the raw counters and gauges as a dict."},
+    {"_bounded_stats", queue_bounded_stats, METH_NOARGS,
+     "Like _stats(), but set delays_unknown instead of reading a long backlog."},
     {"_check_path", queue_check_path, METH_NOARGS,
      "_check_path($self, /)\n--\n\n"
      "Raise QueueRemoved if the handle's path leads to another queue."},

@@ -87,7 +87,7 @@ static const struct field stats_fields[] = {
     STAT(durability),
 };
 
-PyObject *queue_stats(PyObject *object, PyObject *Py_UNUSED(ignored))
+static PyObject *stats_dict(PyObject *object, void (*get)(struct mpq_queue *, struct mpq_stats *))
 {
     struct handle *handle = handle_of((struct queue_object *)object);
     if (!handle || handle_join(handle) < 0)
@@ -96,7 +96,7 @@ PyObject *queue_stats(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (handle->closing)
         stats = handle->last;
     else
-        mpq_stats_get(handle->queue, &stats);
+        get(handle->queue, &stats);
     if (!control_is_valid(handle))
         return NULL;
     PyObject *dict =
@@ -105,6 +105,16 @@ PyObject *queue_stats(PyObject *object, PyObject *Py_UNUSED(ignored))
         dict_add(dict, "flush_histogram", numbers_tuple(stats.flush_histogram, MPQ_HISTOGRAM)) < 0)
         Py_CLEAR(dict);
     return dict;
+}
+
+PyObject *queue_stats(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    return stats_dict(object, mpq_stats_get);
+}
+
+PyObject *queue_bounded_stats(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    return stats_dict(object, mpq_stats_get_bounded);
 }
 
 Py_ssize_t queue_length(PyObject *object)

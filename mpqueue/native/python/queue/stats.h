@@ -5,6 +5,7 @@
 #include "python/support/cpython.h"
 
 PyObject *queue_stats(PyObject *object, PyObject *ignored);
+PyObject *queue_bounded_stats(PyObject *object, PyObject *ignored);
 Py_ssize_t queue_length(PyObject *object);
 PyObject *queue_abandoned_items(PyObject *object, PyObject *argument);
 PyObject *queue_members(PyObject *object, PyObject *ignored);
