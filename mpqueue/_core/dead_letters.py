@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 from array import array
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -43,13 +44,12 @@ from mpqueue.exceptions import Closed, ConsumerBusy, Full, NoSpace, QueueRemoved
 if TYPE_CHECKING:
     from mpqueue.codecs.fields import FieldCipher
     from mpqueue.reader import Inspection, QueueRecord
+    from mpqueue.reader.inspect import UnfinishedPuts
 
 T = TypeVar("T", default=bytes)
 
 DIRECTORY = "dead"
 _BATCH_SIZE = 256  # The number of dead letters that share one flush.
-# To skip more than this many dead letters, starting a new scan is faster than reading them.
-_SEEK_DISTANCE = 1000
 _ROLE_TIMEOUT_S = 10.0  # How long a call waits for another call to finish.
 PARKED = "parked"
 """The `reason` of an item that `Consumer.park()` set aside. `DeadLetters.sweep()` keeps it."""
@@ -96,12 +96,12 @@ Select = Callable[[DeadLetter], bool] | Iterable[DeadLetter | str]
 # (seq, item ID) selects one dead letter. The pair includes the ID because a dead letter from
 # another queue could have the same seq.
 _Keys = set[str | tuple[int, str]]
-# A function that is given all dead letters and an exclusive upper bound on their seqs. It returns
-# the seqs to process in ascending order.
-_Choose = Callable[[Iterator[DeadLetter], int], Iterable[int]]
+# A function that is given all dead letters, and returns the seqs to process in ascending order.
+_Choose = Callable[[Iterator[DeadLetter]], Iterable[int]]
 # For each handle on a dead-letter queue, two parallel arrays with the seqs of its dead letters and
-# the hashes of their IDs. They can include dead letters that have since been removed.
-_id_indexes: WeakKeyDictionary[object, tuple[array[int], array[int]]] = WeakKeyDictionary()
+# the hashes of their IDs, and the seq below which the arrays are complete. They can include dead
+# letters that have since been removed.
+_id_indexes: WeakKeyDictionary[object, tuple[array[int], array[int], int]] = WeakKeyDictionary()
 # The process, the thread and the UUID of the dead-letter queue for each call that is in progress.
 _calls: set[tuple[int, int, str]] = set()
 
@@ -183,7 +183,7 @@ class DeadLetters(Generic[T]):
                 # belong to that queue.
                 self._queue._check_path()
                 path = self._queue.path
-                if not file_type(f"{path}/meta") and self._queue.stats().dead_items:
+                if not file_type(f"{path}/meta") and self._queue._counter_stats().dead_items:
                     raise QueueRemoved(
                         errno.ENOENT,
                         f"{path}: cannot read the dead letters because the queue was moved or "
@@ -230,11 +230,11 @@ class DeadLetters(Generic[T]):
         """
         return self._letters_from(0)
 
-    def _letters_from(self, seq: int) -> Iterator[DeadLetter]:
+    def _letters_from(self, seq: int, puts: UnfinishedPuts | None = None) -> Iterator[DeadLetter]:
         if self._exists():
             with mpqueue.reader.inspect(self.path) as view:
                 try:
-                    for record in records_of(view, seq):
+                    for record in records_of(view, seq, puts):
                         yield to_dead_letter(record, record.extension, self._queue._cipher)
                 finally:
                     self._found_corrupt |= view.unreadable > 0
@@ -298,12 +298,11 @@ class DeadLetters(Generic[T]):
             ConsumerBusy: Another process is consuming or redriving the dead letters.
             ValueError: `limit` or `timeout` is negative.
         """
-        choose = self._matching(select, limit=limit)
-        return self._process(choose, limit, _RedriveTarget(self._queue, timeout))
+        return self._process(_matching(select), limit, _RedriveTarget(self._queue, timeout))
 
     def _unpark(self, select: Select | None, timeout: float | EllipsisType | None) -> int:
         """Redrive the parked items in `select`."""
-        choose = self._matching(select, PARKED)
+        choose = _matching(select, PARKED)
         return self._process(choose, None, _RedriveTarget(self._queue, timeout))
 
     def drop(self, select: Select) -> int:
@@ -321,7 +320,7 @@ class DeadLetters(Generic[T]):
         """
         if select is None:
             raise TypeError("drop() requires a selection, not None; use purge() to delete all")
-        return self._process(self._matching(select), None, None)
+        return self._process(_matching(select), None, None)
 
     def purge(self) -> int:
         """Delete all dead letters, including parked items.
@@ -364,7 +363,7 @@ class DeadLetters(Generic[T]):
         if older is None and keep is None and (older := self._retain()) is None:
             return 0
         before = None if older is None else time.time() - as_seconds(older)
-        return self._process(lambda letters, _: sorted(_expired(letters, before, keep)), None, None)
+        return self._process(lambda letters: sorted(_expired(letters, before, keep)), None, None)
 
     def _retain(self) -> float | None:
         return self._queue.options.dead_retain
@@ -376,7 +375,7 @@ class DeadLetters(Generic[T]):
         do not read all of them.
         """
 
-        def oldest(letters: Iterator[DeadLetter], _: int) -> Iterator[int]:
+        def oldest(letters: Iterator[DeadLetter]) -> Iterator[int]:
             before = time.time() - retain
             return _expired(takewhile(lambda each: each.dead_at < before, letters), before, None)
 
@@ -388,7 +387,7 @@ class DeadLetters(Generic[T]):
 
     def _process(
         self,
-        choose: _Choose | None,
+        choose: _Choose | _Collection | None,
         limit: int | None,
         target: _RedriveTarget | None,
         wait: bool = True,
@@ -411,10 +410,13 @@ class DeadLetters(Generic[T]):
             self._open_consumer(queue, timeout if wait and not nested else None) as consumer,
         ):
             maximum = sys.maxsize if limit is None else min(limit, sys.maxsize)
-            wanted = None if choose is None else self._select(choose, end, maximum)
-            if wanted:
-                self._skip_to(consumer, wanted[0])
-            work = _Pass(consumer, target)
+            wanted, accept = None, None
+            if isinstance(choose, _Collection):
+                wanted, accept = self._candidates(queue, choose, end)
+            elif choose is not None:
+                found = choose(each for each in self.letters() if each.seq < end)
+                wanted = array("Q", islice(found, maximum))
+            work = _Pass(consumer, target, accept)
             try:
                 work.run(wanted, end, maximum)
             except Full as full:
@@ -433,83 +435,44 @@ class DeadLetters(Generic[T]):
             )
         return work.done
 
-    def _matching(
-        self, select: Select | None, reason: str | None = None, limit: int | None = None
-    ) -> _Choose | None:
-        def choose(letters: Iterator[DeadLetter], end: int) -> Iterator[int]:
-            if select is not None and not callable(select):
-                return iter(self._find(_keys_of(select), reason, end, limit))
-            letters = (each for each in letters if reason in (None, each.reason))
-            return (each.seq for each in letters if select is None or _truth(select(each)))
+    def _candidates(
+        self, queue: Any, selection: _Collection, end: int
+    ) -> tuple[array[int], Callable[[Item[Any]], bool]]:
+        """Return the sorted seqs that may be selected, and a predicate that confirms each item."""
+        keys = _keys_of(selection.members)
+        seqs = {one[0] for one in keys if isinstance(one, tuple)}
+        if ids := {one for one in keys if isinstance(one, str)}:
+            seqs.update(self._look_up(queue, ids, end))
 
-        return None if select is None and reason is None else choose
+        def accept(item: Item[Any]) -> bool:
+            letter = to_dead_letter(item, extension.unpack(item._extension), self._queue._cipher)
+            listed = letter.id in keys or (letter.seq, letter.id) in keys
+            return listed and selection.reason in (None, letter.reason)
 
-    def _find(self, chosen: _Keys, reason: str | None, end: int, limit: int | None) -> list[int]:
-        """Return the sorted seqs below `end` of the dead letters that `chosen` selects.
-
-        The search stops once it has found `limit` dead letters.
-        """
-        missing = {one for one in chosen if isinstance(one, str)}
-        seqs = {one[0] for one in chosen if isinstance(one, tuple)}
-        had_index = (queue := self.queue) in _id_indexes
-        if missing:
-            seqs.update(self._look_up(queue, missing, end))
-        found = []
-        for letter in self._letters_at(sorted(n for n in seqs if n < end)):
-            if letter.id not in chosen and (letter.seq, letter.id) not in chosen:
-                continue
-            missing.discard(letter.id)
-            if reason in (None, letter.reason):
-                found.append(letter.seq)
-            if limit is not None and len(found) >= limit:
-                return found
-        # Rebuild the index if an ID was not found. An earlier scan may have skipped that dead
-        # letter because it was still being written.
-        if missing and had_index:
-            del _id_indexes[queue]
-            return self._find(chosen, reason, end, limit)
-        return found
+        return array("Q", sorted(seq for seq in seqs if 0 < seq < end)), accept
 
     def _look_up(self, queue: Any, ids: set[str], end: int) -> Iterator[int]:
         """Update the index of IDs, and return the seqs that may have one of the `ids`.
 
         The caller holds the consumer role of `queue`, which protects the index.
         """
+        from mpqueue.reader.inspect import UnfinishedPuts
+
         # Remove the index from the cache during the update, so that an exception cannot leave a
         # partly updated index there.
         index = _id_indexes.pop(queue, None)
         if index is None or len(index[0]) > 4 * len(queue):  # Most entries are obsolete.
-            index = array("Q"), array("q")
-        seqs, hashes = index
-        if (start := seqs[-1] + 1 if seqs else 0) < end:
-            for letter in self._letters_from(start):
+            index = array("Q"), array("q"), 0
+        seqs, hashes, complete = index
+        if complete < end:
+            kept, puts = bisect_left(seqs, complete), UnfinishedPuts()
+            del seqs[kept:], hashes[kept:]
+            for letter in self._letters_from(complete, puts):
                 seqs.append(letter.seq)
                 hashes.append(hash(letter.id))
-        _id_indexes[queue] = index
+            complete = min(end, puts.first_seq)
+        _id_indexes[queue] = seqs, hashes, complete
         return compress(seqs, map(set(map(hash, ids)).__contains__, hashes))
-
-    def _letters_at(self, seqs: list[int]) -> Iterator[DeadLetter]:
-        """Yield the dead letter for each seq in a sorted list, and skip seqs that have none."""
-        letter = None
-        for seq in seqs:
-            if letter is None or seq - letter.seq > _SEEK_DISTANCE:
-                letters = self._letters_from(seq)
-            while letter is None or letter.seq < seq:
-                if (letter := next(letters, None)) is None:
-                    return
-            if letter.seq == seq:
-                yield letter
-
-    def _skip_to(self, consumer: Any, seq: int) -> None:
-        """Let the consumer skip the dead letters below `seq`. Only StoreDeadLetters does so."""
-
-    def _select(self, choose: _Choose, end: int, maximum: int) -> array[int]:
-        """Return the sequence numbers of the first `maximum` dead letters that `choose` selects.
-
-        Dead letters with a sequence number of `end` or higher are ignored.
-        """
-        found = choose((each for each in self.letters() if each.seq < end), end)
-        return array("Q", islice(found, maximum))
 
     def _open_consumer(self, queue: Any, wait: float | None) -> Any:
         """Open a consumer on the dead-letter queue. It logs and skips corrupt dead letters."""
@@ -529,6 +492,25 @@ class DeadLetters(Generic[T]):
 
     def __repr__(self) -> str:
         return f"<mpqueue.DeadLetters {self.path!r}>"
+
+
+@dataclass
+class _Collection:
+    """A selection of dead letters and item IDs, optionally limited to those with one reason."""
+
+    members: Iterable[DeadLetter | str]
+    reason: str | None
+
+
+def _matching(select: Select | None, reason: str | None = None) -> _Choose | _Collection | None:
+    if select is not None and not callable(select):
+        return _Collection(select, reason)
+
+    def choose(letters: Iterator[DeadLetter]) -> Iterator[int]:
+        letters = (each for each in letters if reason in (None, each.reason))
+        return (each.seq for each in letters if select is None or _truth(select(each)))
+
+    return None if select is None and reason is None else choose
 
 
 class _RedriveTarget:
@@ -567,12 +549,18 @@ class _Pass:
     an item that was redriven and has failed again.
     """
 
-    def __init__(self, consumer: Any, target: _RedriveTarget | None) -> None:
+    def __init__(
+        self,
+        consumer: Any,
+        target: _RedriveTarget | None,
+        accept: Callable[[Item[Any]], bool] | None,
+    ) -> None:
         self.done = 0
         # The error message for each dead letter that was too large to redrive, by item ID.
         self.too_large: dict[str, str] = {}
         self._consumer = consumer
         self._target = target
+        self._accept = accept
         self._selected: list[Item[Any]] = []
         # Dead letters that duplicate an earlier one in this pass. They are acked without being
         # moved, once the earlier one has been redriven.
@@ -585,22 +573,23 @@ class _Pass:
         Args:
             wanted: Their sequence numbers in ascending order, or None for the oldest ones.
             end: The sequence number at which to stop.
-            maximum: The number of dead letters to select if `wanted` is None.
+            maximum: The maximum number of dead letters to select.
         """
-        if wanted is not None:
-            maximum = len(wanted)
-        processed = 0
-        while processed < maximum:
-            item = self._consumer.reserve(0)
+        taken = index = 0
+        while taken < maximum and (wanted is None or index < len(wanted)):
+            item = self._consumer._redrive_next(0 if wanted is None else wanted[index])
             if item is None:
                 break
             if item.seq >= end:
                 self._consumer._redrive_skip(item)
                 break
-            while wanted is not None and processed < maximum and wanted[processed] < item.seq:
-                processed += 1  # This dead letter became corrupt after it was selected.
-            if processed < maximum and (wanted is None or wanted[processed] == item.seq):
-                processed += 1
+            listed = True
+            if wanted is not None:  # Some of the seqs may have been removed or become corrupt.
+                index = bisect_left(wanted, item.seq, index)
+                if listed := index < len(wanted) and wanted[index] == item.seq:
+                    index += 1
+            if listed and (self._accept is None or self._accept(item)):
+                taken += 1
                 self._take(item)
             else:
                 self._consumer._redrive_skip(item)
@@ -750,10 +739,12 @@ def _key_of(one: object) -> str | tuple[int, str]:
 # ---- decoding
 
 
-def records_of(view: Inspection, from_seq: int = 0) -> Iterator[QueueRecord]:
+def records_of(
+    view: Inspection, from_seq: int = 0, puts: UnfinishedPuts | None = None
+) -> Iterator[QueueRecord]:
     """Yield the intact items in a read-only view of a dead-letter queue. Log any corruption."""
     try:
-        yield from view._items(from_seq)
+        yield from view._items(from_seq, puts=puts)
     finally:  # The caller may stop early.
         if view.unreadable:
             text = "%s: %s corrupt and left out; run `mpqueue verify --deep`"

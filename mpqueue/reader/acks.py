@@ -162,7 +162,7 @@ class Acks:
         base = int(control.values["attempts_offset"])
         for first in range(0, count, _BLOCK_SLOTS):
             block = control.raw[base + 8 * first : base + 8 * min(first + _BLOCK_SLOTS, count)]
-            if block == bytes(len(block)):  # Most of this large table is zero.
+            if block[0::8] == block[1::8] == bytes(len(block) // 8):  # Most counts are zero.
                 continue
             for slot, (value,) in enumerate(struct.iter_unpack("<Q", block), first):
                 seq = self.window_start + (slot - self.window_start) % count

@@ -233,6 +233,8 @@ class SegmentScan:
         limit = self._window_at if offset < self._window_at else self._limit
         limit = min(limit, self._limit, self._unflushed_from())
         end, until = self._recorded_end()
+        if offset < self._window_at < end and not self._recovering:
+            end, until = self._window_at, self._source.acks.window_start
         if not (offset < end <= limit and first < until <= self.skip_below):
             end, until = self._follow_lengths(offset, first, limit)
         if until == first:

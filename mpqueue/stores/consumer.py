@@ -291,6 +291,12 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
     def _discard_until(self, seq: int, /) -> int:
         return self._role._discard_until(seq)
 
+    def _redrive_next(self, seq: int, /) -> StoreItem[T] | None:
+        """Skip the unread dead letters below `seq`, and reserve the next one without waiting."""
+        if seq:
+            self._role.skip_to(seq)
+        return self.reserve(0)
+
     def _redrive_skip(self, item: StoreItem[T]) -> None:
         """Skip a dead letter that was not selected to be redriven or deleted.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from types import SimpleNamespace
-from typing import Any, Generic
+from typing import TYPE_CHECKING, Any, Generic
 
 from typing_extensions import TypeVar
 
@@ -13,6 +13,9 @@ from mpqueue._core.dead_letters import DeadLetter, DeadLetters, to_dead_letter
 from mpqueue.stores import entry as entries
 from mpqueue.stores.entry import DEAD_LETTERS
 from mpqueue.stores.item import StoreItem
+
+if TYPE_CHECKING:
+    from mpqueue.reader.inspect import UnfinishedPuts
 
 T = TypeVar("T", default=bytes)
 
@@ -30,7 +33,9 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
         """The `StoreQueue` that holds the dead letters. Its items are undecoded bytes."""
         return self._dead_queue
 
-    def _letters_from(self, seq: int) -> Iterator[DeadLetter]:
+    def _letters_from(self, seq: int, puts: UnfinishedPuts | None = None) -> Iterator[DeadLetter]:
+        if puts is not None:
+            puts.first_seq = self._dead_queue._written
         consumer: Any = SimpleNamespace(queue=self._dead_queue)
         for found, value in entries.scan(self._dead_queue.store, DEAD_LETTERS, seq):
             item = StoreItem(consumer, found, entries.unpack(value), 0, None)
@@ -42,9 +47,6 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
             for seq in list(queue._delays):
                 queue._delays.add(seq, 0)
         return consumer
-
-    def _skip_to(self, consumer: Any, seq: int) -> None:
-        consumer._role.skip_to(seq)
 
     def _retain(self) -> float | None:
         seconds: float | None = self._dead_queue.dead_retain

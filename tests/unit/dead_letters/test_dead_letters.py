@@ -26,8 +26,9 @@ import mpqueue
 from conftest import OpenQueue
 from mpqueue._core import dead_letters
 from mpqueue._core.dead_letters import DeadLetter, _Pass
-from mpqueue._model import extension
+from mpqueue._model import extension, layout
 from mpqueue.reader import verify
+from mpqueue.reader.segment_scan import SegmentScan
 from mpqueue.stores import MemoryStore, StoreQueue
 
 if TYPE_CHECKING:
@@ -680,11 +681,43 @@ def test_a_search_stops_at_the_limit(open_queue: OpenQueue, by_id: bool) -> None
 @pytest.mark.extended
 def test_an_id_is_found_although_an_earlier_scan_missed_it(open_queue: OpenQueue) -> None:
     ids = add_dead_letters(q := open_queue(), b"unfinished", b"b", b"c")
-    read = dead_letters.records_of
-    with mock.patch.object(dead_letters, "records_of", lambda view, seq: read(view, max(seq, 2))):
-        assert q.dead.drop([ids[1]]) == 1
+    with mpqueue.inspect(q.dead.path) as view:
+        offset = next(view.items()).offset
+    claimed = (q.dead.queue._incarnation << 8 | layout.CLAIMED).to_bytes(8, "little")
+    with open(Path(q.dead.path, layout.segment_name(1)), "r+b") as file:
+        published = os.pread(file.fileno(), 8, offset)
+        os.pwrite(file.fileno(), claimed, offset)
+        assert q.dead.drop([ids[0]]) == 0
+        os.pwrite(file.fileno(), published, offset)
+    assert q.dead.drop([ids[1]]) == 1
     assert q.dead.drop([ids[0], "unknown"]) == 1
     assert bodies(q) == [b"c"]
+
+
+def test_selecting_one_dead_letter_does_not_load_the_others(open_queue: OpenQueue) -> None:
+    add_dead_letters(q := open_queue(), b"first")
+    q.dead.queue.put_many([b"x"] * 600)
+    ids = add_dead_letters(q, b"a", b"b", b"c")
+    last = list(q.dead)[-1]
+    assert q.dead.drop([ids[0]]) == 1
+    skip = mock.Mock(wraps=mpqueue.Consumer._redrive_skip)
+    with (
+        mock.patch.object(mpqueue.Consumer, "_redrive_skip", lambda *args: skip(*args)),
+        mock.patch.object(dead_letters, "records_of", side_effect=AssertionError),
+    ):
+        assert q.dead.drop([replace(last, id="another"), "unknown"]) == 0
+        assert q.dead.redrive([last]) == 1
+        assert q.dead.redrive(ids, limit=1) == 1
+    assert skip.call_count < 10
+    assert drain(q) == [(b"c", ids[2], 1), (b"b", ids[1], 1)]
+    assert [attempts for *_, attempts in drain(q.dead.queue)] == [1] * 601
+
+
+def test_peek_does_not_read_the_removed_dead_letters(open_queue: OpenQueue) -> None:
+    add_dead_letters(q := open_queue(), b"a", b"b", b"c")
+    q.dead.redrive(limit=2)
+    with mock.patch.object(SegmentScan, "_follow_lengths", side_effect=AssertionError):
+        assert q.dead.peek().body == b"c"
 
 
 def test_an_id_selects_every_dead_letter_that_shares_it(
@@ -692,7 +725,9 @@ def test_an_id_selects_every_dead_letter_that_shares_it(
 ) -> None:
     read = dead_letters.to_dead_letter
     monkeypatch.setattr(
-        dead_letters, "to_dead_letter", lambda *args: replace(read(*args), id=args[0].body.decode())
+        dead_letters,
+        "to_dead_letter",
+        lambda *args: replace(read(*args), id=str(args[0].body, "ascii")),
     )
     add_dead_letters(q := open_queue(), b"a", b"b", b"c", b"d", b"b")
     assert [q.dead.drop([name]) for name in "ab"] == [1, 2]

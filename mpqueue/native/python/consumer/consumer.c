@@ -511,6 +511,9 @@ static PyMethodDef consumer_methods[] = {
     {"_redrive", consumer_redrive, METH_VARARGS,
      "Move one batch of dead letters, from the start of the given tuple, to the given queue.\n"
      "Returns the number moved, which is 0 if the first dead letter was corrupt."},
+    {"_redrive_next", consumer_redrive_next, METH_O,
+     "Skip a limited number of dead letters below the given seq, as _redrive_skip() does.\n"
+     "Then reserve the next one without waiting, or return None."},
     {"_redrive_skip", consumer_redrive_skip, METH_O,
      "Skip a dead letter: keep it reserved until the consumer closes, and count no attempt."},
     {"_report_losses", consumer_report_losses, METH_NOARGS,

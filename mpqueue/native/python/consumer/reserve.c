@@ -192,6 +192,32 @@ PyObject *consumer_reserve(PyObject *object, PyObject *const *args, Py_ssize_t n
     return item_next(self, timeout, NULL);
 }
 
+/* This limit on the items that one call skips lets signal handlers and other threads run. */
+#define SKIP_MAX 256
+
+PyObject *consumer_redrive_next(PyObject *object, PyObject *argument)
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    const uint64_t seq = PyLong_AsUnsignedLongLong(argument);
+    for (uint32_t skipped = 0; !PyErr_Occurred(); skipped++) {
+        struct mpq_item item;
+        const int found = operation_wait(self, OP_RESERVE, 0, NULL, NULL, &item);
+        if (found <= 0)
+            return found == 0 ? Py_NewRef(Py_None) : NULL;
+        if (item.seq < seq && skipped < SKIP_MAX) {
+            (void)!mpq_refund_attempt(self->role->consumer, item.seq, item.token, NULL);
+            mpq_segment_release(item.segment);
+            continue;
+        }
+        PyObject *wrapped = item_wrap(self, &item, NULL, false);
+        if (wrapped) {
+            ((struct item_object *)wrapped)->single = 1;
+            return wrapped;
+        }
+    }
+    return NULL;
+}
+
 PyObject *consumer_reserve_range(PyObject *object, PyObject *args)
 {
     unsigned long long first, end;

@@ -15,6 +15,7 @@ PyObject *item_next(struct consumer_object *self, uint64_t timeout, struct mpq_r
 
 PyObject *consumer_reserve(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                            PyObject *kwnames);
+PyObject *consumer_redrive_next(PyObject *object, PyObject *argument);
 PyObject *consumer_reserve_range(PyObject *object, PyObject *args);
 PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                         PyObject *kwnames);
