@@ -36,6 +36,7 @@ from mpqueue._native import Item, process_key
 from mpqueue._util import log, progress
 from mpqueue._util.deadlines import deadline_after, time_left
 from mpqueue._util.durations import as_seconds
+from mpqueue._util.outcome import stating_outcome
 from mpqueue._util.paths import file_type
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
@@ -405,7 +406,9 @@ class DeadLetters(Generic[T]):
             return 0
         end = queue.stats().next_seq  # Exclude the dead letters that arrive during the wait.
         timeout = _ROLE_TIMEOUT_S if target is None else target.role_timeout
+        work: _Pass | None = None
         with (
+            stating_outcome(lambda: work.outcome() if work else None),
             _track_call(queue.uuid) as nested,
             self._open_consumer(queue, timeout if wait and not nested else None) as consumer,
         ):
@@ -416,6 +419,10 @@ class DeadLetters(Generic[T]):
             elif choose is not None:
                 found = choose(each for each in self.letters() if each.seq < end)
                 wanted = array("Q", islice(found, maximum))
+            # A move also flushes this handle's acks. If that keeps failing, it must fail before
+            # anything is copied, or every retry would add more copies.
+            if target and isinstance(self._queue, mpqueue.Queue) and len(queue):
+                self._queue.flush()
             work = _Pass(consumer, target, accept)
             try:
                 work.run(wanted, end, maximum)
@@ -597,6 +604,12 @@ class _Pass:
                 self._settle()
                 progress.report("Processing dead letters", self.done)
         self._settle()
+
+    def outcome(self) -> str:
+        """Describe the state that an error has left."""
+        verb = "deleted" if self._target is None else "moved"
+        copied = "; others may be in both queues" if self._target and self._selected else ""
+        return f"{count(self.done, 'dead letter', 'were')} {verb}{copied}"
 
     def _take(self, item: Item[Any]) -> None:
         first = self._target is None or self._target.is_first(item)

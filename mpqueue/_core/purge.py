@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from mpqueue._core.consumer import Consumer
 from mpqueue._core.retention import is_forwarding
 from mpqueue._util import progress
 from mpqueue._util.deadlines import monotonic
+from mpqueue._util.outcome import stating_outcome
 from mpqueue._util.plural import count
 
 # Discard at most this many items per call into C, because Ctrl-C cannot interrupt such a call.
@@ -17,14 +18,22 @@ _STEP = 1 << 16
 _PUT_TIMEOUT_S = 1.0  # How long to wait for a producer that is in the middle of a put.
 
 
-def purge(consumer: Consumer[Any]) -> int:
+def purge(opening: AbstractContextManager[Consumer[Any]]) -> int:
     """Durably discard the ready and delayed items now in the queue, and return their number.
+
+    `opening` provides the consumer, and closes it if it is temporary.
 
     Raise TimeoutError if a producer's unfinished put keeps later items from being discarded.
     """
     from mpqueue._core.ledger_recovery import purging  # Keep `import mpqueue` fast.
 
-    with nullcontext() if is_forwarding(consumer) else purging(consumer.queue):
+    outcome = None
+    with (
+        stating_outcome(lambda: outcome),
+        opening as consumer,
+        nullcontext() if is_forwarding(consumer) else purging(consumer.queue),
+    ):
+        outcome = "The purge may already have discarded items; fix the cause and purge again"
         return _discard(consumer)
 
 

@@ -485,8 +485,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             FlushFailed: The flush failed, so the items may return after a power cut.
             Poisoned: An earlier flush failed.
         """
-        with self._temporary_consumer() as consumer:
-            return purge(consumer)
+        return purge(self._temporary_consumer())
 
     def checkpoint(self) -> None:
         """Make all puts and acks durable, and reclaim the disk space of acked items.

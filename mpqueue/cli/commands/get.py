@@ -7,6 +7,7 @@ To ack an item only after it has been processed, use `mpqueue exec`.
 A script such as `if jobs=$(mpqueue get -n 10 spool)` discards the output of a command that fails.
 A *counted* get, which has a numeric limit and no --follow, therefore handles a bad item as read(2)
 handles an error. It succeeds with the items that precede the bad one, and the next get fails.
+Likewise, once it has acked an item, it prints an I/O error of the queue but still succeeds.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import io
 import math
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cached_property, partial
 from typing import BinaryIO, TypeVar
 
@@ -115,7 +116,9 @@ def run(args: argparse.Namespace) -> int:
     limit = args.count if args.count is not None else (0 if follow else 1)
     counted = limit == 1 or (limit > 0 and not follow)
     timeout = args.timeout if args.timeout is not None else (None if follow else 0.0)
+    writer: _ItemWriter | None = None
     with (
+        _only_reporting_errors(lambda: bool(writer and writer.must_succeed)),
         progress_bar.shown(not follow and progress_bar.stdout_is_hidden()),
         key_file.open_queue(args.path, args.key_file) as queue,
         queue.consumer(wait=args.wait) as consumer,
@@ -166,6 +169,18 @@ def run(args: argparse.Namespace) -> int:
             total = writer.done + len(queue)
             progress.report("Getting items", writer.done, min(total, limit or total))
         return writer.end(exit_codes.OK)
+    return exit_codes.OK
+
+
+@contextlib.contextmanager
+def _only_reporting_errors(condition: Callable[[], bool]) -> Iterator[None]:
+    """Print an error from the block instead of raising it, if `condition()` is then true."""
+    try:
+        yield
+    except (MpqueueError, OSError) as error:
+        if isinstance(error, BrokenPipeError) or not condition():
+            raise
+        output.report(output.describe_error(error))
 
 
 class _ItemWriter:
@@ -197,9 +212,15 @@ class _ItemWriter:
         # them again. They come from --undecodable keep, or could not be dead-lettered.
         self._kept: list[mpqueue.Item] = []
         self.done = 0
+        self._output_failed = False
         self.corrupt = False
         self.undecodable = False
         self._dead_before = consumer.queue.stats().dead_items
+
+    @property
+    def must_succeed(self) -> bool:
+        """Whether a nonzero exit code would make a script discard intact output that was acked."""
+        return self._counted and self.done > 0 and not self._output_failed
 
     def _dead_lettered(self) -> int:
         """Count the new dead letters. The consumer creates one if an item has no attempts left."""
@@ -255,7 +276,9 @@ class _ItemWriter:
             if self._durable:
                 # Sync the output first, or a power cut could lose items that are already acked.
                 output.sync_stdout()
-        except BaseException:
+        except BaseException as failure:
+            # An error of the queue occurs between two items, so a reader has only whole items.
+            self._output_failed = not (self._reader.exists and isinstance(failure, MpqueueError))
             if not self._reader.exists:
                 written.clear()
             raise
@@ -358,7 +381,7 @@ class _ItemWriter:
         `if_empty` is the exit code to use if no item was written and no error occurred.
         """
         _release(self._kept)
-        if self._counted and self.done:
+        if self.must_succeed:
             return exit_codes.OK
         if self.corrupt:
             return exit_codes.CORRUPT

@@ -6,6 +6,8 @@ Child processes lower their own limits for the duration of each operation.
 from __future__ import annotations
 
 import errno
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -310,3 +312,50 @@ with mpqueue.Queue(sys.argv[1], max_attempts=1) as q, q.consumer() as consumer:
     log = spool.with_name("log")
     run_python(LIMITED + script, spool, log)
     assert "/dead (Too many open files)" in log.read_text()
+
+
+def test_a_redrive_that_keeps_failing_makes_no_copies(tmp_path: Path) -> None:
+    create_queue(tmp_path, [b"failed", b"done"])
+    script = """
+with mpqueue.Queue(args[0]) as q, q.consumer() as consumer:
+    consumer.reserve().dead_letter()
+    assert len(q.dead) == 1
+    with limit(resource.RLIMIT_FSIZE, 0):
+        consumer.reserve().ack()
+        for _ in range(3):
+            attempt(q.dead.redrive)
+    q.dead.redrive()
+"""
+    assert all(line.startswith("OSError") for line in run(LIMITED + script, tmp_path))
+    assert drain(tmp_path) == [b"failed"]
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize(
+    ("call", "outcome"),
+    [
+        ("q.purge", "may already have discarded"),
+        ("q.dead.purge", "1 dead letter was deleted"),
+        ("q.dead.redrive", "1 dead letter was moved"),
+    ],
+)
+def test_a_call_that_fails_after_a_change_says_so(tmp_path: Path, call: str, outcome: str) -> None:
+    create_queue(tmp_path, [b"failed", b"ready"])
+    script = f"""
+with mpqueue.Queue(args[0]) as q:
+    with q.consumer() as consumer:
+        consumer.reserve().dead_letter()
+    assert len(q.dead) == 1
+    with limit(resource.RLIMIT_FSIZE, 0):
+        attempt({call})
+"""
+    (message,) = run(LIMITED + script, tmp_path)
+    assert outcome in message
+
+
+def test_a_shell_loop_receives_every_item_that_get_acks(tmp_path: Path) -> None:
+    create_queue(tmp_path, [b"a", b"b", b"c"])
+    loop = 'ulimit -f 0; while jobs=$("$0" -B -m mpqueue get "$1" -n 2); do echo "$jobs"; done'
+    done = subprocess.run(["sh", "-c", loop, sys.executable, tmp_path], capture_output=True)
+    assert b"ulimit -f" in done.stderr
+    assert done.stdout.split() + drain(tmp_path) == [b"a", b"b", b"c"]

@@ -1,0 +1,18 @@
+"""Make an error state what the failed call had already changed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+
+@contextmanager
+def stating_outcome(describe: Callable[[], str | None]) -> Iterator[None]:
+    """Append the sentence from `describe()`, if any, to the message of an OSError in the block."""
+    try:
+        yield
+    except OSError as error:
+        if error.strerror and (outcome := describe()):
+            error.strerror = f"{error.strerror}. {outcome}"
+            error.args = (error.errno, error.strerror)
+        raise
