@@ -44,10 +44,11 @@ class Link(NamedTuple):
     time: str = ""  # When the server stored the message. A republished copy has another time.
 
     def corrected(self, sent: Sent) -> Link:
-        """Return the link with the predecessor that the ledger lists, if that one is later.
+        """Return this link, with `after` raised to the preceding item that the ledger lists.
 
-        For example, after item 5 is counted as lost, item 6 names item 4. If the queue's disk is
-        then rolled back, the queue forgets the loss, and only the ledger reveals it again.
+        For example, after item 5 is counted as lost, item 6 names item 4 as its predecessor, so the
+        chain has no gap. If the queue's disk is then rolled back, the record of the loss is gone.
+        The ledger still lists item 5 as sent, so the corrected link reveals the gap again.
         """
         if self.after[1] + 1 == self.offset[1]:
             return self

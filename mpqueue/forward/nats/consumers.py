@@ -56,14 +56,13 @@ class Progress(NamedTuple):
     may_skip: int  # At most this many upcoming messages are removed or excluded by the filter.
     in_memory: bool  # Whether a server restart can return the consumer to the oldest message.
     start: int  # The sequence number before the stream's oldest message.
-    # Whether the consumer seems to have acked at least as many messages as were removed up to its
-    # position.
+    # Whether the consumer's acks can account for all the removed messages up to its position.
     settled: bool
     filtered: bool  # Whether the consumer receives only some of the stream's subjects.
     durable: bool
     from_start: bool  # Whether the consumer seems to have started at the oldest message or earlier.
     excluded: int = 0  # The filter excludes at least this many stored messages after `position`.
-    floor: int = 0  # The ack floor, or 0 if it does not prove that the earlier messages were acked.
+    floor: int = 0  # The ack floor, or 0 if unacked messages may lie below it.
     above_floor: int = 0  # The number of removed messages after the ack floor that NATS reported.
     skip: Sequence[int] = ()  # The fields of a `Skip`, if there is one.
 
@@ -128,11 +127,11 @@ class Snapshot(NamedTuple):
     # For each consumer's subject filter, the stream's state with the message count of each matching
     # subject. These states are read after `state`.
     matching: Mapping[str, Any] = {}
-    own_removed: int = 0  # A lower bound for the subject's messages removed since the last check.
-    removed_end: int = 0  # A lower bound for the number of the subject's newest removed message.
+    own_removed: int = 0  # The subject has had at least this many removals since the last check.
+    removed_end: int = 0  # The subject's newest removed message has at least this sequence number.
 
     def count_excluded(self, filters: Sequence[str], position: int) -> int:
-        """Return a lower bound for the stored messages after `position` that no filter matches."""
+        """Count the stored messages after `position` that no filter matches (a lower bound)."""
         state, count = self.state, 0
         if filters == [self.subject]:
             count = state.last_seq - max(self.end, position, state.first_seq - 1)
@@ -143,7 +142,7 @@ class Snapshot(NamedTuple):
         return max(0, count)
 
     def stored_between(self, after: int, last: int) -> int:
-        """Return an upper bound for the stored messages after `after`, up to `last`."""
+        """Count the stored messages with `after` < sequence number <= `last` (an upper bound)."""
         return last - after - self.removed_above(after) + self.removed_above(last)
 
     def removed_above(self, seq: int) -> int:
@@ -250,7 +249,8 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
     )
 
     def rank(old: Progress | None, new: Progress) -> tuple[bool, bool, bool, bool]:
-        # A durable consumer without deliveries is unused only if another consumer does the work.
+        # The application is assumed to rely on the consumers with the highest rank. A durable
+        # consumer without deliveries counts as unused only if another one receives the messages.
         unused = served and new.durable and not new.deliveries
         # A new consumer without deliveries ranks lower, because its counters say nothing about the
         # removed messages. Make an exception if an earlier consumer has disappeared, because the
@@ -422,6 +422,7 @@ def _may_have_been_reset(old: Progress, new: Progress) -> bool:
 
 
 def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream: Snapshot) -> int:
+    """Return a lower bound for the number of messages that a consumer has newly missed."""
     if not old:
         checked = before.last_seq or before.oldest  # `last_seq` is 0 if the stream was new.
         if checked and not before.consumers and new.from_start:

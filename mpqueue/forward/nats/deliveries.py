@@ -89,8 +89,8 @@ class DeliveryCheck:
             seen: The evidence of the current check.
             changed: Whether the total of removals differs from that in the receipt, and the queue
                 has sent messages to the stream.
-            first_check: Whether the subject can end with an interrupted batch, as it can on a new
-                connection.
+            first_check: Whether this is the first check after a connection or a restore. The
+                subject may then end with part of an interrupted batch.
         """
         stream, settings = self.stream, self._effective_settings(before)
         # Removals are expected if the operator has accepted a setting that discards messages.
@@ -141,7 +141,7 @@ class DeliveryCheck:
         )
 
     async def _has_same_history(self, before: Baseline, seq: int) -> bool:
-        """Return whether the stream has the confirmed message `seq`, or shows that it had it."""
+        """Return whether the stream still has message `seq`, or was emptied right after it."""
         state = self.stream.state
         if before.anchor and not state.messages:
             # An empty stream still reports the number and time of its last message. A rebuilt

@@ -44,12 +44,12 @@ async def read_anchor(
 ) -> Anchor:
     """Return the anchor for a check that found the newest message `last` and the offset `found`.
 
-    `saved` is the previous anchor, and `verified` is whether it was chosen on this connection.
+    `saved` is the previous anchor, and `verified` is whether this connection has already read it.
     """
     seq = last.seq if last else 0
     item = max(found or NO_OFFSET, messages.own_offset(last) or NO_OFFSET)[1]
     previous = Anchor(*saved) if saved else Anchor(0, "", 0)
-    if verified and previous.seq == seq:  # Skip a costly read.
+    if verified and previous.seq == seq:  # The timestamp is known, so do not read it again.
         return previous._replace(item=item)
     # Only the timestamp distinguishes a message from a republished copy. If the timestamp is
     # unknown, keep the previous anchor, which is always safe.
@@ -62,7 +62,7 @@ class _Run(NamedTuple):
 
     first: Link
     end: Gap  # The offset and sequence number of the last message.
-    passed_over: bool  # Whether the header of `first` skips an item that the ledger lists.
+    passed_over: bool  # Whether an item was sent between `first` and the predecessor it names.
 
 
 @dataclass(frozen=True)
@@ -113,8 +113,9 @@ class GapSearch:
         restart, this method therefore reads the messages that follow `saved_anchor`, the newest
         message of the last check. If that message was replaced, it reads the whole subject.
 
-        The ledger can also list an item that the chain passes over (see `Link.corrected()`). Such
-        a gap can be anywhere, so the whole subject is read if the queue may have been rolled back.
+        The ledger can also list a sent item that no message names as its predecessor (see
+        `Link.corrected()`). Such a gap can be anywhere, so the whole subject is read if the queue
+        may have been rolled back.
         """
         only_ledger = rolled_back and readers_remove  # Acks leave harmless breaks in the chain.
         if rolled_back and self.source.new_epoch:
@@ -144,7 +145,7 @@ class GapSearch:
         return None
 
     async def _read_runs(self, seq: int) -> list[_Run]:
-        """Read the messages after `seq`, and group them to save memory."""
+        """Read the messages after `seq`, and merge each unbroken series into one `_Run`."""
         runs: list[_Run] = []
         next_link = self.messages.scan(self.seen.read)
         while stored := await next_link(seq + 1):

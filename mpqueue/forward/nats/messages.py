@@ -37,8 +37,9 @@ UNKNOWN_TIME = "unknown"  # The time of a message whose body was skipped. See `n
 
 # The assumed maximum time until a message is on disk. By default, NATS syncs every two minutes.
 _UNSYNCED = timedelta(minutes=5)
-# The expected and the largest possible size of the messages that are requested at once. The server
-# disconnects a client that has 64 MiB of unread responses, or that receives them too slowly.
+# These limit the total size of the responses to one group of requests. The first limit assumes that
+# the messages are as large as the previous ones, and the second that each has the maximum size. The
+# server disconnects a client that has 64 MiB of unread responses, or that receives them too slowly.
 _PIPELINE_BYTES, _PIPELINE_BYTES_MAX = 1 << 18, 1 << 25
 
 
@@ -229,7 +230,7 @@ class Messages:
     async def _first_unsynced(self, first: int, last: int) -> int:
         """Return the number of the oldest message that may have been unflushed when `last` arrived.
 
-        The result is at least `first`. Messages whose time is unknown can only lower it.
+        The result is at least `first`. A message whose time is unknown is assumed to be recent.
         """
 
         async def time_of(seq: int) -> datetime | None:

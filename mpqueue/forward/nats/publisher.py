@@ -5,8 +5,8 @@ a cluster in atomic batches, which the stream stores completely or not at all. I
 settings rule out atomic batches, records are sent one at a time. A single server, or a cluster that
 is too old for atomic batches, receives ordinary messages.
 
-The server rejects an atomic batch if it has recently seen the id of any message in the batch. If a
-batch times out and is retried, only the copy that arrives first is therefore stored. The server's
+The server rejects an atomic batch if it has recently seen the id of any message in the batch. This
+makes it safe to retry a batch that timed out: only the first copy to arrive is stored. The server's
 other kind of batch (`allow_batched`) is unsuitable, because it silently skips a message with a
 known id even if the original was discarded.
 
@@ -72,7 +72,7 @@ class Publisher:
         self._client, self._stream, self._subject = client, stream, subject
         self._messages = messages
         self._clustered = self._atomic = self._one_at_a_time = False
-        self._size = self._size_max = _ATOMIC_MAX  # The current and highest limits on a batch.
+        self._size = self._size_max = _ATOMIC_MAX  # The batch size, and how far it may grow.
         self._may_be_rejected = True  # Whether an earlier send of the next record may have failed.
         self._inbox = ""
         self._exchange_id = self._wanted = 0

@@ -44,7 +44,10 @@ class ReadBack:
         return self.next_seq > self.ends[-1]
 
     async def step(self, messages: Messages, first: int, note: Callable[[range], object]) -> int:
-        """Read from `first` on, pass each missing range to `note`, and return where to continue."""
+        """Read the next group of messages, and return the sequence number at which to continue.
+
+        `first` is the stream's first sequence number. Each missing range is passed to `note`.
+        """
         end = next(each for each in self.ends if each >= self.next_seq)
         resume, count = end + 1, 0
 

@@ -22,7 +22,8 @@ from nats.js import errors as js_errors
 
 from mpqueue.forward.nats.timeout import unless_stalled
 
-# A response of more than this size is abandoned if its group is incomplete after this time.
+# If a group of requests is still incomplete after _BODY_WAIT_S, and the response in transit exceeds
+# _LARGE_RESPONSE bytes, the sink keeps that response's headers and drops the secondary connection.
 _LARGE_RESPONSE, _BODY_WAIT_S = 1 << 16, 1.0
 
 

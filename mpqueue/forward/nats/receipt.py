@@ -57,15 +57,15 @@ class Receipt(NamedTuple):
     seq: int
     """The highest stream sequence number among the confirmed messages."""
     undrained: int
-    """Whether the subject still had messages. It has no meaning if `offset` is 0."""
+    """Whether the subject had messages at the time. The field has no meaning if `offset` is 0."""
     repaired: int
-    """Whether the subject may once have had a gap, which a rollback could bring back."""
+    """Whether resent messages may have filled a gap. If so, a rollback could reopen that gap."""
     reordered: int
     """Whether the newest confirmed message is an older item that was resent to fill a gap."""
     created: int
     """A hash of the stream's creation time."""
     servers: int = 0
-    """The hashes of the ids of the leader and up to two other running replicas, and `settings`."""
+    """The hashed ids of the leader and up to two other replicas. Some bits store `settings`."""
     repairing: int = False
     """Whether a gap is being filled. If so, the newest message does not show the sink offset."""
     removed: int = 0

@@ -46,7 +46,7 @@ _ALWAYS_SAFE = {
     *("max_msg_size", "deny_delete", "deny_purge", "discard", "allow_atomic"),
     # These apply only to messages with headers that the sink never sets.
     *("allow_msg_ttl", "allow_batched"),
-    # The sink verifies that the original of a duplicate exists.
+    # If the server drops a message as a duplicate, the sink verifies that the original is stored.
     "duplicate_window",
 }
 # These settings need `allow_weak`, but do not make a running server remove messages.

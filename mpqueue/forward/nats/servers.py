@@ -54,13 +54,19 @@ class Client(BaseClient):
         return self.is_closed and bool(self._ps.buf)
 
     async def for_reading(self) -> Client:
-        """Return a secondary connection if one is wanted and can be opened, or else this one."""
+        """Return the connection through which to read stored messages.
+
+        It is a secondary connection if `skips_bodies` is set and one can be opened.
+        """
         if self.skips_bodies and (not self._secondary or self._secondary.is_closed):
             self.skips_bodies = await self._open_secondary()
         return self._secondary if self.skips_bodies and self._secondary else self
 
     async def _open_secondary(self) -> bool:
-        """Connect to the same server process, because another could have different messages."""
+        """Open a secondary connection to this connection's server, and return True on success.
+
+        A connection to any other server is discarded, because it could have different messages.
+        """
 
         async def ignore(error: Exception) -> None:
             pass
@@ -252,7 +258,7 @@ class Servers:
         self._asked_at = -math.inf
         self._denied = False
         self.group = ""  # The name of the stream's Raft group, if the server reports one.
-        self.marker = ""  # Extends a single server's id, to reveal a restore. See `nats.marker`.
+        self.marker = ""  # The creation time of the restore marker. See `nats.marker`.
 
     @property
     def ids(self) -> list[str]:

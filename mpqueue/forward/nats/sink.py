@@ -73,7 +73,7 @@ class NatsSubject:
     """A `Sink` that publishes to a JetStream subject."""
 
     unverified: tuple[str, ...] = evidence.UNVERIFIED
-    _slow_link = False  # True once a response has been cut off. See `nats.reads`.
+    _slow_link = False  # True after a disconnect in the middle of a response. See `nats.reads`.
     _checking = False  # True while Forwarder.check() runs.
     _offset_is_exact = True  # False if messages after the reported offset may have been delivered.
 
@@ -87,7 +87,7 @@ class NatsSubject:
         self._client: Any = None
         self._failures: list[Exception] = []  # The errors that the client reported by callback.
         self._warned: set[str] = set()
-        self._in_doubt = False
+        self._in_doubt = False  # See `Source.in_doubt`.
         self._scanning = False  # Whether the recent messages are being read, which can take long.
         # The scans that read messages back to find corrupt ones. The key is (subject, leader,
         # after_skip), where `after_skip` is true for a scan of messages that a consumer skipped.
@@ -132,7 +132,8 @@ class NatsSubject:
         self._leader, self._repair_until = "", NO_OFFSET
         self._resend_until = source.confirmed or NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
-        # Keep the unsaved check results of other subjects, such as that of a former name.
+        # Renaming the queue changes its subject. For the other subjects, prefer the baselines in
+        # memory, which can be newer than the saved ones.
         loaded = consumers.load_baselines(source.notes)
         own = loaded.get(self._subject, Baseline())
         self._saved_findings = own.findings
@@ -183,7 +184,8 @@ class NatsSubject:
         self._loop.close()
 
     def _read_back(self, first: Offset) -> Iterator[Offset]:
-        self._client.skips_bodies = True  # A disconnect during this search would not be retried.
+        # Skip large bodies, because they can cause a disconnect and this search is not retried.
+        self._client.skips_bodies = True
         return self._messages.read_back(first, self._last, self._run)
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -333,7 +335,7 @@ class NatsSubject:
         return refusal
 
     async def _check_nothing_discarded(self, seq: int) -> None:
-        """Raise if the stream may have discarded the messages that it just confirmed from `seq` on.
+        """Raise if the stream may have discarded the newly confirmed batch that starts at `seq`.
 
         After a power cut, NATS 2.9 can restart its numbering at 1 and be unable to read new
         messages. The stream's counters show this fault only until the next publish by any client.
@@ -401,9 +403,10 @@ class NatsSubject:
         return self._receipt_for(seq, offset)
 
     async def _find_last(self) -> tuple[Offset | None, int]:
-        """Return the offset and receipt of the last stored message before any missing one.
+        """Check the stream, and return the offset after which to resume sending, and its receipt.
 
-        The offset is None if there is no such message.
+        The offset is that of the last message before the first gap, or of the newest message if
+        there is no gap. It is None if there is no such message.
         """
         await self._rollout.wait(self._check_settings)
         if (current := await self._read_marker()) != self._running.marker:
@@ -413,7 +416,8 @@ class NatsSubject:
         if not self._offset_read:
             await self._read_lost()
         if self._evidence().suspect:
-            await self._running.await_all()  # The server that kept running may answer last.
+            # Wait for every server's id, because an unchanged id may still rule out a loss.
+            await self._running.await_all()
         if self._has_consumers() and not self._offset_read:
             await self._optional.check_consumers(self._running.version, self._options.allow_weak)
         seen, before = self._evidence(), self._baselines[self._subject]
@@ -503,7 +507,8 @@ class NatsSubject:
                 raise SinkUnavailable(f"the stream {self._stream} has a new leader")
             self._state, self._removed = found.state, count_removed(found.state)
             self._stored = (raw["state"].get("subjects") or {}).get(self._subject, 0)
-            if changed:  # Repeat after a new loss, so that the state counts the lost messages.
+            if changed:
+                # If the response lists newly lost messages, its totals may omit them, so ask again.
                 if not self._removals.update(raw["state"] if listing else {}, self._state):
                     return
             elif not (changed := self._removed != saved.removed):
@@ -565,7 +570,10 @@ class NatsSubject:
         self._baselines[self._subject] = self._baselines[self._subject]._replace(**fields)
 
     async def _find_corruption(self, ends: list[int], suspect: bool) -> None:
-        """Read back the messages before each number in `ends`, and the newest ones if `suspect`."""
+        """Read back the messages that were stored shortly before each sequence number in `ends`.
+
+        If `suspect` is true, also read those stored shortly before the subject's newest message.
+        """
         self._scanning = True
         if not (last := await self._messages.last()):
             await self._check_settings()
@@ -654,9 +662,10 @@ class NatsSubject:
 
         `found` is the offset that `_follow_chain()` returned.
 
-        A gap is returned without asking the operator if its items must be sent anyway, because they
-        are unconfirmed or a resend was interrupted. An earlier gap concerns acked items, which
-        readers may have processed. For that gap, raise SinkRefused unless --acked was passed.
+        Items that are unconfirmed, or that belong to an interrupted resend, must be sent anyway, so
+        a gap among them is always returned. If older items are missing, readers may have processed
+        and removed them. The operator must then decide whether to resend them, so SinkRefused is
+        raised unless --acked was passed.
         """
         search = GapSearch(self._messages, self._source, last, saved, self.receipt, seen)
         # Assume a restart on each new connection to a cluster. The leader may have restarted even
@@ -685,7 +694,7 @@ class NatsSubject:
             )
             due = hidden if hidden and hidden[0] < found else None
 
-        # Record the rollback only after the search, because it can change `seen.suspect`.
+        # Setting `seen.displaced` can change `seen.suspect`, so do it after the searches above.
         if search.repair_was_undone and not seen.displaced:
             seen.displaced = f"the subject ends at message {last.seq}, but had reached {saved.seq}"
         weak = self._options.allow_weak and not self._in_doubt
