@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from mpqueue._checks.executors import OWN_THREAD_PREFIX
 from mpqueue._core.stdlib_compat import check_timeout
@@ -40,16 +40,24 @@ class ThreadPool:
         """Run `function` in a thread and return its future. Raise Closed in a forked child."""
         self.check_process()
         loop = asyncio.get_running_loop()
-        try:
-            return loop.run_in_executor(self._pool, partial(function, *args, **kwargs))
-        except RuntimeError as error:
-            if not str(error).startswith("cannot schedule new futures"):
-                # The pool may have queued the call and then failed to start a thread. Do not fall
-                # back to the event loop, because the function could then run twice.
-                raise
+        call: Callable[[], Any] | None = partial(function, *args, **kwargs)
+        submitting = threading.Lock()
 
-        # The pool has shut down, because the queue is closed or the main thread has ended. Run the
-        # function on the event loop instead.
+        def run_in_thread() -> Any:
+            with submitting:
+                accepted = call
+            return accepted and accepted()
+
+        with submitting:
+            try:
+                return loop.run_in_executor(self._pool, run_in_thread)
+            except RuntimeError:
+                # The pool keeps a job queued even if it fails to start a thread for it. Disable
+                # that job, so that another thread cannot run the function a second time.
+                call = None
+
+        # No thread can be started, or the pool has shut down because the queue is closed or the
+        # main thread has ended. Run the function on the event loop instead.
         future: asyncio.Future[R] = loop.create_future()
 
         def run_in_loop() -> None:

@@ -267,9 +267,6 @@ class PutCoordinator:
             if self._unflushed:
                 self._flush_next()
 
-        try:
-            job = self._threads.start(self._queue._await_flush, newest)
-        except RuntimeError as error:  # No thread can be started, or the interpreter is exiting.
-            (job := self.loop.create_future()).set_exception(error)
+        job = self._threads.start(self._queue._await_flush, newest)
         self._flushing = True
         job.add_done_callback(done)

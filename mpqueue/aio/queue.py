@@ -38,7 +38,8 @@ class AsyncQueue(Generic[T]):
     with ``await asyncio.to_thread(mpqueue.Queue, "spool")``.
 
     Each AsyncQueue runs blocking calls in its own pool of up to four threads. At most one of them
-    waits for free space. In a forked child, `close` does nothing and other methods raise `Closed`.
+    waits for free space. If a thread cannot be started, the call runs on the event loop instead.
+    In a forked child, `close` does nothing and other methods raise `Closed`.
 
     Args:
         queue: An open queue. It is closed by `close` or on leaving ``async with``. It is available

@@ -448,9 +448,8 @@ def test_puts_do_not_hang_if_their_flush_cannot_start(
             await asyncio.sleep(0)
         q._threads._pool.submit = Mock(side_effect=RuntimeError("can't start new thread"))
         queue.resume.set()
-        await first
-        with pytest.raises(RuntimeError, match="new thread"):
-            await second
+        assert await asyncio.gather(first, second) == [1, 2]
+        assert queue.stats().unsynced_items == 0
 
     asyncio.run(main())
 
@@ -478,5 +477,20 @@ def test_a_put_in_another_loop_does_not_reorder_waiting_puts(open_queue: OpenQue
     async def other_loop() -> None:
         with pytest.raises(mpqueue.Full):
             await q.put_many([b"x", b"y", b"z"], timeout=0)
+
+    asyncio.run(main())
+
+
+def test_a_put_adds_its_items_once_if_no_thread_can_start(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        q = AsyncQueue(open_queue())
+        with monkeypatch.context() as patch:
+            patch.setattr("threading.Thread.start", Mock(side_effect=RuntimeError("no thread")))
+            results = await asyncio.gather(q.put_many([b"a"]), return_exceptions=True)
+        await q.flush()  # This starts a thread, which finds the first call in the pool's queue.
+        assert (len(q.queue), results) == (1, [range(1, 2)])
+        await q.close()
 
     asyncio.run(main())
