@@ -306,8 +306,8 @@ class AsyncConsumer(Generic[T]):
         self._threads.check_process()
         loop = asyncio.get_running_loop()
         if self._loop is None:
+            self._fd = self.consumer.fileno()  # If this fails, the next call must try again.
             self._loop = loop
-            self._fd = self.consumer.fileno()
         elif self._loop is not loop:
             raise RuntimeError(
                 f"{self._queue.path}: this consumer belongs to another event loop; close it, and "

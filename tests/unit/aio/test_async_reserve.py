@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import resource
 import signal
 import subprocess
 import sys
@@ -514,4 +515,21 @@ def test_other_tasks_run_between_slow_jobs(
 
     clock = type("Clock", (), {"monotonic": iter(range(100)).__next__})
     monkeypatch.setattr("mpqueue.aio.throttle.time", clock, raising=False)
+    asyncio.run(main())
+
+
+def test_a_consumer_can_wait_again_after_descriptors_ran_out(open_queue: OpenQueue) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue()) as q, q.consumer() as c:
+            limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+            try:
+                with pytest.raises(OSError, match="Too many open files"):
+                    await c.reserve()
+            finally:
+                resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+            item, seq = await asyncio.gather(c.reserve(), q.put(b"job"))
+            with item:
+                assert item.seq == seq
+
     asyncio.run(main())
