@@ -151,9 +151,10 @@ class QueueListener(logging.handlers.QueueListener):
                     raise AsynchronousMethod(owner, name)
         self._opened: mpqueue.Queue | None = None
         queue: Any = self.queue
-        if not isinstance(queue, mpqueue.Queue):
-            self._opened = queue = mpqueue.Queue(queue)
-        try:
+        with contextlib.ExitStack() as on_failure:
+            if not isinstance(queue, mpqueue.Queue):
+                self._opened = queue = mpqueue.Queue(queue)
+                on_failure.callback(queue.close)
             if type(self) is QueueListener and all(_discards(x, queue) for x in self.handlers):
                 raise ValueError(
                     f"{queue.path}: the listener would discard every record, because none of "
@@ -161,10 +162,15 @@ class QueueListener(logging.handlers.QueueListener):
                     "FileHandler, or an enabled logger that has one"
                 )
             self._consumer: mpqueue.Consumer = queue.consumer()
-        except BaseException:
-            if self._opened is not None:
-                self._opened.close()
-            raise
+            on_failure.callback(self._consumer.close)
+            self._reset_state(queue)
+            self._thread = threading.Thread(target=self._monitor, name="mpqueue-log", daemon=True)
+            on_failure.callback(setattr, self, "_thread", None)
+            self._thread.start()
+            on_failure.pop_all()
+
+    def _reset_state(self, queue: mpqueue.Queue) -> None:
+        """Initialize the state for a new thread, and load the previous listener's progress."""
         self._process = process_key()
         monkey = sys.modules.get("gevent.monkey")
         self._is_greenlet = monkey is not None and monkey.is_module_patched("threading")
@@ -196,8 +202,6 @@ class QueueListener(logging.handlers.QueueListener):
         self._acks_wait = queue.options.durability == "sync"
         self._load_progress()
         state_file.reserve(self._progress_path, _PROGRESS_BYTES)
-        self._thread = threading.Thread(target=self._monitor, name="mpqueue-log", daemon=True)
-        self._thread.start()
 
     def stop(self, drain: bool = True) -> None:
         """Stop the thread and release the consumer role.

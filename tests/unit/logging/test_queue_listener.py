@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -718,3 +719,18 @@ def test_records_from_the_standard_handler_keep_their_attributes(open_queue: Ope
         pass
     [record] = written.buffer
     assert (record.getMessage(), record.levelname, record.order) == ("paid 5", "INFO", 7)
+
+
+def test_a_failed_start_leaves_the_listener_stopped(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    QueueHandler(q).handle(logging.makeLogRecord({"msg": "kept", "levelno": logging.INFO}))
+    listener = QueueListener(q.path, written := Collector())
+    with (
+        mock.patch("threading.Thread.start", side_effect=RuntimeError("can't start new thread")),
+        pytest.raises(RuntimeError, match="new thread"),
+    ):
+        listener.start()
+    assert (q.stats().consumer_attached, q.stats().members_alive) == (False, 1)
+    with listener:
+        pass
+    assert written.got == ["kept"]
