@@ -9,6 +9,7 @@ import json
 
 import pytest
 
+from conftest import RunPython
 from exec_rig import Barrier, Rig, barrier, rig, wait_for_group_exit, wait_for_stderr
 
 __all__ = ["barrier", "rig"]
@@ -169,3 +170,24 @@ def test_a_split_after_status_75_keeps_strict_order(rig: Rig) -> None:
     stderr = rig.run("--backoff", "0s", "--batch", "20", "--", "sh", "-c", script)
     assert rig.lines("ran") == [str(number) for number in range(1, 31)]
     assert "item 7: exit status 75; pausing for 1 s" in stderr
+
+
+def test_a_thread_limit_does_not_count_as_an_attempt(rig: Rig, run_python: RunPython) -> None:
+    _put(rig, 2)
+    script = """
+        import sys, threading, mpqueue.cli
+
+        def start(thread):
+            raise RuntimeError("can't start new thread")
+
+        threading.Thread.start = start
+        try:
+            print(mpqueue.cli.main(["exec", sys.argv[1], "--batch", "2", "--", "cat"]))
+        except RuntimeError as error:
+            print(error)
+    """
+    status = run_python(script, rig.q.path)
+    with rig.q.consumer() as consumer:
+        consumer.ack_many(items := consumer.reserve_many(2))
+    assert [item.attempts for item in items] == [1, 1]
+    assert status == "74\n"

@@ -9,6 +9,7 @@ for a full buffer before it processes anything, as mawk does.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import threading
 import time
@@ -30,7 +31,13 @@ class BatchPipe:
         self._written = False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._write, args=(writing, parts), daemon=True)
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError as error:
+            os.close(self.reading)
+            os.close(writing)
+            text = "cannot start a thread to write the batch; lower -j or raise the process limit"
+            raise OSError(errno.EAGAIN, text) from error
 
     def _write(self, writing: int, parts: list[bytes | memoryview]) -> None:
         with open(writing, "wb", buffering=0) as pipe:
