@@ -109,8 +109,9 @@ def _only_starters(block: ast.With) -> list[str]:
             item = argument
     uses_item = _dependency_test([item], nodes)
     uses_result = _dependency_test(starters, nodes)
-    # A block may log every item and then skip optional work for some of them. If it skips items
-    # without logging them first, it is only validating its input.
+    # Find the first statement that logs the item. If the block can skip the background work after
+    # that line, the work may be optional, so the block is accepted. A skip before that line is
+    # assumed to be input validation, which does not make the block acceptable.
     statements = (each for each in block.body if isinstance(each, ast.Expr))
     logged_at = next((x.lineno for x in statements if uses_item(x) and not uses_result(x)), inf)
 

@@ -90,9 +90,10 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
             self.add((key, task), entry[0], lambda: puts.state(key), entry[2])
 
     def prune(self) -> None:
-        """Forget the finished puts, and the abandoned ones that precede another abandoned put.
+        """Forget the finished puts, and each abandoned put that is older than another one.
 
-        The newer put prevents every ack that the older ones would prevent.
+        An ack is refused if any put was abandoned after its item was received. The newest abandoned
+        put is enough to detect that.
         """
         superseded = False
         for key, (_, is_unfinished, _) in reversed(list(self.items())):
@@ -124,8 +125,9 @@ class _LoopPuts(local):
     def prune(self) -> None:
         """Forget the tasks that have ended, except the newest ones that may have unfinished puts.
 
-        The limit is necessary because a server's loop never stops. An outbox row is assumed to be
-        uncommitted, because checking it can query a database.
+        At most _ENDED_TASKS_MAX ended tasks are kept, because a server's loop never stops and they
+        would accumulate. An outbox row is assumed to be uncommitted, because checking it can query
+        a database.
         """
         kept = 0
         for key, (reference, puts, _) in reversed(list(self.entries.items())):
@@ -254,7 +256,8 @@ def _cancel_unstarted(puts: _Puts, number: int) -> None:
 
 
 def _warn_if_exiting() -> None:
-    # Ctrl-C also cancels the tasks that the main task awaits. Report only those that outlive it.
+    # Warn only if asyncio.run() is canceling the tasks that remain after the main task has ended.
+    # Ctrl-C also cancels a put that the main task awaits, but that is not a programming error.
     if is_shutdown(None) and any(
         frame.f_code.co_qualname == "Runner.__exit__" for frame, _ in walk_stack(sys._getframe())
     ):

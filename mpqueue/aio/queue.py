@@ -265,7 +265,8 @@ class AsyncQueue(Generic[T]):
     def _check_keys(self, keys: list[bytes | str | None]) -> None:
         """Refuse a retry with `key=item.key` before the put waits or moves to another thread.
 
-        The check recognizes only the key that the current thread read last.
+        The check compares each key with the `item.key` that the current thread read most recently,
+        so it must run before another task can read a different key.
         """
         for key in keys:
             if isinstance(key, bytes):  # Skip a str, which cannot have come from `Item.key`.
@@ -410,8 +411,8 @@ class AsyncQueue(Generic[T]):
     async def close(self) -> None:
         """Close the consumer, then flush and close the queue. This method is idempotent.
 
-        Puts that were started before this call complete, unless they have to wait for space. A put
-        that waits for space raises `Closed`, as do other waiting calls, such as reserve().
+        This method waits for the puts that are already in progress. If such a put is waiting for
+        space, it raises `Closed` instead, as do other waiting calls such as reserve().
 
         The queue closes even if this call fails or is canceled. A later call to close() waits until
         the queue is closed. In a forked child, this method does nothing.

@@ -174,8 +174,9 @@ class KeyRing(_Unpicklable):
 
         uuid, _, recorded, _ = key_state
         is_recorded = any(id == self.current for id, _ in recorded)
-        # The newest key may have been added to the key file since the file was read. Load it only
-        # if `current` is recorded, so that a retired key does not become the queue's newest.
+        # The queue's newest key may have been added to the key file since the file was read. Load
+        # it only if the queue knows `current`. Otherwise, this check would pass, and the caller
+        # would register `current` as the newest key, although it may be an old, retired one.
         if is_recorded and (newest := recorded[-1][0]) not in self._keys:
             ring = self.reloaded()
             if newest in ring._keys and compare_digest(ring.check(newest, uuid), recorded[-1][1]):

@@ -57,9 +57,9 @@ def roll_over(handler: Any, call: partial[Any]) -> Any:
     try:
         return call()
     except BaseException:
-        # A retry is safe only if the backups are known to be intact. A customized handler may keep
-        # them under other names than those in `names`, so trust that list only if the handler is
-        # standard, or if the loop below finds that it renamed one of those files.
+        # A retry is safe only if the backups are known to be intact. A customized handler may not
+        # use the file names in `names`. Trust that list only if the handler is standard, or if the
+        # loop below finds that the failed rollover renamed one of the listed files.
         names_known = standard and not handler.rotator and type(handler).rotate is _SIZED.rotate
         if in_place := _is_intact(path, before):
             with contextlib.suppress(OSError):

@@ -5,9 +5,9 @@ it. A handler that fails collects its records in its own backlog (see `output`),
 retries. An outage therefore does not count toward the queue's `max_attempts`. A listener that stops
 saves the progress of its unacked records, so that the next one skips the finished handlers.
 
-The queue counts an attempt only while the handlers are processing a new record. The attempt is
-undone afterward, unless the process crashes. A record's count of earlier attempts is therefore the
-number of crashes that it may have caused.
+The listener counts an attempt before it passes a new record to the handlers, and undoes that count
+afterward. The attempt remains only if the process crashes in between. A record's count of earlier
+attempts is therefore the number of crashes that it may have caused.
 """
 
 from __future__ import annotations
@@ -53,10 +53,12 @@ BACKLOG_RECORDS = 30_000
 _PROGRESS_BYTES = 16 * BACKLOG_RECORDS  # The disk space that is reserved for the saved progress.
 _NO_SPACE_RETRY_S = 10.0
 _PROBE_ATTRIBUTE_MAX = 1000  # Longer attributes are emptied in a test message.
-# How often a failing record is retried after its handler has accepted a test message. One retry is
-# not enough, because the test message may have used up a server's rate limit.
+# How many times a failing record is retried after its handler has accepted a test message. One
+# retry is not enough, because the test message may have used up a server's rate limit.
 _TEST_ATTEMPTS = 8
-_OUTAGE_S = 10.0  # The seconds after which a failure from before a restart counts as an outage.
+# A handler has an outage if it still fails on a record this many seconds after an earlier listener
+# stopped at that record.
+_OUTAGE_S = 10.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 # The names of exception classes that suggest an outage. They are matched by name because each
 # database driver (PEP 249) and network client defines its own classes.

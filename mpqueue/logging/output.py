@@ -177,9 +177,9 @@ class Output:
         """Flush the handler. If that fails, queue its records for a retry and return False."""
         writes = self.unflushed
         if writes:
-            # If flush() logs a message, QueueHandler treats `cause` as the record that triggered
-            # it. To prevent loops, QueueHandler drops the message if `cause` was itself logged by a
-            # handler. Prefer one of the application's records, so that the message is kept.
+            # The handler's flush() may itself log a message. QueueHandler attributes that message
+            # to the record `cause`, and drops it to prevent a loop if `cause` was also logged by a
+            # handler. To keep the message, choose a record that the application logged if possible.
             cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
             if not self._run(self._flush, cause):
                 return self._fail(writes)

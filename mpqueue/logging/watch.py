@@ -17,8 +17,8 @@ from mpqueue.logging.output import (
 from mpqueue.logging.wrappers import Wrapped, copies, install_hooks, lock, loggers, owns, wrap
 
 # To free the handlers that the application has discarded, refresh() must unwrap handlers and wrap
-# them again, which is slow. With N handlers, it does so once per N / _REWRAPS_PER_REFRESH
-# refreshes.
+# them again, which is slow. It does so rarely enough that an average refresh rewraps at most this
+# many handlers. For example, 640 handlers are rewrapped on every tenth refresh.
 _REWRAPS_PER_REFRESH = 64
 
 

@@ -43,8 +43,9 @@ class LossBounds(NamedTuple):
         """Count the accepted items from `seq` on, as mpq_loss_bounds_items_from() does.
 
         The count is derived from sequence numbers. Every rebuild skips some numbers, but only those
-        of the last rebuild are known. If more than `window` numbers precede that rebuild, some may
-        never have been items, so all of them together count as one item.
+        of the last rebuild are known. If the range between `seq` and that rebuild is longer than
+        `window`, it may include numbers that an older rebuild skipped. Its number of items is then
+        unknown, and is counted as 1.
         """
         seq = max(seq, self.seqs.start)
         earlier = max(0, min(self.skipped.start, self.seqs.stop) - seq)

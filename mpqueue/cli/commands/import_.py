@@ -435,7 +435,10 @@ class _Importer:
         return key
 
     def _put_once(self, entry: framing.Entry, identity: bytes, returning: bool) -> bytes | None:
-        """Put the item unless `identity` was imported before. Return the deduplication key used."""
+        """Put the item unless `identity` was imported before. Return the deduplication key used.
+
+        `returning` is true if the item originated in this queue or has been imported into it.
+        """
         if entry.key is None:
             return self._claim_first(entry, [identity] if self._window else [])
         if entry.location or returning:

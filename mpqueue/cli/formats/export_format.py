@@ -41,7 +41,8 @@ _SECONDS_MAX = (1 << 63) / 1e9
 _FIELDS = ("seq", "id", "key", "key_base64", "attempts", "failures", "location", "checksum")
 _NOT_FULL = "is corrupt, or is not in the format that `export --frame full` writes"
 _COPIED = (layout.EXT_HEADERS, layout.EXT_HISTORY)
-# The position of a frame's hash, not counting the frame length, and the bytes that precede it.
+# A frame's hash occupies these offsets, counted from the end of the frame's length field. It
+# directly follows _HASH_PREFIX, which is the type and length of its extension entry.
 _HASH_START, _HASH_END = 48, 56
 _HASH_PREFIX = struct.pack("<HH", framing.EXT_FRAME_HASH, 8)
 _UNHASHED_TYPES = {*range(1, layout.EXT_REDRIVEN + 1), framing.EXT_CHECKSUM, framing.EXT_LOCATION}

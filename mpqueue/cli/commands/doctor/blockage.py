@@ -33,8 +33,9 @@ from mpqueue.reader.stats import (
 )
 
 _STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
-# Delivery pauses while an item is retried alone. A pause of at least this many seconds has no time
-# limit, as under `mpqueue forward`, so the user must not be advised to wait.
+# Delivery pauses while an item is retried alone. A deadline that is at least this many seconds away
+# means that the pause has no time limit, as under `mpqueue forward`. In that case, `doctor` does
+# not advise the user to wait.
 _FOREVER_S = 1e9
 _SEGMENTS_MAX = layout.RING // 2
 

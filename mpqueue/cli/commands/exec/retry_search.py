@@ -22,7 +22,7 @@ class RetrySearch:
 
     def __init__(self, batch_size: int) -> None:
         self._budget = self._depth = (batch_size - 1).bit_length()
-        # How often each postponed batch has exited with status 75, by the ID of its first item.
+        # How many times each postponed batch has been refused, by the ID of its first item.
         self._refusals: dict[str, int] = {}
         self.batch: Items = ()
         """The batch that is being searched, if any."""
