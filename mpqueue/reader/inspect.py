@@ -463,8 +463,8 @@ class Inspection:
         """Count the corrupt and missing items found so far that are still unresolved."""
         if self._uncounted:
             with Inspection(self.path) as later:
-                for frame in self._uncounted:
-                    self._unreadable += frame.still_unresolved(self.source, later.acks)
+                found = [each.still_unresolved(self.source, later.acks) for each in self._uncounted]
+            self._unreadable += sum(found)
             self._uncounted = []
 
 

@@ -166,7 +166,7 @@ def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Ent
     if form == "u32":
         return framing.read_batches(descriptor, form, max_size)
     if form == "full":
-        frames = framing.read_frames(descriptor, form, max_size + EXTENSION_MAX + 4)
+        frames = framing.read_frames(descriptor, form, max_size, overhead=EXTENSION_MAX + 4)
         return _FullReader().read(frames)
     return framing.read_json_lines(descriptor, max_size, _from_line)
 

@@ -283,8 +283,13 @@ def read_whole(descriptor: int, max_size: int, encrypted: bool) -> bytes:
     return bytes(body[: max_size + 1])
 
 
-def read_frames(descriptor: int, form: str, max_size: int) -> Iterator[list[bytes]]:
-    """Yield the complete length-prefixed frames from each read, without their prefixes."""
+def read_frames(
+    descriptor: int, form: str, max_size: int, overhead: int = 0
+) -> Iterator[list[bytes]]:
+    """Yield the complete length-prefixed frames from each read, without their prefixes.
+
+    A frame may have `overhead` bytes of metadata in addition to a body of `max_size` bytes.
+    """
     pending = bytearray()
     for chunk in stdin_pipe.chunks(descriptor, form, pending.__len__):
         pending += chunk
@@ -296,11 +301,11 @@ def read_frames(descriptor: int, form: str, max_size: int) -> Iterator[list[byte
         offset = 0
         while len(pending) - offset >= 4:
             (length,) = struct.unpack_from("<I", pending, offset)
-            if length > max_size:
+            if length > max_size + overhead:
                 yield frames
                 raise InvalidInput(
                     f"a frame declares {length} bytes, more than max_item ({max_size}); check that "
-                    "the input consists of u32 frames"
+                    f"the input matches --frame {form}, or raise max_item with `mpqueue set`"
                 )
             if len(pending) - offset - 4 < length:
                 break
