@@ -430,6 +430,8 @@ class Inbox:
             for item in (each for each in batch if not each._ack_refused):
                 undo.callback(setattr, item, "_ack_refused", False)
                 item._ack_refused = True
+            if self._unlogged and batch:
+                self._unlogged.begin()
             yield
 
     @contextlib.contextmanager

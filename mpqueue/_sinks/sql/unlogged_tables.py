@@ -5,8 +5,8 @@ is written together with a logged one is assumed to hold scratch data. Temporary
 
 The transaction's locks show which tables it has written, even through views, triggers or functions.
 Reading pg_locks briefly blocks other sessions, so it is read only if the session's statistics show
-a write to an unlogged table. The statistics alone do not suffice, because they can include earlier
-transactions.
+an insert or update in an unlogged table. The statistics can include earlier transactions, so they
+are read before and after the block.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ _UNLOGGED = (
     "AND has_table_privilege('pg_locks', 'SELECT') "
     "AND has_function_privilege('pg_lock_status()', 'EXECUTE')"
 )
-_MAYBE_WRITTEN = (
-    "SELECT 1 FROM unnest(?::oid[]) AS id WHERE pg_stat_get_xact_tuples_inserted(id) + "
-    "pg_stat_get_xact_tuples_updated(id) > 0 OR NOT current_setting('track_counts')::bool LIMIT 1"
+_ROW_COUNT = (
+    "SELECT sum(pg_stat_get_xact_tuples_inserted(id) + pg_stat_get_xact_tuples_updated(id)) "
+    "FROM unnest(?::oid[]) AS id HAVING current_setting('track_counts')::bool"
 )
 # A partitioned table stores no rows, so it is left out if one of its partitions was written.
 _WRITTEN = (
@@ -46,17 +46,32 @@ class UnloggedTables:
         self._own = inbox_table, counter_table
         self._oids: list[int] = []
         self._listed_at = -math.inf
+        self._before: list[tuple[object, ...]] = []  # This is empty if statistics are disabled.
 
-    def check(self) -> None:
-        """Raise WeakDurability if the open transaction has written only unlogged tables."""
+    def begin(self) -> None:
+        """Read the statistics in the open transaction, before the application writes anything."""
         read = self._database.read
         if monotonic() - self._listed_at >= _REFRESH_S:
             self._oids, self._listed_at = [oid for (oid,) in read(_UNLOGGED)], monotonic()
-        if not (self._oids and read(_MAYBE_WRITTEN, [self._oids])):
+        if self._oids:
+            self._before = read(_ROW_COUNT, [self._oids])
+
+    def _names_if_all_unlogged(self) -> str:
+        written = self._database.read(_WRITTEN, self._own)
+        if not all(unlogged for _, unlogged in written):
+            return ""
+        return ", ".join(sorted(text(name) for name, _ in written))
+
+    def check(self) -> None:
+        """Raise WeakDurability if the open transaction has written only unlogged tables."""
+        if not self._oids:
             return
-        written = read(_WRITTEN, self._own)
-        if written and all(unlogged for _, unlogged in written):
-            names = ", ".join(sorted(text(name) for name, _ in written))
+        unchanged = self._before and self._before == self._database.read(_ROW_COUNT, [self._oids])
+        if unchanged or not self._names_if_all_unlogged():
+            return
+        # Run the deferred triggers now, because one of them may write a logged table.
+        self._database.run("SET CONSTRAINTS ALL IMMEDIATE")
+        if names := self._names_if_all_unlogged():
             raise WeakDurability(
                 f"the transaction was rolled back because it wrote only UNLOGGED tables ({names}), "
                 "which a crash would empty; run ALTER TABLE ... SET LOGGED, use a TEMPORARY table "

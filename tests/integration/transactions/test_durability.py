@@ -130,6 +130,14 @@ def test_unsafe_postgres_server_settings_are_rejected(
         ("INSERT INTO scratch VALUES (1); INSERT INTO kept TABLE scratch", False),
         ("INSERT INTO scratch VALUES (1); INSERT INTO split TABLE scratch LIMIT 0", False),
         ("CREATE TEMP TABLE t AS TABLE scratch", False),
+        ("DELETE FROM scratch", False),
+        (
+            "CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS "
+            "'BEGIN INSERT INTO kept VALUES (1); RETURN NULL; END'; "
+            "CREATE CONSTRAINT TRIGGER keep AFTER INSERT ON scratch INITIALLY DEFERRED "
+            "FOR EACH ROW EXECUTE FUNCTION keep(); INSERT INTO scratch VALUES (1)",
+            False,
+        ),
     ],
 )
 def test_an_effect_that_is_only_in_unlogged_tables_is_refused(
