@@ -73,8 +73,8 @@ from mpqueue.forward.sink import RecordRefused, SinkChanged, SinkRefused
 from mpqueue.pipeline import ONCE_ID
 
 _COMPARED_RECORDS = 8  # This many consecutive records are compared with the end of a log.
-# A new log is a restored copy only if it has this many consecutive records. A single line from
-# another program, such as a blank one, can equal a record by chance.
+# A new log is a restored copy only if it ends with this many consecutive records, or has
+# _COMPARED_RECORDS of them elsewhere. A few lines from another program can equal records by chance.
 _RESTORED_RECORDS = 2
 # The notes in the state file normally hold `LogWriter.style`, the name of the log's line format.
 _MIXED = "mixed"  # Replaces that name if the log may have lines in several formats.
@@ -613,7 +613,8 @@ class LogWriter(Forwarder):
         for position, at, matched, _ in self._matches(log.ending):
             # In a tie, prefer the last record, so that a complete log is not written again.
             better = (at, matched) > best or ((at, matched) == best and position == end)
-            if better and matched >= _RESTORED_RECORDS:
+            is_last = at > log.ending.rfind(b"\n") + 1  # `at` counts a leading newline.
+            if better and matched >= (_RESTORED_RECORDS if is_last else _COMPARED_RECORDS):
                 best, found = (at, matched), position
         if found >= end:
             return last

@@ -19,6 +19,8 @@ from mpqueue.cli import main
         ("abcd", ["mv F aside", "head -2 aside >F; rm aside"], "abcd"),
         ("abcd", ["mv F F.1; echo x >F; echo b >>F"], "xb"),
         ("abcd", ["mv F F.1; tail -2 F.1 >F"], "cd"),
+        ("abcd", ["mv F F.1; printf '%s\\n' x b c y >F"], "xbcy"),
+        ("abcdefghi", ["mv F F.1; head -8 F.1 >F; echo x >>F"], "abcdefghxi"),
         ("a" * 20, ["mv F aside", "mv aside F"], "a" * 20),
     ],
 )
