@@ -22,7 +22,8 @@ from mpqueue.forward.shell.syntax import Node, parse
 
 _DISABLES_ERREXIT = re.compile(r"set .*\+(?:\w*e|o errexit)")
 _ENABLES_ERREXIT = re.compile(r"set (?:.* )?-(?:\w*e|o errexit)")
-_FAILS = re.compile(r"(?:exit|return)(?: [1-9]\d*| \$\?)?|false")
+_FAILS = re.compile(r"(?:exit|return) [1-9]\d*|false")
+_RETURNS_STATUS = ("exit", "exit $?", "return", "return $?")
 _JUMPS = ("exit", "return", "break", "continue")
 _READS_STATUS = re.compile(r"\$\{?\?")
 _TEST = re.compile(r"\[|test ")
@@ -31,9 +32,14 @@ _NESTED_SHELL = re.compile(
 )
 # A substitution may ignore the exit status of these programs, which send nothing and rarely fail.
 _HARMLESS = re.compile(
-    r"(?:basename|cat|cut|date|dirname|echo|hostname|id|mktemp|nproc|printf|pwd|seq|tr|uname"
-    r"|uuidgen|wc|whoami)(?![^ ])|<"
+    r"(?:\w+=\S* )*(?:(?:/usr)?/bin/)?"
+    r"(?:base64|basename|cat|cut|date|dirname|echo|head|hostname|id|jobs|md5sum|mktemp|nproc"
+    r"|openssl rand|printenv|printf|pwd|readlink|realpath|seq|sha\d+sum|tail|tr|uname|uuidgen|wc"
+    r"|whoami)(?![^ ])|<"
 )
+_CANNOT_FAIL = re.compile(r"(?:exit|return|break|continue|set|true)\b.*|(?:export|umask) .*|:")
+# This command prints only a variable, so its output is data rather than a message.
+_PRINTS_DATA = r"""^(?:echo|printf \S+) "?\$\{?\w+\}?"?$"""
 
 _BACKGROUND = (
     "the '&' runs a command in the background, so its failure would be ignored. If the '&' is part "
@@ -75,7 +81,8 @@ _ONLY_PRINTED = (
     "the error message, or write '|| true' if the failure is harmless"
 )
 _SKIPPED = (
-    "'A || continue' skips an item if A fails. Write 'A' alone, or use 'if' if A is only a test"
+    "'A || continue' or 'A || break' skips an item if A fails. Write 'A' alone, or use 'if' if A "
+    "is only a test"
 )
 _ENDS_AFTER_RETRIES = (
     "a 'for' loop with 'A && break' can succeed although A always fails. Run A once, because the "
@@ -85,7 +92,19 @@ _ENDS_AFTER_RETRIES = (
 
 def _is_plain_test(node: Node) -> bool:
     """Return whether `node` is a test that runs no program, such as `[ -n "$line" ]`."""
-    return not node.parts and bool(_TEST.match(node.text))
+    if node.kind in ("&&", "||", "!"):
+        return all(map(_is_plain_test, node.parts))
+    builtin = _TEST.match(node.text) or re.match(r"\(\(|(?:IFS=\S* )?read\b", node.text)
+    return bool(builtin) and all(map(_is_harmless, node.parts))
+
+
+def _keeps_failure(handler: Node) -> bool:
+    """Return whether `A || handler` always fails if A does."""
+    if handler.edge(0) in _RETURNS_STATUS:  # A later `exit` has the status of another command.
+        return True
+    while handler.kind in ("{", "(", ";") and handler.parts:
+        handler = handler.parts[-1]
+    return bool(_FAILS.fullmatch(handler.text))
 
 
 def _only_prints(node: Node) -> bool:
@@ -112,7 +131,7 @@ def _errexit_problems(node: Node, errexit: bool, used: bool, within: str = "") -
                 if _DISABLES_ERREXIT.match(part.text):
                     return
                 after = following.edge(0) if following else ""
-                returned = after in ("exit", "exit $?", "return", "return $?")
+                returned = after in _RETURNS_STATUS
                 read = bool(_READS_STATUS.search(after))
                 if errexit and read and not returned:
                     yield _UNREADABLE_STATUS
@@ -125,7 +144,7 @@ def _errexit_problems(node: Node, errexit: bool, used: bool, within: str = "") -
             if node.kind == "||":
                 if _only_prints(right) and within != "$(":  # `$(A || echo B)` supplies a default.
                     yield _ONLY_PRINTED
-                if last == "continue" and not _is_plain_test(left):
+                if (last == "continue" or right.text == "break") and not _is_plain_test(left):
                     yield _SKIPPED
             elif right.text == "break" and within == "for" and left.kind != "&&":
                 yield _ENDS_AFTER_RETRIES  # In contrast, `A && ok=1 && break` saves the result.
@@ -140,7 +159,8 @@ def _errexit_problems(node: Node, errexit: bool, used: bool, within: str = "") -
         case "if":
             conditions, branches = parts[:-1:2], [*parts[1:-1:2], parts[-1]]
             is_test = _TEST.match(node.edge(0))
-            if all(map(_only_prints, branches)) and not (is_test or within):
+            is_filter = within and any(_mentions(each, _PRINTS_DATA) for each in branches)
+            if all(map(_only_prints, branches)) and not (is_test or is_filter or within == "$("):
                 yield _ONLY_PRINTED
             for part in conditions:
                 yield from _errexit_problems(part, False, True, within)
@@ -150,6 +170,8 @@ def _errexit_problems(node: Node, errexit: bool, used: bool, within: str = "") -
             yield from _errexit_problems(parts[0], False, True, within)
             # The next iteration replaces the status of this one.
             yield from _errexit_problems(parts[-1], errexit, False, node.kind)
+        case "function":
+            pass  # The body is checked where it is called.
         case "{" | "case":
             for part in parts:
                 yield from _errexit_problems(part, errexit, used, within)
@@ -159,8 +181,7 @@ def _errexit_problems(node: Node, errexit: bool, used: bool, within: str = "") -
             if node.kind == ">(" or not _is_harmless(node):
                 yield _IGNORED_PROCESS
         case _:  # Errexit applies to the status of a simple command, subshell or pipeline.
-            cannot_fail = re.fullmatch(r"(?:exit|return|break|continue|set|true)\b.*|:", node.text)
-            if not (errexit or used or cannot_fail):
+            if not (errexit or used or _CANNOT_FAIL.fullmatch(node.text)):
                 yield _SUSPENDED
             if _ignores_substitution(node):
                 yield _IGNORED_SUBSTITUTION
@@ -191,7 +212,9 @@ def _nested_shell_problems(command: Node) -> Iterator[str]:
         settings = ["set" + options, *_settings(tree)]
         if _ignores_background_command(tree):
             yield _BACKGROUND
-        if _has(tree, "|") and not any("pipefail" in each for each in settings):
+        sources = [each.parts[0] for each in tree.walk() if each.kind == "|"]
+        may_fail = not all(each.text.startswith(("echo ", "printf ")) for each in sources)
+        if may_fail and not any("pipefail" in each for each in settings):
             yield _IGNORED_IN_NESTED_SHELL
         scripts = [(tree, any(map(_ENABLES_ERREXIT.match, settings)))]
         if shell == "bash" and "inherit_errexit" not in command.source:
@@ -206,9 +229,11 @@ def _ignores_background_command(tree: Node) -> bool:
 
     A background command that is killed later is a helper, such as an SSH tunnel.
     """
-    if _mentions(tree, r"\bkill (?:-\w+ )?(?:0|%|\$\(jobs)|^trap .*kill \$!|^wait %|^jobs -p"):
+    if _mentions(tree, r"\bkill (?:-\w+ )?(?:%|\$\(jobs)|^trap .*kill [^;&|]*\$!|^wait %"):
         return False
-    collects = _mentions(tree, r"\b(?:kill|wait) [^;&|\n]*\$")
+    collects = _mentions(tree, r"(?:\bkill|^wait|^trap .*\bwait) [^;&|\n]*\$")
+    if _mentions(tree, "^jobs -p") and (collects or _mentions(tree, r"^xargs .*\bkill")):
+        return False
     for node in tree.walk():
         for index, part in enumerate(node.parts):
             if part.kind == "&":
@@ -243,7 +268,7 @@ def _conditions(node: Node, last: bool = True) -> Iterator[Node]:
             yield parts[0]
         case "if":
             yield from parts[:-1:2]
-        case "||" if not _FAILS.fullmatch(parts[1].edge(-1)):
+        case "||" if not _keeps_failure(parts[1]):
             yield parts[0]
         case "&&" if not last:
             yield parts[0]

@@ -45,7 +45,8 @@ class Node:
 
     def edge(self, index: int) -> str:
         """Return the text of the first (0) or last (-1) simple command in this node."""
-        return self.parts[index].edge(index) if self.kind and self.parts else self.text
+        runs_parts = self.parts and self.kind not in ("", "function")
+        return self.parts[index].edge(index) if runs_parts else self.text
 
 
 class _Parser:
@@ -91,8 +92,10 @@ class _Parser:
 
     def _command(self) -> Node:
         if header := self._token(r"function +[\w-]+(?: *\(\))?|[\w-]+ *\( *\)"):
-            self._functions[re.findall(r"[\w-]+", header)[-1]] = self._pipeline()
-            return Node(";")
+            # Keep the definition too, because some calls are not visible, as in `trap NAME EXIT`.
+            definition = Node("function", [self._pipeline()])
+            self._functions[re.findall(r"[\w-]+", header)[-1]] = definition.parts[0]
+            return definition
         if expression := self._token(_ARITHMETIC):
             return Node("", text=expression)
         node = Node(self._token(rf"\(|(?:\{{|if|for|while|until|case){_WORD_END}"))
