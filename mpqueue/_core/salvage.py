@@ -192,7 +192,7 @@ def _require_unused(path: Path) -> None:
 
 
 def _shorten_control(directory: Path) -> None:
-    """Truncate the control file, if possible, to free disk space for a new `meta` file.
+    """Shorten the control file, if possible, by the disk space that a new `meta` file needs.
 
     This is safe because the repair that follows reads only the header of the control file, and then
     rebuilds the whole file. The repair gets the space for that by deleting unused segments. This

@@ -144,9 +144,10 @@ class Probe(NamedTuple):
 
 
 class Prober:
-    """The part of a `Reconciler` that opens the sink.
+    """The base class of `Reconciler`. It opens the sink and compares it with the ledger.
 
-    It changes the state file only if the sink calls `Source.annotate` to save a finding.
+    It writes to the forwarder's state file only when the sink calls `Source.annotate` to update
+    `Source.notes`, the text that the forwarder stores for the sink.
     """
 
     _heartbeat: Callable[[], object]

@@ -157,8 +157,8 @@ class Output:
     def attempt(self, write: Write, alone: bool = False) -> bool:
         """Pass a record to the handler, and return whether that succeeded.
 
-        A handler that is normally flushed once per batch is flushed now only if `alone` is true.
-        After a failure, the unflushed records are queued for a retry, ahead of any others.
+        If the flush policy is "batch", this method flushes a successful write only if `alone` is
+        true. After a failure, it moves the unflushed records to the front of `backlog` for a retry.
         """
         self.unflushed.append(write)
         if self._run(self._write, write):

@@ -290,8 +290,9 @@ class Runner(Supervisor):
         codec = str(self.queue.options.codec)
         fields = key_file.codec_field(codec)
         if self._args.key_file:
-            # `codec` makes `mpqueue import` refuse to store the decrypted items in an unencrypted
-            # queue. `body_codec` distinguishes these lines from those of an export.
+            # The JSON field "codec" makes `mpqueue import` refuse to store the decrypted items in
+            # an unencrypted queue. The field "body_codec" tells it that the input is not an
+            # export, and may therefore be the only remaining copy of the items.
             fields = {"codec": codec, "body_codec": codec.removesuffix("+aes")}
         encode = framing.encoder(self._format, self._locate, **fields)
         return [encode(item, bytes(body)) for item, body in bodies.items()]
