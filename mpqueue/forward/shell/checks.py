@@ -84,6 +84,10 @@ _SKIPPED = (
     "'A || continue' or 'A || break' skips an item if A fails. Write 'A' alone, or use 'if' if A "
     "is only a test"
 )
+_RETRIES_WITHOUT_INPUT = (
+    "'until A' would retry A with empty input, because the first attempt reads the batch. Run A "
+    "once, because the forwarder retries it"
+)
 _ENDS_AFTER_RETRIES = (
     "a 'for' loop with 'A && break' can succeed although A always fails. Run A once, because the "
     "forwarder retries it"
@@ -192,8 +196,9 @@ def _errexit_problems(node: Node, errexit: bool, used: bool, within: str = "") -
 
 def _ignores_substitution(command: Node) -> bool:
     """Return whether a simple command discards the exit status of a substitution that matters."""
-    if _TEST.match(command.text):
-        return False  # The command examines the output instead.
+    # A test can examine the output instead, unless it accepts the empty output of a failure.
+    if _TEST.match(command.text) and ' -z "$(' not in command.text:
+        return False
     # An assignment has the exit status of its last substitution.
     ignored = command.parts[:-1] if command.only_assigns else command.parts
     return any(part.kind == "$(" and not _is_harmless(part) for part in ignored)
@@ -290,6 +295,9 @@ def find_problem(command: str) -> str | None:
     if problem := next(_errexit_problems(tree, errexit=True, used=True), None):
         return f"{problem}. If the command checks every exit status itself, start it with 'set +e;'"
     for each in tree.walk():
+        reads_batch = each.kind == "|" or (each is tree and len(tree.parts) == 1)
+        if reads_batch and each.parts[-1].kind == "until":
+            return _RETRIES_WITHOUT_INPUT
         saved = re.fullmatch(r"(\w+)=\$\?", each.text)
         if saved and not re.search(rf"\b{saved[1]}\b(?!=[^=])", command):
             return _UNUSED_STATUS
