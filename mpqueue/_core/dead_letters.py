@@ -40,7 +40,7 @@ from mpqueue._util.outcome import stating_outcome
 from mpqueue._util.paths import file_type
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
-from mpqueue.exceptions import Closed, ConsumerBusy, Full, NoSpace, QueueRemoved, TooLarge
+from mpqueue.exceptions import Closed, ConsumerBusy, Full, NoSpace, QueueRemoved, Sealed, TooLarge
 
 if TYPE_CHECKING:
     from mpqueue.codecs.fields import FieldCipher
@@ -584,7 +584,12 @@ class _Pass:
         """
         taken = index = 0
         while taken < maximum and (wanted is None or index < len(wanted)):
-            item = self._consumer._redrive_next(0 if wanted is None else wanted[index])
+            try:
+                item = self._consumer._redrive_next(0 if wanted is None else wanted[index])
+            except Sealed:
+                if len(self._consumer.queue):  # The handle was shut down before it was drained.
+                    raise
+                break
             if item is None:
                 break
             if item.seq >= end:

@@ -751,3 +751,12 @@ def test_a_set_of_dead_letters_is_a_selection(open_queue: OpenQueue) -> None:
     add_dead_letters(q, b"a", b"b")
     assert q.dead.drop(set(q.dead) - {q.dead.peek()}) == 1
     assert bodies(q) == [b"a"]
+
+
+@pytest.mark.extended
+def test_an_empty_sealed_dead_letter_queue_has_nothing_to_select(open_queue: OpenQueue) -> None:
+    add_dead_letters(q := open_queue(), b"a")
+    letters = list(q.dead)
+    q.dead.queue.seal()
+    assert q.dead.drop(letters) == 1
+    assert (q.dead.drop(letters), q.dead.redrive(), q.dead.purge()) == (0, 0, 0)
