@@ -234,9 +234,9 @@ class _ItemWriter:
     def write(self, items: list[mpqueue.Item]) -> bool:
         """Write and ack the items. Return False if a bad item must stop the command.
 
-        Raise an error at an item that contains the format's separator or needs a missing key,
-        unless this is a counted get that has already written an item. If writing stops early, the
-        remaining items return to the queue without counting an attempt.
+        Raise an error at an item that contains the format's separator, needs a missing key or
+        cannot be removed, unless this is a counted get that has already written an item. If writing
+        stops early, the remaining items return to the queue without counting an attempt.
         """
         # Extend the leases, so that they do not expire while stdout is being read slowly.
         if self._leased:
@@ -248,7 +248,7 @@ class _ItemWriter:
             raise
         if error is not None:
             _release([*self._kept, *items])
-            if isinstance(error, exit_codes.UsageError | KeyMismatch):
+            if isinstance(error, exit_codes.UsageError | KeyMismatch | OSError):
                 if not (self._counted and self.done):
                     raise error
                 output.report(str(error))
@@ -269,13 +269,11 @@ class _ItemWriter:
             if output.stdout_is_file():
                 batch = io.BytesIO()
                 error = self._write_items(batch, items, written)
-                output.append_to_stdout([batch.getvalue()])
+                # Sync the output first, or a power cut could lose items that are already acked.
+                output.append_to_stdout([batch.getvalue()], sync=self._durable)
             else:
                 error = self._write_items(sys.stdout.buffer, items, written)
                 sys.stdout.buffer.flush()
-            if self._durable:
-                # Sync the output first, or a power cut could lose items that are already acked.
-                output.sync_stdout()
         except BaseException as failure:
             # An error of the queue occurs between two items, so a reader has only whole items.
             self._output_failed = not (self._reader.exists and isinstance(failure, MpqueueError))
@@ -283,9 +281,15 @@ class _ItemWriter:
                 written.clear()
             raise
         finally:
-            self._consumer.ack_many([item for item in written if not item.settled])
-            self.done += len(written)
+            self._ack(written)
         return error
+
+    def _ack(self, items: list[mpqueue.Item]) -> None:
+        """Ack and count the items. An ack takes effect even if it then cannot be saved."""
+        try:
+            self._consumer.ack_many([item for item in items if not item.settled])
+        finally:
+            self.done += sum(item.settled for item in items)
 
     def _write_items(
         self, out: BinaryIO, items: list[mpqueue.Item], written: list[mpqueue.Item]
@@ -310,7 +314,10 @@ class _ItemWriter:
                 output.report(str(failure))
                 if self._policy == "stop":
                     return failure
-                self._handle_undecodable(item)
+                try:
+                    self._handle_undecodable(item)
+                except OSError as error:
+                    return error
                 continue
             if self._separator is not None and self._separator in body:
                 if not self._single:

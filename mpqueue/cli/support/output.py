@@ -117,10 +117,11 @@ def sync_stdout() -> None:
         _refuse_deleted_stdout()
 
 
-def append_to_stdout(chunks: Iterable[bytes]) -> None:
+def append_to_stdout(chunks: Iterable[bytes], *, sync: bool = False) -> None:
     """Write `chunks` to the regular file on stdout. If that fails, remove what was written.
 
-    The file is not truncated if another process has written to it in the meantime.
+    With `sync`, the write also fails if it cannot be made durable. The file is not truncated if
+    another process has written to it in the meantime.
     """
     descriptor, done = sys.stdout.fileno(), 0
     start = os.fstat(descriptor).st_size
@@ -129,6 +130,8 @@ def append_to_stdout(chunks: Iterable[bytes]) -> None:
             before = done
             while done < before + len(chunk):
                 done += os.write(descriptor, memoryview(chunk)[done - before :])
+        if sync:
+            sync_stdout()
         _refuse_deleted_stdout()
     except OSError:
         with contextlib.suppress(OSError):
