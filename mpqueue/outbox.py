@@ -30,7 +30,12 @@ from mpqueue._model import extension
 from mpqueue._sinks.sql import database as _database
 from mpqueue._sinks.sql import sqlite_triggers
 from mpqueue._sinks.sql.database import Connection, Database, TransactionError, WeakDurability
-from mpqueue._sinks.sql.outbox_checks import HIDDEN, INCOMPLETE, require_supported_server
+from mpqueue._sinks.sql.outbox_checks import (
+    HIDDEN,
+    INCOMPLETE,
+    refuse_second_table,
+    require_supported_server,
+)
 from mpqueue._sinks.sql.postgres_triggers import ADD_CHANGE, BODY, FORMAT_CHANGE
 from mpqueue._util import log, state_file
 from mpqueue._util.deadlines import monotonic
@@ -51,6 +56,8 @@ _LOCKED_TIMEOUT_S = 300.0
 # If other transactions have locked some rows, the relay enlarges its batch in order to reach the
 # rows after them. It adds at most this many rows, because each step reads the locked rows again.
 _LOCKED_ROWS_MAX = 10_000
+# The disk space to reserve for the list of rows that await deletion: per row, and at most.
+_STATE_ROW_BYTES, _STATE_BYTES_MAX = 64, 4 << 20
 _WATCH_CHECK_S = 10.0
 _MIGRATION_S = 60.0  # How long a running relay waits for watch() after a table is recreated.
 
@@ -68,25 +75,6 @@ def _create(database: Database, table: str) -> str:
     # Without this index, each poll of the relay would read every refused row.
     pending = f"{database.index(table, 'id')} WHERE refused IS NULL"
     return database.create(table, statement, pending)
-
-
-def _refuse_second_table(database: Database, table: str) -> None:
-    """Raise ValueError if the search_path hides an existing PostgreSQL table of this name."""
-    if database.kind != "postgres" or "." in table:
-        return
-    query = (
-        "SELECT nspname, current_schema() FROM pg_class JOIN pg_namespace ON pg_namespace.oid = "
-        "relnamespace WHERE relname = ? AND relkind IN ('r', 'p') AND relpersistence != 't' "
-        "AND to_regclass(?) IS NULL ORDER BY nspname"
-    )
-    if found := database.read(query, [table, database.table(table)]):
-        schemas = [_database.text(row[0]) for row in found]
-        own = _database.text(found[0][1] or "public")
-        raise ValueError(
-            f"the outbox table {table} is not on the relay's search_path, but exists in schema "
-            f"{', '.join(schemas)}; name the table {schemas[0]}.{table} or add its schema to the "
-            f"search_path. To create a separate outbox, name it {own}.{table}"
-        )
 
 
 class Outbox:
@@ -452,7 +440,7 @@ class Relay:
         self._validate = registry.validator(queue.options.codec)
         self._batch = batch
         self._database.table(table)
-        _refuse_second_table(self._database, table)
+        refuse_second_table(self._database, table)
         self._table = _create(self._database, table)
         self._name = table if self._database.kind == "sqlite" else self._table
         self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
@@ -514,6 +502,10 @@ class Relay:
         )
         if rows:  # A power cut must not undo a commit after its rows have been put.
             _database.sync_visible_commits(self._database)
+        if rows and self._saved is None:
+            # A full disk can prevent the deletion of the rows. If it also kept the relay from
+            # recording them, each restart would put them again.
+            state_file.reserve(self._put_path, min(limit * _STATE_ROW_BYTES, _STATE_BYTES_MAX))
         if self._put and len(rows) < limit:  # Forget the rows that another program has deleted.
             self._put &= {self._identify(*row) for row in rows}
         self._locked_rows = 0
@@ -626,8 +618,8 @@ class Relay:
         """Flush the queue, update the table, and save which rows still await deletion."""
         if not (done or refused):
             return 0
-        self._queue.flush()
         try:
+            self._queue.flush()
             return self._update_table(done, refused)
         finally:
             if self._put != self._saved:

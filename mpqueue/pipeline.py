@@ -197,10 +197,15 @@ def put(
             "that the item was already processed"
         )
     headers = _with_identity(key, stored, carried)
+    needs_flush = queue.options.durability not in ("sync", "group")
+    # A flush also saves the handle's acks. If that keeps failing, it must fail before the put, or
+    # every retry would add another copy.
+    if needs_flush and queue._own_consumer() is not None:
+        queue.flush()
     _, ticket = queue._claim(stored, headers, math.inf if timeout is None else timeout)
     if ticket is not None:
         queue._await_flush(ticket)
-    if queue.options.durability not in ("sync", "group"):
+    if needs_flush:
         queue.flush()
     # Record the output last, so that the caller can repeat a put that failed.
     item._outputs.add(key)

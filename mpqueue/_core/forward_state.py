@@ -384,7 +384,10 @@ class StateFile:
 
     def _flush(self) -> None:
         if self._changed:
-            os.fdatasync(self._fileno())
+            try:
+                os.fdatasync(self._fileno())
+            except OSError as error:
+                raise OSError(error.errno, error.strerror, self._paths[0]) from None
             self._changed = False
 
     def sync(self) -> None:
@@ -392,7 +395,10 @@ class StateFile:
         self._flush()
         if not self._name_synced:
             with descriptors.directory(self._directory) as directory:
-                os.fsync(directory)
+                try:
+                    os.fsync(directory)
+                except OSError as error:
+                    raise OSError(error.errno, error.strerror, str(self._directory)) from None
             self._name_synced = True
         self._synced = time.monotonic()
 

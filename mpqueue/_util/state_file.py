@@ -1,6 +1,6 @@
 """Optional files in a queue's directory that keep a restarted program from repeating work.
 
-Losing such a file can cause duplicates but no loss, so it is not flushed and errors are ignored.
+Losing such a file can cause duplicates but no loss, so save() does not flush it or raise errors.
 The format is a JSON list, compressed with zlib, whose checksum detects a torn write. Any bytes
 after the compressed data are ignored.
 """
@@ -8,6 +8,7 @@ after the compressed data are ignored.
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import stat
@@ -29,21 +30,25 @@ def load(path: Path) -> list[Any]:
 
 
 def reserve(path: Path, size: int) -> None:
-    """Try to allocate `size` bytes for the file, so that save() works on a full disk."""
-    with contextlib.suppress(OSError), _open(path) as file:
-        os.posix_fallocate(file.fileno(), 0, size)
+    """Allocate `size` bytes for the file, so that save() works on a full disk.
 
-
-def save(path: Path, rows: list[Any], *, keep_space: bool = False) -> None:
-    """Overwrite the file in place, or delete it if the write fails.
-
-    A file without rows is also deleted, unless `keep_space` is true.
+    Raise OSError if the disk is already too full for that. Other errors are ignored.
     """
+    try:
+        with _open(path) as file:
+            if os.fstat(file.fileno()).st_size < size:
+                os.posix_fallocate(file.fileno(), 0, size)
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise OSError(error.errno, error.strerror, str(path)) from None
+
+
+def save(path: Path, rows: list[Any]) -> None:
+    """Overwrite the file in place, or delete it if the write fails."""
     with contextlib.suppress(OSError):
-        if rows or keep_space:
-            with _open(path) as file:
-                file.write(zlib.compress(json.dumps(rows).encode()))
-            return
+        with _open(path) as file:
+            file.write(zlib.compress(json.dumps(rows).encode()))
+        return
     with contextlib.suppress(OSError):
         path.unlink()
 

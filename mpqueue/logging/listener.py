@@ -203,7 +203,8 @@ class QueueListener(logging.handlers.QueueListener):
         self._is_customized = methods != _STANDARD_METHODS
         self._acks_wait = queue.options.durability == "sync"
         self._load_progress()
-        state_file.reserve(self._progress_path, _PROGRESS_BYTES)
+        with contextlib.suppress(OSError):
+            state_file.reserve(self._progress_path, _PROGRESS_BYTES)
 
     def stop(self, drain: bool = True) -> None:
         """Stop the thread and release the consumer role.
@@ -560,7 +561,7 @@ class QueueListener(logging.handlers.QueueListener):
                 if key[0] >= stats.floor
             ]
             # Keep the reserved space, because the disk may be full when the next listener starts.
-            state_file.save(self._progress_path, rows, keep_space=True)
+            state_file.save(self._progress_path, rows)
 
     def handle(self, record: logging.LogRecord) -> None:
         """Pass a record to each handler.

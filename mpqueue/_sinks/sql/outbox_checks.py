@@ -1,6 +1,6 @@
 """Catalog queries that detect whether an outbox or its relay may miss changes or rows."""
 
-from mpqueue._sinks.sql.database import Database
+from mpqueue._sinks.sql.database import Database, text
 
 # Older PostgreSQL servers do not report the setting that `Postgres.track_insert()` depends on. An
 # item could then be acked before its outbox rows are committed.
@@ -54,4 +54,23 @@ def require_supported_server(database: Database) -> None:
         raise ValueError(
             f"cannot use an outbox on PostgreSQL {version}; upgrade the server to version "
             f"{_POSTGRES_MIN} or later"
+        )
+
+
+def refuse_second_table(database: Database, table: str) -> None:
+    """Raise ValueError if the search_path hides an existing PostgreSQL table of this name."""
+    if database.kind != "postgres" or "." in table:
+        return
+    query = (
+        "SELECT nspname, current_schema() FROM pg_class JOIN pg_namespace ON pg_namespace.oid = "
+        "relnamespace WHERE relname = ? AND relkind IN ('r', 'p') AND relpersistence != 't' "
+        "AND to_regclass(?) IS NULL ORDER BY nspname"
+    )
+    if found := database.read(query, [table, database.table(table)]):
+        schemas = [text(row[0]) for row in found]
+        own = text(found[0][1] or "public")
+        raise ValueError(
+            f"the outbox table {table} is not on the relay's search_path, but exists in schema "
+            f"{', '.join(schemas)}; name the table {schemas[0]}.{table} or add its schema to the "
+            f"search_path. To create a separate outbox, name it {own}.{table}"
         )

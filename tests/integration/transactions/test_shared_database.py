@@ -21,6 +21,7 @@ from conftest import OpenQueue, RunPython
 from databases import Backend
 from mpqueue import MpqueueError, Queue, destroy
 from mpqueue._sinks.sql import database
+from mpqueue._util import state_file
 from mpqueue.cli.commands.relay import _connection
 from mpqueue.cli.support.exit_codes import Terminated
 from mpqueue.inbox import Inbox
@@ -202,10 +203,10 @@ def test_a_relay_stops_during_a_lock_and_the_next_one_repeats_nothing(
     writer.commit()
     (saved,) = Path(q.path).glob("relay-*")
     if corrupt:
-        saved.write_bytes(saved.read_bytes()[:-1])
+        saved.write_bytes(saved.read_bytes().rstrip(b"\0")[:-1])
     with Relay(backend.connect(), q, batch=1) as relay:
         relay.run(until_empty=True)
-    assert (len(q), saved.exists()) == (9 + 2 * corrupt, False)
+    assert (len(q), state_file.load(saved)) == (9 + 2 * corrupt, [])
 
 
 def test_a_relay_stops_while_a_reader_blocks_its_commit(
@@ -531,11 +532,11 @@ def test_a_relay_that_is_killed_while_it_saves_its_state_loses_nothing(
     box.add(b"3")  # This transaction keeps the relay from deleting the first two rows.
     run_python(script, q.path, sqlite.place, written)
     (saved,) = Path(q.path).glob("relay-*")
-    assert saved.stat().st_size == written
+    assert state_file.load(saved) == []
     writer.commit()
     with Relay(sqlite.connect(), q) as relay:
         relay.run(until_empty=True)
     with q.consumer() as consumer:
         items = [(x.headers["once-id"], x.body) for x in consumer.drain(ack="on_read")]
     assert list(dict(items).values()) == [b"1", b"2", b"3"]
-    assert (sqlite.count("mpqueue_outbox"), saved.exists()) == (0, False)
+    assert (sqlite.count("mpqueue_outbox"), state_file.load(saved)) == (0, [])
