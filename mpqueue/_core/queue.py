@@ -149,7 +149,6 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
     """
 
     __module__ = "mpqueue"
-    _final_stats: dict[str, Any] | None = None
 
     @overload
     def __init__(
@@ -259,6 +258,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         )
         exit_flush.register(self)
         self._dead: Queue[Any] | None = None  # The dead-letter queue, opened on first use.
+        self._final_stats: dict[str, Any] | None = None
         stored = self._options()
         try:
             if self._codec is not None or (codec is None and not raw and stored["codec"]):

@@ -178,7 +178,12 @@ def _only_reporting_errors(condition: Callable[[], bool]) -> Iterator[None]:
     try:
         yield
     except (MpqueueError, OSError) as error:
-        if isinstance(error, BrokenPipeError) or not condition():
+        # Closing the queue can fail while another exception is already stopping the command.
+        cause: BaseException | None = error
+        while isinstance(cause, MpqueueError | OSError) and not isinstance(cause, BrokenPipeError):
+            cause = cause.__context__
+        stopped = isinstance(cause, BrokenPipeError | KeyboardInterrupt | exit_codes.Terminated)
+        if stopped or not condition():
             raise
         output.report(output.describe_error(error))
 
