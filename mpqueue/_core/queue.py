@@ -250,6 +250,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             sizing.check(options)
             if not _is_dead_letter_queue(shown := os.fsdecode(where)):
                 registry.warn_if_key_is_unused(self._given.get("codec") or "", shown)
+        self._final_stats: dict[str, Any] | None = None  # Opening the queue can call stats().
         super().__init__(
             where,
             create=create,
@@ -258,7 +259,6 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         )
         exit_flush.register(self)
         self._dead: Queue[Any] | None = None  # The dead-letter queue, opened on first use.
-        self._final_stats: dict[str, Any] | None = None
         stored = self._options()
         try:
             if self._codec is not None or (codec is None and not raw and stored["codec"]):
