@@ -149,6 +149,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
     """
 
     __module__ = "mpqueue"
+    _final_stats: dict[str, int] | None = None  # The completed statistics of a closed handle.
 
     @overload
     def __init__(
@@ -250,7 +251,6 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             sizing.check(options)
             if not _is_dead_letter_queue(shown := os.fsdecode(where)):
                 registry.warn_if_key_is_unused(self._given.get("codec") or "", shown)
-        self._final_stats: dict[str, Any] | None = None  # Opening the queue can call stats().
         super().__init__(
             where,
             create=create,
