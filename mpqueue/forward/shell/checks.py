@@ -27,6 +27,10 @@ _RETURNS_STATUS = ("exit", "exit $?", "return", "return $?")
 _JUMPS = ("exit", "return", "break", "continue")
 _READS_STATUS = re.compile(r"\$\{?\?")
 _TEST = re.compile(r"\[|test ")
+# A failure of these commands is an answer rather than an error.
+_PREDICATE = re.compile(
+    r"\(\(|(?:\w+=\S* )*(?:read|[ef]?grep|cmp|command -v|type|which|pgrep|kill -0|jq -e)(?![^ ])"
+)
 _NESTED_SHELL = re.compile(
     r"""(?:^|[ /])((?:ba|da)?sh)( [-\w ]*c) +((?:'[^']*'|\\.|"(?:\\.|[^"\\])*")+)"""
 )
@@ -62,7 +66,7 @@ _IGNORED_IN_NESTED_SHELL = (
 _UNUSED_STATUS = "the command saves '$?' in a variable but never uses it. End with 'exit $VARIABLE'"
 _IGNORED_AND = (
     "in 'A && B; C' or 'do A && B; done', the shell ignores a failure of A. Write 'A; B', or use "
-    "'if' if A is only a test"
+    "'if A; then B; else true; fi' if A is only a test"
 )
 _IGNORED_NOT = "in '! A; B', the shell ignores the result of A. Write '! A || exit 1; B'"
 _SUSPENDED = (
@@ -81,8 +85,11 @@ _ONLY_PRINTED = (
     "the error message, or write '|| true' if the failure is harmless"
 )
 _SKIPPED = (
-    "'A || continue' or 'A || break' skips an item if A fails. Write 'A' alone, or use 'if' if A "
-    "is only a test"
+    "'continue', 'break' or 'exit 0' after a failure skips an item. Write 'exit 1' instead, or use "
+    "'if A; then B; else true; fi' if A is only a test"
+)
+_NO_ELSE = (
+    "'if A; then B; fi' succeeds if A fails. Write 'A; B', or add 'else true' if A is only a test"
 )
 _RETRIES_WITHOUT_INPUT = (
     "'until A' would retry A with empty input, because the first attempt reads the batch. Run A "
@@ -95,11 +102,42 @@ _ENDS_AFTER_RETRIES = (
 
 
 def _is_plain_test(node: Node) -> bool:
-    """Return whether `node` is a test that runs no program, such as `[ -n "$line" ]`."""
-    if node.kind in ("&&", "||", "!"):
+    """Return whether `node` is a test that sends nothing, such as `[ -n "$line" ]`."""
+    if node.kind == "|":
+        return _is_harmless(node.parts[0]) and _is_plain_test(node.parts[1])
+    if node.kind in ("&&", "||", "!", ";"):
         return all(map(_is_plain_test, node.parts))
-    builtin = _TEST.match(node.text) or re.match(r"\(\(|(?:IFS=\S* )?read\b", node.text)
-    return bool(builtin) and all(map(_is_harmless, node.parts))
+    is_test = _TEST.match(node.text) or _PREDICATE.match(node.text)
+    return bool(is_test) and all(map(_is_harmless, node.parts))
+
+
+def _skips(condition: Node, handler: Node) -> bool:
+    """Return whether `handler` abandons the item without failing if `condition` fails."""
+    jumps = handler.edge(0) == "break" or handler.edge(-1).startswith("continue")
+    succeeds = handler.edge(-1) in ("exit 0", "return 0")
+    return (jumps or succeeds) and not _is_plain_test(condition)
+
+
+def _if_problems(node: Node, used: bool, within: str) -> Iterator[str]:
+    """Yield a message for each way in which an `if` statement ignores a failed condition."""
+    parts = node.parts
+    branches = [*parts[1:-1:2], parts[-1]]
+    is_filter = within and any(_mentions(each, _PRINTS_DATA) for each in branches)
+    if _TEST.match(node.edge(0)) or is_filter or within == "$(":
+        return
+    if all(map(_only_prints, branches)):
+        yield _ONLY_PRINTED
+    has_else = len(parts) % 2 == 1
+    for condition, then in zip(parts[::2], parts[1::2], strict=False):
+        negated = any(each.kind == "!" for each in condition.parts[-1:])
+        if negated or has_else:
+            if _skips(condition, then if negated else parts[-1]):
+                yield _SKIPPED
+        elif not _is_plain_test(condition):
+            # If success jumps over the commands that follow, those commands handle the failure.
+            jump = then.edge(-1).partition(" ")[0]
+            if used or jump not in _JUMPS or (jump, within) == ("break", "for"):
+                yield _NO_ELSE
 
 
 def _keeps_failure(handler: Node) -> bool:
@@ -146,10 +184,10 @@ def _errexit_problems(node: Node, errexit: bool, used: bool, within: str = "") -
             left, right = parts
             last = right.edge(-1).partition(" ")[0]
             if node.kind == "||":
+                if _skips(left, right):
+                    yield _SKIPPED
                 if _only_prints(right) and within != "$(":  # `$(A || echo B)` supplies a default.
                     yield _ONLY_PRINTED
-                if (last == "continue" or right.text == "break") and not _is_plain_test(left):
-                    yield _SKIPPED
             elif right.text == "break" and within == "for" and left.kind != "&&":
                 yield _ENDS_AFTER_RETRIES  # In contrast, `A && ok=1 && break` saves the result.
             elif not used and last not in _JUMPS:
@@ -162,10 +200,7 @@ def _errexit_problems(node: Node, errexit: bool, used: bool, within: str = "") -
             yield from _errexit_problems(parts[0], False, True, within) if used else [_IGNORED_NOT]
         case "if":
             conditions, branches = parts[:-1:2], [*parts[1:-1:2], parts[-1]]
-            is_test = _TEST.match(node.edge(0))
-            is_filter = within and any(_mentions(each, _PRINTS_DATA) for each in branches)
-            if all(map(_only_prints, branches)) and not (is_test or is_filter or within == "$("):
-                yield _ONLY_PRINTED
+            yield from _if_problems(node, used, within)
             for part in conditions:
                 yield from _errexit_problems(part, False, True, within)
             for part in branches:

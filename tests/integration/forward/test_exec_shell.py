@@ -175,6 +175,13 @@ def test_a_pipeline_is_refused_if_no_shell_has_pipefail(
         ("if send; then echo sent; else echo failed; fi", "only prints"),
         ("for i in 1 2 3; do send && break; sleep 1; done", "always fails"),
         ("while read l; do send || continue; done", "skips an item"),
+        ("jq -c . | while read l; do send || exit 0; done", "skips an item"),
+        ("send || { echo failed; exit 0; }", "skips an item"),
+        ("while read l; do if ! send; then continue; fi; done", "skips an item"),
+        ("if send; then rm batch; else exit 0; fi", "skips an item"),
+        ("jq -c . | while read l; do if send; then touch sent; fi; done", "else true"),
+        ("if send; then exit 0; fi", "else true"),
+        ("for i in 1 2 3; do if send; then break; fi; done", "else true"),
         ("status=0; send || status=$?; date", "never uses"),
         ("gzip | until send; do sleep 1; done", "empty input"),
         ("until send; do sleep 1; done", "empty input"),
@@ -226,6 +233,11 @@ def test_a_failure_that_errexit_would_miss_is_refused(command: str, cause: str) 
         'while :; do read l || break; [ "$l" ] && [ "$l" != x ] || continue; send; done',
         'while read l; do if wanted "$l"; then echo "$l"; fi; done | send',
         "if [ -d . ]; then gzip | send; fi",
+        "cat >batch; [ -s batch ] || exit 0; send",
+        "send >log; if grep -q ERROR log; then exit 1; fi",
+        "if send; then exit 0; fi; exit 1",
+        "while :; do if send <batch; then break; fi; sleep 1; done",
+        "while read l; do if wanted; then send; else true; fi; done",
         "gzip | send || { echo failed; exit 1; }",
     ],
 )
@@ -239,6 +251,7 @@ CONSTRUCTS = [
     *("( X )", "{ X; }", "{ X; } >/dev/null", "X & wait", "X & wait $!", "f() { X; }; f"),
     *("a=$( X )", "a=$( X ) b=$(date)", "a=$( X ) date", 'echo "$( X )"', "export a=$( X )"),
     *("for i in 1 2; do X; done", "if date; then X; fi", "if X; then date; else exit 1; fi"),
+    *("X || exit 0", "if X; then date; fi", "if ! X; then exit 0; fi", "if ! X; then exit 1; fi"),
     *("case a in a) X;; esac", "cat <( X )", "sh -c Q", "sh -ec Q", "bash -eo pipefail -c Q"),
 ]
 
