@@ -443,10 +443,10 @@ class Inbox:
         """
 
         def check(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
-            # Refuse a put into this same queue that has the `once-id` of an item being processed. A
-            # put into another queue is refused only if mpqueue generated that ID, which the
-            # `once-check` header shows. The copy could later come back to this queue, and the
-            # application would not expect the inbox to discard it.
+            # Refuse the put if it has the `once-id` of an item being processed and goes into the
+            # same queue. Also refuse it for another queue if mpqueue generated the `once-id`, as
+            # the `once-check` header shows. The copy could later come back to this queue, and the
+            # application, which never chose that ID, would not expect it to be discarded.
             same_queue = queue._files_uuid == self._consumer.queue._files_uuid
             if (same_queue or _CHECK in headers) and _once_id(body_of(body), headers) in identities:
                 raise ValueError(
@@ -615,11 +615,12 @@ class Inbox:
             self._counters.sync()
             self._counters.check()
         self._consumer.checkpoint()
-        # A row is deleted once all items below the sequence number in its `settled_below` column
-        # are resolved. Normally that covers every item now in the queue, because one may be a copy
-        # of the acked item. One slow item can therefore keep rows until they expire. If the
-        # acked item cannot have a copy, store 0, so that its row is deleted at once. If the
-        # copy may be a dead letter, store nothing, so that the row stays until it expires.
+        # A row is deleted once every item below the sequence number in its `settled_below` column
+        # is resolved. The value depends on whether the acked item may have a copy:
+        # - If it cannot have one, store 0, so that the row is deleted at once.
+        # - If the copy may be a dead letter, store nothing, so that the row stays until it expires.
+        # - Otherwise, store the next sequence number, because any queued item may be the copy. One
+        #   slow item can therefore keep rows until they expire.
         acked = [
             (0 if each.unique else now.next_seq, queue, each.key)
             for each in self._acked

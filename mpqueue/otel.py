@@ -119,7 +119,8 @@ class Traced:
 
     @functools.cached_property
     def _id_prefix(self) -> str:
-        # The counters are too slow to read for every put, and an open handle keeps its epoch.
+        # Cache the epoch, because reading it for every put is too slow. It cannot change while the
+        # handle is open.
         return f"{self.queue.uuid}:{self.queue._counter_stats().epoch}"
 
     def put(

@@ -56,7 +56,8 @@ _LOCKED_TIMEOUT_S = 300.0
 # If other transactions have locked some rows, the relay enlarges its batch in order to reach the
 # rows after them. It adds at most this many rows, because each step reads the locked rows again.
 _LOCKED_ROWS_MAX = 10_000
-# The disk space to reserve for the list of rows that await deletion: per row, and at most.
+# The disk space to reserve for the list of rows that await deletion: the bytes for each row, and
+# the limit on the total.
 _STATE_ROW_BYTES, _STATE_BYTES_MAX = 64, 4 << 20
 _WATCH_CHECK_S = 10.0
 _MIGRATION_S = 60.0  # How long a running relay waits for watch() after a table is recreated.
@@ -215,9 +216,10 @@ class Outbox:
             + ADD_CHANGE.format(body=BODY, outbox=outbox, scratch=scratch.replace("'", "''")),
             f"REVOKE ALL ON FUNCTION {add}() FROM PUBLIC",
         ]
-        # The function `add` inserts into the outbox table with its owner's privileges, and so any
-        # trigger on that table runs with them too. If the caller is a superuser, transfer the
-        # function to the table's owner, who could otherwise add a trigger that runs as a superuser.
+        # The function `add` inserts into the outbox table with its owner's privileges, so any
+        # trigger on that table runs with them too. If a superuser owned the function, the table's
+        # owner could add a trigger that runs as a superuser. Give the function to the table's
+        # owner.
         if superuser == "on":
             statements.append(f"ALTER FUNCTION {add}() OWNER TO {owner}")
             statements.append(f"ALTER SEQUENCE {scratch} OWNER TO {owner}")
@@ -503,8 +505,9 @@ class Relay:
         if rows:  # A power cut must not undo a commit after its rows have been put.
             _database.sync_visible_commits(self._database)
         if rows and self._saved is None:
-            # A full disk can prevent the deletion of the rows. If it also kept the relay from
-            # recording them, each restart would put them again.
+            # Reserve space for the file that lists the rows already put. On a full disk, the relay
+            # may be unable to delete those rows, and without the list each restart would put them
+            # again.
             state_file.reserve(self._put_path, min(limit * _STATE_ROW_BYTES, _STATE_BYTES_MAX))
         if self._put and len(rows) < limit:  # Forget the rows that another program has deleted.
             self._put &= {self._identify(*row) for row in rows}
@@ -538,8 +541,8 @@ class Relay:
             try:
                 self._finish(done, refused)
             except Exception as error:
-                # If the database is locked, raise the original exception instead. run() retries
-                # after a lock error, so the original would otherwise go unnoticed.
+                # If _finish() failed because the database is locked, raise the original exception
+                # instead. run() retries after a lock error, which would hide the original.
                 if not _database.is_locked(error):
                     raise
             raise

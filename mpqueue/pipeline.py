@@ -198,8 +198,9 @@ def put(
         )
     headers = _with_identity(key, stored, carried)
     needs_flush = queue.options.durability not in ("sync", "group")
-    # A flush also saves the handle's acks. If that keeps failing, it must fail before the put, or
-    # every retry would add another copy.
+    # Flush before the put too if this handle has a consumer, because a flush also saves that
+    # consumer's acks. If saving them keeps failing and only the flush after the put reported it,
+    # every retry would add another copy of the output.
     if needs_flush and queue._own_consumer() is not None:
         queue.flush()
     _, ticket = queue._claim(stored, headers, math.inf if timeout is None else timeout)

@@ -86,7 +86,7 @@ class Sequencer:
         self._last = _NO_OFFSET  # The highest offset that the sink has or is about to receive.
         self._returned = _NO_OFFSET  # The last offset that in_order() returned on this connection.
         self._no_space: Full | NoSpace | None = None  # Why an item was last postponed.
-        # Whether an item was passed on, moved or dead-lettered since await_postponed() last waited.
+        # Whether an item was returned, moved or dead-lettered since await_postponed() last waited.
         self._progress = True
         # The body size and the error of the last move that failed in the current batch.
         self._failed_move: tuple[int, Full | NoSpace] | None = None
@@ -147,11 +147,11 @@ class Sequencer:
     def _is_out_of_order(self, offset: Offset) -> bool:
         if offset <= self._last:
             return offset <= self._returned or not self._was_sent(offset)
-        # The offset is above the sink's, but the item may still have been sent, because a corrupt
-        # segment header can raise an item's epoch. Sinks count records by sequence number, so such
-        # an item must be moved to get a new number. Items of the current epoch are exempt. They are
-        # new even if a rollback of the queue has reused their numbers. Moved copies belong to the
-        # current epoch too, so this rule never moves an item twice.
+        # The offset is above the sink's, but a corrupt segment header may have raised the item's
+        # epoch. For example, (9, 5) is above (2, 8) although its sequence number is lower. Sinks
+        # count records by sequence number, so if the number was already sent, move the item to give
+        # it a new one. Do not move an item of the current epoch: it is new, even if a rollback of
+        # the queue has reused its number. This also keeps a moved item from moving again.
         return (
             offset[1] <= self._last[1]
             and self._was_sent((self._last[0], offset[1]))

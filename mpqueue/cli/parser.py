@@ -133,7 +133,8 @@ class Parser(argparse.ArgumentParser):
         """Refuse unknown arguments, and values that may be secrets, without showing any secret."""
         connects = any(action.metavar in ("URL", "CONNINFO") for action in self._actions)
         if unknown:
-            # If the subcommand connects to a server, even the first word may be a password.
+            # Show only the first unknown word, without its value. If the subcommand connects to a
+            # server and that word is not an option, hide it too, because it may be a password.
             option = re.match(r"--[\w-]+|-\w", unknown[0])
             first = option[0] if option else "" if connects else unknown[0]
             shown = first if unknown == [first] else f"{first} ...".lstrip()
@@ -148,7 +149,8 @@ class Parser(argparse.ArgumentParser):
     def _refuse_secret(self, action: argparse.Action, value: str, connects: bool) -> None:
         name = "/".join(action.option_strings) or action.metavar
         is_path = action.metavar in _PATH_METAVARS
-        # A codec name such as "avro:order@2" resembles a login, but has no other spelling.
+        # Accept an existing path. Also accept a codec name such as "avro:order@2", although it
+        # resembles "user:password@host", because the user cannot write it in any other way.
         if (is_path and os.path.lexists(value)) or (name == "--codec" and "://" not in value):
             return
         if re.match(_URL, value) or (is_path and connects and re.match("[^/]*[:=@]", value)):
@@ -157,7 +159,9 @@ class Parser(argparse.ArgumentParser):
                 f"{name} looks like a URL or a connection string, so it is not shown; "
                 + (remedy if is_path else f"see `{self.prog} --help` for the expected value")
             )
-        if name == "--key-file" and value in self._hidden:  # As in `--key SECRET`.
+        # In `--key SECRET`, argparse takes --key as an abbreviation of --key-file. Do not let a
+        # later "file not found" error print the secret.
+        if name == "--key-file" and value in self._hidden:
             raise exit_codes.UsageError(f"{name}: there is no such file; pass a key file's path")
 
     def _match_arguments_partial(self, actions: Any, arg_strings_pattern: str) -> list[int]:

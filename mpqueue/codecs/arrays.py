@@ -123,7 +123,8 @@ class Numpy(Base):
 def element_bytes(array: Array) -> memoryview:
     """Return the elements of an array in C order, with zeros in place of any padding.
 
-    In a view such as ``array[["a", "c"]]``, the padding contains the omitted fields.
+    The padding can hold private data. In a view such as ``array[["a", "c"]]``, it contains the
+    values of the omitted fields.
     """
     import numpy
 

@@ -64,7 +64,8 @@ class Base:
             # A subclass's __new__() made this call, and may not have passed on its arguments.
             return self
 
-        # object.__init__() ignores excess arguments in a class that defines __new__().
+        # Reject unexpected arguments here. object.__init__() would normally do so, but it ignores
+        # them in a class that defines __new__().
         if cls.__init__ is object.__init__ and (args or kwargs):
             raise TypeError(f"{cls.__name__}() takes no arguments")
 

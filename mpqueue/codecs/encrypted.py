@@ -113,7 +113,7 @@ class Aes(Base, Generic[T]):
                 "Aes requires either keys= (optionally with current=) or key_file=, but not both"
             )
         self.name = f"{inner.name}{SUFFIX}"
-        self._init_call = None  # The constructor's arguments can include the keys.
+        self._init_call = None  # Discard the arguments that Base saved, which can include the keys.
         self.inner = inner
         self.key_file = None if key_file is None else absolute(key_file)
         self.ring = KeyRing(keys, current) if keys is not None else read_keys(self.key_file or "")
@@ -168,7 +168,8 @@ class Aes(Base, Generic[T]):
 def _unpickle(kind: type[Aes[T]], inner: Codec[T], key_file: str) -> Aes[T]:
     """Rebuild a codec. If the keys cannot be loaded, defer the error until the codec is used.
 
-    A `multiprocessing.Pool` waits forever for a task that its worker could not unpickle.
+    Raising here would hang a `multiprocessing.Pool`, which waits forever for a task that its worker
+    could not unpickle.
     """
     try:
         return kind(inner, key_file=key_file)

@@ -174,9 +174,10 @@ class KeyRing(_Unpicklable):
 
         uuid, _, recorded, _ = key_state
         is_recorded = any(id == self.current for id, _ in recorded)
-        # The queue's newest key may have been added to the key file since the file was read. Load
-        # it only if the queue knows `current`. Otherwise, this check would pass, and the caller
-        # would register `current` as the newest key, although it may be an old, retired one.
+        # The queue's newest key may have been added to the key file since the file was read, so
+        # look for it there. Do so only if the queue already knows the key `current`. An unknown
+        # `current` may be an old, retired key, and if this check passed, the caller would register
+        # it as the newest one.
         if is_recorded and (newest := recorded[-1][0]) not in self._keys:
             ring = self.reloaded()
             if newest in ring._keys and compare_digest(ring.check(newest, uuid), recorded[-1][1]):
@@ -273,7 +274,8 @@ def register_keys(queue: Queue[object], ring: KeyRing) -> KeyState:
         key_state = queue._keys()
         if ring.verify(key_state, queue.path):
             return key_state
-        # The queue could never be opened again if a power cut removed the new key from its file.
+        # Sync the key file before the queue records the new key. If a power cut removed that key
+        # from the file, the queue could never be opened again.
         if file_type(ring._file) == stat.S_IFREG:
             descriptors.try_sync(ring._file)
             descriptors.try_sync(os.path.dirname(os.path.realpath(ring._file)))

@@ -214,7 +214,7 @@ class Decoder(NamedTuple):
                 raise _failure(item, self.codec, self.path, error) from error
         try:
             raise error
-        finally:  # A reference cycle through this frame would keep the item in flight.
+        finally:  # Break the error's reference cycle, which would keep the item in flight.
             del item, error
 
 

@@ -83,8 +83,9 @@ def _result(alias: str, queue_name: str, pool_started: float, message: Any) -> T
     try:
         task = _find_task(message)
     except (LookupError, TypeError) as error:
-        # During a deploy, the web server can run newer code than the pool. If the item is older
-        # than the pool, its task was removed or changed instead, and waiting would not help.
+        # The task is unknown or its parameters differ. During a deploy, the web server can run
+        # newer code than the pool, so wait for the pool to be restarted. If the item was put before
+        # the pool started, its task was removed or changed, and waiting would not help.
         age = time.time() - job.enqueued_at
         if job.enqueued_at > pool_started and age < _DEPLOY_SECONDS:
             delay = min(1 + abs(age) / 2, _DEPLOY_DELAY_MAX)

@@ -57,9 +57,10 @@ def roll_over(handler: Any, call: partial[Any]) -> Any:
     try:
         return call()
     except BaseException:
-        # A retry is safe only if the backups are known to be intact. A customized handler may not
-        # use the file names in `names`. Trust that list only if the handler is standard, or if the
-        # loop below finds that the failed rollover renamed one of the listed files.
+        # A retry is safe only if the backups are known to be intact. That can be checked only if
+        # `names` really lists the backups, because a customized handler may name them differently.
+        # The list is right if the handler is standard, or if the loop below finds that the failed
+        # rollover renamed one of the listed files.
         names_known = standard and not handler.rotator and type(handler).rotate is _SIZED.rotate
         if in_place := _is_intact(path, before):
             with contextlib.suppress(OSError):
@@ -78,7 +79,9 @@ def _postpone(handler: Any, due: float | None, in_place: bool) -> None:
     `due` is the time of the failed rollover, and `in_place` is whether it left the log file intact.
     """
     size = _size(handler.baseFilename)
-    growth, until = size, math.inf  # If the handler's limit is unknown, use the file's size.
+    # Retry when the file has grown by `growth` bytes or the time is `until`. For a handler with
+    # neither a size limit nor a schedule, wait until the file has doubled.
+    growth, until = size, math.inf
     if isinstance(handler, _TIMED):
         if handler.rolloverAt == due:
             handler.rolloverAt = handler.computeRollover(int(time.time()))

@@ -162,8 +162,9 @@ class QueueHandler(logging.handlers.QueueHandler):
                 record = records.as_feedback(record)
             self.enqueue(self.prepare(record))
         except mpqueue.Full:
-            # If this queue's own listener is logging, report no error. An error would make the
-            # listener retry the call, which cannot succeed until the listener itself frees space.
+            # `cause` is set if the record was logged by a handler of this queue's own listener.
+            # Report no error in that case. The listener would retry the handler, but the put cannot
+            # succeed until the listener itself frees space.
             if cause:
                 self._count_drop(report=False)
             # If another queue's listener is calling this handler, the record is not dropped: that

@@ -185,8 +185,9 @@ class QueueListener(logging.handlers.QueueListener):
         # Which handlers have already written each record that was returned to the queue. The key is
         # the item's sequence number and put time.
         self._progress: dict[tuple[int, float], Write] = {}
-        # For the oldest record in each backlog of the previous listener: the time at which a
-        # listener first stopped at that record, and the queue's `items_dropped` at that time.
+        # The records that a failing handler could not write when the previous listener stopped (the
+        # oldest one for each handler). Each value is the time at which a listener first stopped at
+        # that record, and the queue's `items_dropped` at that time.
         self._outages: dict[tuple[int, float], list[Any]] = {}
         self._counted: list[mpqueue.Item] = []  # The records dispatched since the last commit.
         # A record is dead-lettered after this many crashes. The limit is one more than
@@ -322,9 +323,10 @@ class QueueListener(logging.handlers.QueueListener):
         """
         failed = []
         for output in (each for each in self._outputs() if each.backlog):
-            # A listener that is stopping cannot wait between retries, so its own failures do not
-            # prove an outage. Assume an outage if an earlier listener stopped at the same record at
-            # least _OUTAGE_S seconds ago, and the handler still fails.
+            # Collect the handlers that have an outage. Normally that takes `max_attempts` failures.
+            # A listener that is stopping retries without pauses, so its failures prove nothing. A
+            # handler also has an outage if it still fails on a record at which an earlier listener
+            # stopped at least _OUTAGE_S seconds ago.
             outage = self._outages.get(_key(output.backlog[0].delivery.item))
             if outage and output.reported and time.time() - outage[0] >= _OUTAGE_S:
                 self._dropped = min(self._dropped, outage[1])
@@ -380,7 +382,7 @@ class QueueListener(logging.handlers.QueueListener):
                 self._stopping.wait(wait)
                 break
             # While stopping, wait briefly if records from before the stop() call remain, because a
-            # producer may still be writing one.
+            # producer may not have finished putting one of them.
             if not deadline and self._stopping.is_set():
                 wait = POLL_S if self._consumer.queue.stats().floor < self._limit else 0
             try:
@@ -400,8 +402,8 @@ class QueueListener(logging.handlers.QueueListener):
             self._dispatch(item)
             if item.attempts > 1:
                 self._commit()
-            # If acks do not wait for the disk, ack after each record so that a crash repeats fewer
-            # of them.
+            # Ack after each record, so that a crash repeats fewer records. Do not do so under
+            # durability="sync", where each ack would wait for the disk.
             if not self._acks_wait:
                 self._settle()
             if time.monotonic() >= deadline:
@@ -484,8 +486,8 @@ class QueueListener(logging.handlers.QueueListener):
                     raise error
                 output.failures += 1
                 exhausted = stopping or output.failures + 1 >= self._max_attempts
-                # A record without an item is one of the listener's own error messages. Stop
-                # retrying it, so that it is printed to stderr instead.
+                # A record without an item is one of the listener's own error messages. Give it up
+                # at once, which makes _settle() print it to stderr.
                 if write.delivery.item is None:
                     output.finish(output.backlog.popleft(), error)
                 elif _is_caused_by_record(error, output, write.record):
@@ -641,11 +643,12 @@ def _resolve(output: Output, error: BaseException) -> bool:
 def _is_available(output: Output, error: BaseException) -> bool:
     """Return whether a handler that keeps failing on one record can write a different one.
 
-    Try a test message with the same attributes. A working handler may reject that message too, for
-    example because an attribute caused the failure. Up to two later records are therefore tried as
-    well, unless the error indicates a failed connection. If the error indicates a full disk, a full
-    queue or a failed rollover, return False without trying. A shorter message might fit, and the
-    record would then wrongly appear to be unwritable.
+    First try a test message that has the record's attributes. A working handler may reject that
+    message too, if an attribute caused the failure. So also try up to two later records, unless
+    `error` indicates a failed connection.
+
+    If `error` indicates a full disk, a full queue or a failed rollover, return False at once. A
+    shorter message might still fit, and the record would then wrongly appear to be unwritable.
     """
     if files.is_rollover_error(error):
         return False

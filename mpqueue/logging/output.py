@@ -60,14 +60,16 @@ class Write:
     def __init__(self, name: str, delivery: Any = None, record: Any = None) -> None:
         self.name, self.delivery, self.record = name, delivery, record
         self.calls: list[Write] = []  # The calls that this handler made to other handlers.
-        # When this call fails, `calls` is moved here. The retry consults this list, so that the
-        # other handlers do not write the record twice.
+        # When this call fails, `calls` is moved here. On the retry, this handler calls the other
+        # handlers again, and this list shows which of those calls to skip as duplicates.
         self.earlier: list[Write] = []
         self.accepted = False  # The handler's filters have accepted the record.
         self.filtered = False  # The handler's filters have already been applied to `record`.
         # This call is a retry. The first try may have been made by a previous listener.
         self.repeated = False
-        self.tracked = False  # This call has succeeded, or will be retried on its own if it fails.
+        # True if this call has succeeded, or if the listener will retry it directly should it fail.
+        # A retry of the calling handler therefore need not repeat it.
+        self.tracked = False
         # If this call fails, the listener retries the calling handler instead of this one.
         self.inline = False
         self.done = False
@@ -77,7 +79,7 @@ class Write:
     def reached_destination(self) -> bool:
         """Return whether the record has been written by at least one handler that is not failing.
 
-        A handler that passed the record on to other handlers does not count itself.
+        A handler that only passed the record on to other handlers is not counted as a writer.
         """
         if not self.done or self.backlog:
             return False
@@ -177,9 +179,9 @@ class Output:
         """Flush the handler. If that fails, queue its records for a retry and return False."""
         writes = self.unflushed
         if writes:
-            # The handler's flush() may itself log a message. QueueHandler attributes that message
-            # to the record `cause`, and drops it to prevent a loop if `cause` was also logged by a
-            # handler. To keep the message, choose a record that the application logged if possible.
+            # The handler's flush() may itself log a message to the queue. To prevent a loop,
+            # QueueHandler drops that message if the record being written (`cause`) was also logged
+            # by a handler. So prefer a record that the application logged as `cause`.
             cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
             if not self._run(self._flush, cause):
                 return self._fail(writes)

@@ -24,8 +24,8 @@ _CONFIRM_S = 5.0
 def reconnect_if_closed(handler: Any) -> None:
     """Make the handler use a new connection if the server has closed the current one.
 
-    This also applies if the server has closed only its sending side, because a proxy does that when
-    it loses its own server.
+    A connection also counts as closed if the server has closed only its sending side, because a
+    proxy does that when it loses the connection to the server behind it.
     """
     old = _socket(handler)
     state = linux.tcp_state(old)
@@ -51,9 +51,9 @@ def reconnect_if_closed(handler: Any) -> None:
 def confirm(handler: Any) -> None:
     """Raise ConnectionError if the connection ended before the server received the sent data.
 
-    The end of the stream is not a failure in itself, because a server can half-close, or close
-    after reading the record. In both cases the server's kernel acknowledges the data. If the server
-    closed the connection without reading the record, its kernel sends a reset.
+    A server that closes the connection may still have received the record: it can close only its
+    sending side, or close after reading. In both cases its kernel acknowledges the data. If the
+    server closed the connection without reading the record, its kernel sends a reset.
     """
     sock, deadline = _socket(handler), monotonic() + _CONFIRM_S
     while (state := linux.tcp_state(sock)) == linux.TCP_CLOSE_WAIT and monotonic() < deadline:

@@ -244,10 +244,10 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
                 # may discard its buffer, and the listener would not notice.
                 output.flush()
             return _handle_nested(caller, method, record)
-        # Normally, only the handler that fails is retried. In two cases, the calling handler is
-        # retried instead. First, the record may be a summary of several buffered records, and so
-        # belong to no single item. Second, the caller may have just created this handler, and could
-        # close it before the retry.
+        # One handler (`caller`) is passing a record on to this one. If this handler fails, it is
+        # normally retried alone. In two cases (`inline`), the caller is retried instead. First, the
+        # record may be a summary of several buffered records, and so belong to no single item.
+        # Second, the caller may have just created this handler, and could close it before a retry.
         summary = len(caller.unflushed) > 1 or (caller.policy == "batch" and not same)
         inline = parent.inline or summary or key in watch.adopted
         if inline:
@@ -300,8 +300,8 @@ def _filter_once(handler: Any, name: str, method: Callable[[Any], Any], record: 
         result = method(record)
     elif getattr(method, "__func__", None) is not logging.Filterer.filter:
         result = method(record) or True
-    # This retry has a fresh copy of the record. Run every filter for its side effects, such as
-    # redaction, and ignore rejections.
+    # The record passed the filters earlier, but this retry has a fresh copy of it. Run every filter
+    # again for its side effects, such as redaction, and ignore rejections.
     else:
         result, single = record, logging.Filterer()
         for single.filters in ([each] for each in handler.filters):

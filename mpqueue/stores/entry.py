@@ -151,8 +151,9 @@ def is_intact(value: object) -> bool:
     first, epoch, length = _HEAD.unpack_from(value)
     if first >= 1 << 63:
         return bool(first == xxh64(memoryview(value)[8:]) | 1 << 63)
-    # The value appears to have format 1, but could be of format 2 with a corrupt checksum. In that
-    # case, `epoch` was read from the enqueue time or from zeroed bytes, and is out of range.
+    # The value appears to have format 1, but could be of format 2 with a corrupt checksum. The
+    # range check on `epoch` detects that: in format 2, those bytes hold the enqueue time in
+    # nanoseconds, which is too large for an epoch, or they are zeroed.
     return bool(0 < epoch < _EPOCH_LIMIT and _HEAD.size + length <= len(value))
 
 

@@ -143,9 +143,9 @@ class Headroom:
         target = self._base + size // _STEP * _STEP
 
         def fits_in_files(released: int) -> bool:
-            # While a queue is drained on a full disk, the database may grow into the reserved
-            # space, and its files never shrink again. Therefore count their unused pages as
-            # reserved space.
+            # Return whether the database's unused pages can hold this commit and also make up for
+            # what the headroom file lacks, after `released` more bytes are taken from it. Unused
+            # pages count because the database's files never shrink after growing into that space.
             return reusable() >= max(0, target - self._size) + released + size + _SMALL_PUT
 
         short = self._size < target and _adds_items(store, ops)
@@ -187,8 +187,8 @@ class Headroom:
                 finally:
                     os.close(fd)
         except OSError as error:
-            # Report only a lack of space as a failure. After any other error, such as a denied
-            # permission, the store continues without the reserved space.
+            # Only a lack of space counts as a failure. After any other error, such as a denied
+            # permission, return True so that the store keeps working without reserved space.
             return error.errno not in _NO_SPACE
         return True
 

@@ -63,13 +63,14 @@ class InFlight(Generic[T]):
         self._reported_reentry = False  # See StoreItem._report_reentry().
         self._returned = ReadyItems(queue._retry_turn)
         # An earlier consumer may have left items that failed at least twice, or that were released
-        # with a delay (their count is 0). Read past the last of them before retrying any, so that
-        # all of them are sorted first. This gives the same delivery order as `mpqueue.Queue`.
+        # with a delay (their count is 0). Read all of these items before retrying any of them, so
+        # that they are sorted first. They then have the same order as in `mpqueue.Queue`.
         retries = (seq for seq, count in queue._counts.items() if count != 1)
         self._returned.let_others_go_first(max(retries, default=0) + 1)
         self._oldest_unread: tuple[int, int] | None = None  # See Role._find_unread().
         self._inherited_turn = queue._retry_turn  # See Role._inherit().
-        # Items that are put from now on do not overtake the retries that an earlier consumer left.
+        # The next sequence number when this consumer was opened. Items from this number on never
+        # overtake the retries that an earlier consumer left.
         self._end_at_open = queue._written
         self._round_left = 0  # See _count_postponement().
         self._in_flight: dict[int, Delivery] = {}
@@ -92,7 +93,8 @@ class InFlight(Generic[T]):
         # attributed to that item.
         self._sole_seq = 0
         self._leases: list[tuple[float, int]] = []  # A heap of (expiry time, seq).
-        # A lease that ends at or before this time counts as expiring together with another lease.
+        # When two leases end almost together, this is the later end time. An expiry at or before it
+        # is a shared failure, which is not blamed on any one item (see _expire()).
         self._shared_expiry = 0.0
         # The time and reason of each item's first and latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
@@ -293,8 +295,9 @@ class InFlight(Generic[T]):
         """
         times = self.queue._postponements[seq] = self.queue._postponements.get(seq, 0) + 1
         if attempts.failed_repeatedly(self.queue, times):
-            # `_round_left` is the number of retries left in this round. A successful retry does not
-            # decrement it, so limit it to the number of retries that are still waiting.
+            # `_round_left` is the number of retries left in this round. Only a postponement
+            # decrements it, so it is too high if some retries were acked. Limit it to the number
+            # still waiting.
             self._round_left = min(self._round_left, len(self._returned) + 1) - 1
             if self._round_left < 0:
                 self._round_left = len(self._returned)

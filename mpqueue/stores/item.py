@@ -142,10 +142,10 @@ class StoreItem(Generic[T]):
         cipher = self._role.queue._cipher
         if key is not None and cipher is not None:
             key = cipher.decrypt_key(key)
-        # Remember the returned object, so that `put(..., key=item.key)` can recognize it by
-        # identity and raise an error. That put would otherwise be dropped as a duplicate (see
-        # _core/retries.py). Skip one-byte keys, because Python uses one object for all equal
-        # one-byte values, so an unrelated put could pass the same object.
+        # A put that reuses this item's key would be dropped as a duplicate. Remember the returned
+        # object, so that `put(..., key=item.key)` can recognize it by identity and raise an error
+        # instead (see _core/retries.py). Skip one-byte keys: Python shares one object for each
+        # one-byte value, so an unrelated put could pass the same object.
         if key is not None and len(key) > 1 and self._delivery is not None:
             if retries.this_thread.key != (last := (key, self._role.queue.uuid)):
                 retries.this_thread.key = last
@@ -291,8 +291,9 @@ class StoreItem(Generic[T]):
             self._refusals += 1
             with self._role._lock:
                 self._role._check(ConsumerGone)
-            # If an item of a batch was redelivered after its lease expired, do not raise, because
-            # that would end the loop over the batch. See item_enter() in native/python/item/item.c.
+            # Raise StaleItem, except for an item of a batch that was redelivered after its lease
+            # expired. Raising for that item would end the application's loop over the batch. See
+            # item_enter() in native/python/item/item.c.
             if self._single or not self._lost:
                 self._role._raise_stale(self)
             self._refusals = 0

@@ -50,7 +50,8 @@ def _open(data: str, open_env: Callable[[], Any]) -> Any:
     try:
         return open_env()
     except Exception:
-        # If the header of a new data file is incomplete, LMDB can never open that file again.
+        # If creating the data file failed partway through its header, LMDB could never open it
+        # again. Empty the file, so that the next attempt starts over.
         if found is None or not found.st_size:
             with contextlib.suppress(OSError):
                 os.truncate(data, 0)
@@ -123,7 +124,8 @@ class LmdbStore:
         # With locking, even a read-only environment writes to lock.mdb.
         with self._lmdb.open(self.path, readonly=True, lock=False) as env, env.begin() as reader:
             _refuse_truncated(os.path.join(self.path, "data.mdb"), env)
-            # The names of sub-databases count as entries of the main database.
+            # This also refuses an application that keeps all its data in named sub-databases,
+            # because their names count as entries of the main database.
             if env.stat()["entries"] and not is_meta(reader.get(META)):
                 return "the database has other data and no queue"
         return None

@@ -44,7 +44,7 @@ def _free_pages(fd: int, page_size: int) -> Iterator[int]:
         return os.pread(fd, size, page * page_size)
 
     header = 16 if read(0)[16:20] == _MAGIC else 24  # The size of MDB_page grew in LMDB 1.0.
-    base = 0 if header == 16 else header  # Since then, offsets in a page exclude the header.
+    base = 0 if header == 16 else header  # In LMDB 1.0, offsets in a page exclude the header.
 
     def walk(page: bytes) -> Iterator[int]:
         page_flags, lower = struct.unpack_from("HH", page, header - 6)

@@ -19,9 +19,10 @@ from mpqueue.stores.item import StoreItem
 
 
 def peek_after_retry(consumer: stores.role.Role[Any], seq: int) -> Iterator[StoreItem[Any]] | None:
-    """Return the remaining ready items if `seq` is the last retry that was demoted, or None.
+    """If no demoted item follows the demoted item `seq`, return the remaining ready items.
 
-    The caller holds the reserve lock and has just taken `seq` from the ready items.
+    Otherwise, or if `seq` is not demoted, return None. The caller holds the reserve lock and has
+    just taken `seq` from the ready items.
     """
     ready = consumer._returned
     with consumer._lock:

@@ -282,7 +282,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         while at < len(bodies):
             remaining = len(bodies) if self.capacity is None else self.capacity - self._depth
             limit = max(1, min(remaining, layout.BATCH_MAX))
-            # Wait for space only when putting a single item, because several might never fit.
+            # Wait for space only if this part is a single item. A larger part was sized to the free
+            # space, so if it no longer fits, the loop tries again with a smaller one.
             part, left = bodies[at : at + limit], 0 if limit > 1 else time_left(deadline)
             try:
                 if names is not None:
@@ -379,8 +380,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 put.seqs[at] = seq
         duplicates = [at for at, seq in enumerate(put.seqs) if seq < put.first]
         # The application may try to retry an item by putting it again with the same key, but that
-        # put is dropped as a duplicate. Warn about each duplicate that might be such a retry. For a
-        # duplicate that is certainly a retry, the caller of this method raises ValueError.
+        # put is dropped as a duplicate. Warn about each duplicate that might be such a retry. The
+        # callers of this method raise ValueError in the one certain case: a delayed put whose
+        # original is the item that the application is processing.
         for at in duplicates:
             seq, delayed = put.seqs[at], layout.EXT_NOT_BEFORE in extension.unpack(bodies[at][1])
             retries.check_duplicate(self.path, self.uuid, seq, delayed, self._read_id(seq))

@@ -17,8 +17,8 @@ class Put:
         self.digests: list[bytes] = []  # The hashes of the new deduplication keys.
         # If the put has deduplication keys, the sequence number of each item, including duplicates.
         self.seqs: list[int] = []
-        # Maps the index of each duplicate to the put of the original item, if that put is
-        # uncommitted.
+        # For each duplicate whose original item is not committed yet, the put of that original. The
+        # key is the duplicate's index in this put.
         self.before: dict[int, Put] = {}
 
     @property

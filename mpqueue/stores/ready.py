@@ -72,8 +72,8 @@ class ReadyItems:
         self._next_retry_rank = _FIRST_RETRY_RANK
         # drain() skips the retries that become due while it runs. Their ranks start at this value.
         self._pass_end = 0
-        # The current drain() delivers the failing items first if it starts reading at or beyond
-        # this sequence number. If the value is 0, it delivers them last (I4).
+        # The current drain() delivers the failing items first if the consumer has already read up
+        # to this sequence number, because they are then overdue. If it is 0, they go last (I4).
         self._pass_turn = 0
         self._next_pass_turn = inherited_turn
         self.shared_turn = inherited_turn

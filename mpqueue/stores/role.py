@@ -267,7 +267,9 @@ class Role(SettleMixin[T], Generic[T]):
     def _is_demoted(self, seq: int, count: int, due_ns: int) -> bool:
         """Return whether other items must go before a retry inherited from an earlier consumer."""
         queue = self.queue
-        if seq not in queue._counts:  # A requeued item has attempts, but is already at the back.
+        # A requeued item has no entry in `_counts`. It is already at the end of the queue, so it
+        # need not be demoted.
+        if seq not in queue._counts:
             return False
         postponed = count == 0 and seq in queue._postponements
         if not (count >= 2 or postponed) or not attempts.may_reorder(queue):
@@ -281,9 +283,10 @@ class Role(SettleMixin[T], Generic[T]):
     def _inherit(self, seq: int, count: int, due_ns: int, turn: int) -> None:
         """Return a retry from an earlier consumer to the queue, behind some of the unread items.
 
-        Unread items with sequence numbers below `turn` go first. If the item has failed repeatedly
-        and an earlier consumer saved such a limit, that limit is used instead. Otherwise, frequent
-        restarts could postpone the item forever. The caller holds the lock.
+        Unread items with sequence numbers below `turn` go first. For an item that has failed
+        repeatedly, `turn` is saved in the store, and the next consumer uses the saved value instead
+        of computing a later one. Otherwise, frequent restarts could postpone the item forever. The
+        caller holds the lock.
         """
         if count >= 2 and self._inherited_turn:
             turn = self._inherited_turn
@@ -397,7 +400,8 @@ class Role(SettleMixin[T], Generic[T]):
         holds the lock.
         """
         seqs = [item.seq for item in items]
-        # An item that was alone in flight is no longer the only possible cause of a crash.
+        # If an item was alone in flight until now, it is no longer the only possible cause of a
+        # crash, so clear its flag.
         previous_seq, self._sole_seq = self._sole_seq, 0
         previous = self._in_flight.get(previous_seq)
         if previous is not None and not previous.committing and previous_seq not in seqs:
@@ -409,8 +413,8 @@ class Role(SettleMixin[T], Generic[T]):
             if to_blame:
                 self._sole_seq = item.seq
             if item.attempts > 2:
-                # An item that has failed twice is being retried, so such items have now had their
-                # turn. Clear the saved sequence number that they were waiting for.
+                # An item that has failed twice is being retried. Clear `shared_turn`, the saved
+                # sequence number below which unread items had to go before such items.
                 self._returned.shared_turn = 0
         self._unstored.difference_update(seqs)  # close() no longer has to store these counts.
         return attempts.writes(self.queue, seqs) + self._turn_writes()
@@ -471,8 +475,8 @@ class Role(SettleMixin[T], Generic[T]):
     def _begin(self, item: StoreItem[T], delivery: Delivery) -> StoreItem[T]:
         """Count a delivery in memory, and return the item.
 
-        Also discard the scheduling of the previous retry. The item no longer has to let others go
-        first, and close() will erase the due time of that retry from the store.
+        This also clears the state left from scheduling this retry: the item loses its demoted rank,
+        and close() will erase its due time from the store.
         """
         queue = self.queue
         with self._lock:

@@ -201,8 +201,8 @@ class SettleMixin(InFlight[T], Generic[T]):
             if ops:
                 queue._commit_or_raise(ops, None if delay else False)
         except BaseException as error:
-            # If the store is full and the caller passed no delay, the nack still succeeds. Its
-            # backoff delay is then kept only in memory.
+            # On a full store, the nack fails only if the caller passed a delay. Otherwise it
+            # succeeds, and the backoff delay is kept only in memory.
             if not isinstance(error, NoSpace) or (explicit and delay):
                 self._abort_commit([item.seq])
                 raise
@@ -289,8 +289,9 @@ class SettleMixin(InFlight[T], Generic[T]):
     def _note_release(self, seq: int) -> bool:
         """Count a release, and return whether the application seems to release items endlessly.
 
-        Only one item is watched at a time. Once it has been released RELEASE_LOOP times, the result
-        is true for all items. It stays true until the watched item is neither ready nor in flight.
+        Releases are counted for only one item at a time. Once that item has been released
+        RELEASE_LOOP times, this method returns true for a release of any item, until the counted
+        item is neither ready nor in flight.
         """
         with self._lock:
             watched, count, others = self._released

@@ -94,12 +94,12 @@ class Witness:
         if not intact:
             lost, behind = 0, False
         elif old.uuid == new.uuid:
-            # Losing a put loses nothing if its item was already acked. Limit the estimate to the
-            # items that were still queued, plus the dead letters that the lost commits added.
+            # A lost put does not matter if its item had already been acked. Limit the estimate to
+            # the items that were still queued, plus the dead letters that the lost commits added.
             dead = max(0, min(old.dead_puts - new.dead_puts, old.dead_depth))
             lost = max(0, min(old.puts - new.puts, old.depth + dead))
             behind = old.commits > new.commits
-        else:  # If the database already has commits, the user has put another queue in its place.
+        else:  # The file is from another queue. Its items were lost only if the database is new.
             lost, behind = 0 if new.commits else max(0, old.depth + old.dead_depth), False
         if lost or behind:
             warn(
@@ -161,8 +161,8 @@ class Witness:
     def close(self) -> None:
         """Close the file."""
         with self._lock:
-            # The user may restore a backup over a closed store. Clear the number of commits, so
-            # that such a restore causes a warning only if it discards items.
+            # The user may restore a backup over a closed store, which lowers its number of commits.
+            # Record 0 commits, so that such a restore causes a warning only if it discards items.
             if self._record:
                 self._write(self._record._replace(commits=0))
             if self._file:

@@ -51,8 +51,8 @@ class Checkpoint(NamedTuple):
     head: int = 0  # A hash of the start of the first line.
     # The epoch and sequence number after which writing resumes if the data file is emptied. For the
     # file sink, they precede the file's first item. For `mpqueue logd`, they identify the last item
-    # that had been written when the file was last emptied, so that logd does not restore the same
-    # lines twice.
+    # that had been written when the file was last emptied. If it is emptied again, logd rewrites
+    # only the lines after that item, so that no line is rewritten more than once.
     start_epoch: int = 0
     start_seq: int = 0
     generation: int = 0  # Distinguishes files that reuse an inode number. It is 0 if unknown.
@@ -65,8 +65,8 @@ class Checkpoint(NamedTuple):
     # A random number that is replaced whenever the files may have been restored from a backup. See
     # `line_audit`.
     stamp: int = 0
-    # The highest sequence number known to have been written, minus `seq`. It is positive if `seq`
-    # was rewound so that lost lines are written again.
+    # The highest sequence number known to have been written, minus `seq`. It is normally 0. If
+    # items up to 10 were written and `seq` was then set back to 7 to rewrite lost lines, it is 3.
     owed: int = 0
 
     def is_replaced_by(self, fd: int) -> bool:
@@ -160,8 +160,8 @@ class CheckpointFile:
         Afterward, if the older versions of the list take up enough space, overwrite them with the
         new list and shorten the file.
 
-        If `is_stale()` is true, write nothing. The list is not needed then, because the batch that
-        follows it will fail.
+        Write nothing if another program has changed the checkpoint file (see `is_stale()`). The
+        list is not needed in that case, because the next batch will fail too.
         """
         if self.is_stale():
             return
@@ -227,8 +227,8 @@ def _newest(data: bytes) -> Checkpoint | None:
     slots = data[:SLOT], data[SLOT:]
     decoded = (sector_record.unpack(slot, Checkpoint) for slot in slots)
     valid = [saved for saved in decoded if saved is not None]
-    # If one slot is invalid, assume that an append was in progress, because that slot may have had
-    # its `appending` flag set.
+    # The invalid slot may be the newer one, and may have recorded that an append had begun. Assume
+    # that it did, so that the writer looks for an interrupted batch.
     if len(valid) == 1:
         return valid[0]._replace(appending=True)
     return max(valid, default=None)

@@ -121,8 +121,8 @@ class Audit:
 
         Return the number of the file's items whose sequence numbers are at most `until`.
         """
-        # Reuse the scan that has_gap() has checked. If the file has changed since then, a new scan
-        # would record the changed file as correct, and the change would never be checked.
+        # Reuse the scan that has_gap() has already checked for missing items. A new scan could
+        # include a later change by another program, which would then be accepted without a check.
         scanned, self._scanned = self._scanned, None
         self.mtime, runs = scanned or line_files.read(descriptor_link(fd), self._scan) or (0, [])
         self.first = runs[0][0] if runs else 0
@@ -167,9 +167,9 @@ class Audit:
             if scanned is None or not (runs := _clipped(scanned[1], first, last)):
                 continue
             found = _joined(sorted(found + runs))
-            # `end` is the last sequence number that must be present. Do not take it from a rotated
-            # file that predates the last write, because such a file does not show where the current
-            # file ended.
+            # `end` is the highest sequence number found so far, so every item before it must be
+            # present. Only the current file, or a rotated file modified no earlier than the last
+            # write, can raise `end`. An older file does not show where the current file ended.
             if name == self._path or scanned[0] >= saved.mtime:
                 end = max(end, min(until, runs[-1][1]))
             if not self._lacks(found, first, end or until, saved):
@@ -179,8 +179,8 @@ class Audit:
     def was_copied_empty(self) -> bool:
         """Return whether the newest rotated copy that predates the file's last write is empty.
 
-        copytruncate leaves such a copy if the first entries are written after it has copied the
-        file and before it truncates the file.
+        logrotate's copytruncate copies a file and then truncates it. If the file's first entries
+        are written between those two steps, they are lost and the copy is empty.
         """
         for _ in range(2):  # Search twice, in case a copy is compressed during the first search.
             for name in line_files.names_of(self._path)[1:]:

@@ -118,7 +118,9 @@ class Delta(NamedTuple):
     size: int  # The net number of bytes that the file has lost.
     ending: bytes  # The last CHUNK bytes of the file.
     copytruncate: bool = False  # Whether the file is a copy of one that was then emptied.
-    repeated: Position = (0, 0)  # The entries up to this position were already rewritten once.
+    # If the file was emptied, the entries up to this position are not rewritten, because they were
+    # already rewritten once.
+    repeated: Position = (0, 0)
     same_tail: bool = False  # Whether the file still ends with the last committed bytes.
 
 
@@ -170,9 +172,9 @@ def may_be_truncated(path: str, fd: int, due_us: int) -> bool:
     The signs are a recent, incomplete copy, or another process that has the file open for writing.
     The caller must then not rename the file, because a later truncation would go unnoticed.
 
-    Call this after the last append, so that any copy that starts later is complete. The other
-    process may never close the file, so it is ignored five minutes after `due_us`, the Unix time in
-    microseconds at which the file reached its size limit.
+    Call this after the last append, so that any copy that starts later is complete. `due_us` is the
+    Unix time in microseconds at which the file reached its size limit. Five minutes after that
+    time, another writer no longer counts as a sign, because it may never close the file.
     """
 
     def is_incomplete_copy(file: BinaryIO) -> bool:
@@ -216,8 +218,8 @@ def has_empty_successor(path: str, since_ns: int) -> bool:
     # that recent, because log rotation may already have deleted the file that the check needs.
     if not newer or 1 < len(newer) == len(times):
         return False
-    # Also try to read the next older file. If it is unreadable, it may contain the missing lines,
-    # so return False.
+    # The file was emptied if the first file rotated after `since_ns` is blank. The file rotated
+    # before that one must be readable, because otherwise it might contain the missing lines.
     nearest = list(times)[len(newer) - 1 : len(newer) + 1]
     starts = [read(name, lambda file: file.read(2)) for name in nearest]
     return starts[0] in BLANK and None not in starts

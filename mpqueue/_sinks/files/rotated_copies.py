@@ -152,9 +152,9 @@ def was_emptied(path: str, file: Descriptor | None, checkpoint_file: Descriptor)
     Call this only if no copy of the file was found.
     """
     if file is not None and not file.closed:
-        # The file was emptied if it is still at `path`, or if it was renamed and is blank. A
-        # renamed file that has data proves nothing, because it may be an unrelated file that has
-        # reused the inode number.
+        # The file was emptied if it is still at `path`, or if it was renamed and is blank. If it is
+        # under another name and has data, draw no conclusion: the file was found by its inode
+        # number, which an unrelated file may have reused.
         blank = os.pread(file.fileno(), 2, 0) in line_files.BLANK
         if is_current(path, file) or (blank and os.fstat(file.fileno()).st_nlink > 0):
             return True

@@ -128,7 +128,7 @@ class RotatingFile:
         self._max_bytes = max_bytes
         self._backups, self._dated, self._rotated = backups, dated, 0
         self._audit = audit
-        self.was_restored = False  # Whether the data file has been replaced by a copy.
+        self.was_restored = False  # Whether the file at `path` was replaced by a copy of itself.
         self._mode = 0o600 if private else 0o666
         self._position_of = position_of
         self._on_missing = on_missing
@@ -156,7 +156,8 @@ class RotatingFile:
         self._checkpoints = CheckpointFile(self.path, self._mode)
         try:
             self._checkpoints.lock()
-            self._flush_with_name(self._checkpoints.file.fileno())  # Keep I4 true after a kill.
+            # Flush what a killed writer left, so that one valid slot is always on disk (I4).
+            self._flush_with_name(self._checkpoints.file.fileno())
             self._recover()
         except BaseException:
             self.close()
@@ -188,8 +189,8 @@ class RotatingFile:
         """Pick up changes that another program has made to the file.
 
         `position` is rewound if the file has lost its last entries, and `position_of` or `rewind`
-        was given. Nothing happens if the file's descriptors were closed, or if an interrupted batch
-        is still to be resumed. A missing file is ignored unless it was deleted or `create` is true.
+        was given. Nothing happens if the descriptors were closed or an interrupted batch awaits
+        resumption. A missing file is created again only if it was deleted or `create` is true.
 
         Raises:
             OSError: The file is `stale` (ESTALE), and its directory exists.
@@ -363,7 +364,7 @@ class RotatingFile:
                     os.ftruncate(self._fd, self._size)
             raise OSError(error.errno, error.strerror, self.path) from error
         if self._rewind is not None:
-            # Also commit any lines that another program appended just before this batch.
+            # If another program appended lines just before this batch, commit them with the batch.
             extra = os.lseek(self._fd, 0, os.SEEK_CUR) - len(data) - self._size
             if extra > 0 and self._has_tail(self._fd):
                 data = os.pread(self._fd, extra, self._size) + data
@@ -536,7 +537,8 @@ class RotatingFile:
         has_entries = bool(current and current.last)
 
         if self._rewind is not None:  # logd rewrites lines without asking the operator.
-            if erased := erased and not (known_loss and ending):  # _locate() handles a new file.
+            # If a deleted file was replaced by one with data, let _locate() examine that first.
+            if erased := erased and not (known_loss and ending):
                 self._rewind_emptied(self._rewind)
             if ending and self._locate is not None:  # The file may be an older log.
                 found, saved_ns = descriptors.stat_first(path), self._checkpoints.modified_ns()
@@ -546,7 +548,7 @@ class RotatingFile:
                 elif not erased and (known_loss or rotated_copies.was_unlinked(path, self._file)):
                     self._rewind_emptied(self._rewind)
         elif erased and not known_loss and self._audit and self._audit.was_copied_empty():
-            # copytruncate copied the file before its first entry, so rewrite all its entries.
+            # copytruncate copied the file while it was still empty, so rewrite all its entries.
             self._position = min(self._position, self._start)
         elif self._on_missing and self._position_of:
             overwritten = self._lines and ending and not has_entries
@@ -573,8 +575,8 @@ class RotatingFile:
         if self._audit and self._saved is not None:
             self._audit.distrust()
             self._saved = self._saved._replace(stamp=self._audit.stamp)
-            # First record that lines are missing and that no choice has been made, by saving an
-            # inode of 0. A later rotation would remove the evidence of the loss.
+            # Save an inode of 0, which means that lines are missing and the operator has not yet
+            # chosen what to do. Otherwise, a rotation before the next run would hide the loss.
             self._saved, self._undecided = self._saved._replace(turn=self._turn + 1, inode=0), True
             self._require_checkpoint()
             self._checkpoints.write(self._saved, flush=self._synced)
@@ -684,7 +686,7 @@ class RotatingFile:
             self._audit.load(self._checkpoints.file.fileno(), saved)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
         if self._choose_position is not None:
-            # Build a missing checkpoint first, to detect changes made while the position is chosen.
+            # Build a missing checkpoint now, so that a change to F during the next call is noticed.
             saved = saved or describe(self.path, self._queue)
             self._position = self._choose_position(queue, position)
         elif queue == self._queue:
@@ -705,7 +707,7 @@ class RotatingFile:
             if not self._resuming:
                 self._open()
         finally:
-            if changed:  # Warn only after the checks, because stderr may be this file.
+            if changed:  # Warn last. If stderr is this file, a warning would affect the checks.
                 self._warn(f"{changed}: the file was changed by another program or by a power cut")
         if saved is None and self._position_of is not None:
             last = line_files.last_position(self._fd, self._size, self._position_of)

@@ -70,9 +70,9 @@ _PRIVILEGES = ("SELECT", "INSERT", "UPDATE", "DELETE")
 # The owner of each counter that a transaction is using, by counter ID. Other processes need not be
 # excluded, because a queue has only one consumer.
 _owners: dict[str, object] = {}
-# The IDs of the counters whose last copy could not be written. These counters keep their row
-# instead of starting a new one (I8). Otherwise, every transaction would add a row for as long as
-# the file is unwritable.
+# The IDs of the counters whose last copy could not be written. A counter without a current copy
+# normally starts a new row (I8). These counters do not, because every transaction would otherwise
+# add a row for as long as the file is unwritable.
 _uncopied: set[str] = set()
 # The database address and the name of each unusable counter table that was reported in a warning.
 _reported: set[tuple[str, str]] = set()
@@ -223,8 +223,8 @@ class CommitCounters:
                 break
         try:
             copies, unreadable = self._read_copies()
-            # If the file of copies is unreadable, commit without advancing a counter. Advancing it
-            # could hide a loss that the file would reveal later (I6).
+            # If the file of copies is unreadable, commit without advancing a counter. The row may
+            # have been rolled back, and advancing it past its copy would hide that loss (I6).
             if self._names[0] in unreadable:
                 with self._database.transaction(before_commit):
                     yield

@@ -190,9 +190,9 @@ def require_durable(database: Database, allow_weak: bool) -> bool:
 def sync_visible_commits(database: Database) -> None:
     """Make the rows that were just read durable, in case their writer was killed mid-commit.
 
-    SQLite can show the rows of a commit that was written but never synced. PostgreSQL needs no
-    action, because it syncs a durable commit before making it visible. The database file itself
-    must not be opened here, because closing it would release SQLite's locks.
+    SQLite can show the rows of a commit that was written but never synced, so sync its journal
+    files and their directory. Do not open the database file itself, because closing it would
+    release SQLite's locks. PostgreSQL syncs a durable commit before making it visible.
     """
     if database.kind == "sqlite" and (file := database.address()):
         for path in f"{file}-wal", f"{file}-journal", os.path.dirname(file):
@@ -295,7 +295,8 @@ def _is_uncommitted(
         uri = f"{Path(file).as_uri()}?mode=ro"
         with contextlib.closing(sqlite3.connect(uri, timeout=0, uri=True)) as other:
             [(committed,)] = other.execute(query, arguments)
-            # A transaction that has only read may still see a row that the relay has deleted.
+            # If the row is not committed, require a write transaction too. The relay may have
+            # deleted the row, and a read-only transaction could still see it in an old snapshot.
             if committed == row_id or not has_written(connection):
                 return False
         [(visible,)] = sqlite3.Cursor(connection).execute(query, arguments)
@@ -378,9 +379,9 @@ class Sqlite:
             before_commit()
             self._require_same_file()
             commit = self._connection.commit if self._always_open else lambda: self.run("COMMIT")
-            # With a rollback journal, a commit blocks new readers and waits for the current ones.
-            # Give it more time than other statements, because a timeout would let new readers in,
-            # and the next commit would have to wait for those too.
+            # With a rollback journal, a commit blocks new readers and waits for the current ones to
+            # finish. Let it wait longer than other statements. If it timed out, new readers would
+            # start, and the next attempt would have to wait for them in turn.
             sqlite_locks.retry(self._connection, commit, 5 * self.lock_wait_ms)
         except BaseException:
             with contextlib.suppress(sqlite3.Error):
@@ -616,9 +617,9 @@ class Postgres:
                 self._cursor().execute("SELECT 1", prepare=False).fetchall()
             explicit = self._connection.info.transaction_status == status.INTRANS
             self.run(f"SET LOCAL {_TAG_SETTING} = on")
-            # In pipeline mode, the server reports the setting only after a Sync message. Send one
-            # by opening a nested pipeline. A Sync would commit an implicit transaction, so such a
-            # transaction is not tracked.
+            # In pipeline mode, the server reports the setting only after a Sync message, which
+            # opening a nested pipeline sends. Do this only after an explicit BEGIN. Without one,
+            # the Sync would commit the transaction, so the transaction is left untracked.
             if pipelined and explicit:
                 with self._connection.pipeline():
                     pass

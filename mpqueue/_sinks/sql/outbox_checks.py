@@ -16,10 +16,11 @@ INCOMPLETE = {
     "helper WHERE watched.type = 'table' AND helper.name = ? || '_' || watched.name || "
     "'_conflicts' COLLATE NOCASE AND NOT EXISTS (SELECT 1 FROM main.sqlite_master WHERE tbl_name "
     "= watched.name COLLATE NOCASE AND instr(sql, helper.name))",
-    # Find two kinds of tables. The first kind has triggers from watch(), but no TRUNCATE trigger
-    # (the flag 32 in tgtype). Foreign tables are exempt, because watch() gives them none. The
-    # second kind has no triggers from watch(), although its parent has them or it was once watched
-    # itself. watch() lists the watched tables in the SQL comment of the trigger function.
+    # Find the tables for which watch() must be called again:
+    # - A watched table that has no TRUNCATE trigger (the flag 32 in tgtype). Foreign tables are
+    #   exempt, because watch() gives them none.
+    # - A table without triggers from watch() whose parent table has them, or which was itself once
+    #   watched. watch() lists the watched tables in the SQL comment of the trigger function.
     "postgres": "WITH watch AS (SELECT pg_proc.oid, obj_description(pg_proc.oid, 'pg_proc') AS "
     "names FROM pg_proc JOIN pg_class ON pronamespace = relnamespace AND proname = relname || "
     "'_watch' WHERE pg_class.oid = to_regclass(?)), triggers AS (SELECT tgrelid, "

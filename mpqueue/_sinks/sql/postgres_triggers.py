@@ -10,7 +10,7 @@ BODY = (
 # JSON and passes it to the second in the setting `mpqueue.change`.
 # - It runs with the writer's privileges, because to_json() can run user-defined casts.
 # - Its SET clauses keep the writer's settings from rounding or reformatting values. lc_monetary
-#   comes from the caller of watch(), because it also determines the scale of `money`.
+#   keeps the value that it had when watch() ran, because it sets the decimal places of `money`.
 # - Earlier versions installed only this trigger, and passed it no argument. If there is no
 #   argument, it therefore inserts the outbox row itself.
 # - It omits virtual generated columns, which are always null in a trigger. Evaluating them could

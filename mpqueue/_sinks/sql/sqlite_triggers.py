@@ -89,9 +89,10 @@ def conflicts(
             depth += (token == "(") - (token == ")")
         terms = [_without_sort_order(database, table, term) for term in terms]
         where = "".join(token for token in tokens if token.upper() != "WHERE").strip() or "1"
-        # For a partial index, test the WHERE clause first, because the indexed expression may raise
-        # an error for rows that the index excludes. Test a copy of NEW that is stored in a table.
-        # NEW itself lacks the columns' type affinity, so it could compare differently.
+        # `guarded` is true for a partial index on an expression. The expression may raise an error
+        # for rows that the index excludes, so evaluate it only if NEW satisfies the WHERE clause.
+        # Use the copy of NEW in `candidate` for that test, because NEW itself lacks the columns'
+        # type affinity and could compare differently.
         row = f'{candidate} AS "{table}" WHERE {where}' if guarded else f"(SELECT {new})"
         equal = [f"({term}) = (SELECT {term} FROM {row})" for term in terms]
         conditions.append(" AND ".join([f"({where})", *equal]))
@@ -155,10 +156,10 @@ def order_guard(database: Database, table: str, key: list[str], prefix: str, eve
         equal = same(list(columns), "NEW", " COLLATE BINARY")
         changed = f"NOT EXISTS (SELECT 1 {source} {same(key, 'NEW')} AND {equal})"
     # The row may have been changed by another trigger, which is an error, or by a foreign key
-    # action such as ON UPDATE CASCADE, which is allowed. A trigger is blamed in two cases. Either
-    # the table has a newer trigger (`newer`), or no foreign key action can have run, because the
-    # statement neither deleted the row nor changed a unique key (`no_action`). The second case
-    # catches TEMP triggers, which cannot be listed from inside a trigger.
+    # action such as ON UPDATE CASCADE, which is allowed. Abort if the table has a trigger that was
+    # created after the outbox's (`newer`). TEMP triggers cannot be listed from inside a trigger, so
+    # also abort if no foreign key action can explain the change (`no_action`). That is the case
+    # after an insert, and after an update that changed no unique key.
     no_action = "1" if event == "insert" else "0"
     if event == "update":
         unique = database.read(

@@ -124,8 +124,8 @@ def run(args: argparse.Namespace) -> int:
 class _Selection:
     """A predicate that tests whether a dead letter matches the LABEL and --reason arguments.
 
-    The predicate also records which of the requested labels it has not seen. It does not
-    do so with -n, which can end the search early.
+    The predicate also records which of the requested labels it has not seen yet, so that they can
+    be reported as missing. With -n it records none, because the search can end early.
     """
 
     def __init__(self, args: argparse.Namespace) -> None:

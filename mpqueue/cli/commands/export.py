@@ -41,8 +41,8 @@ class _Writer:
     """Writes encoded items, but holds back the last few bytes until finish() is called.
 
     An interrupted export then ends in the middle of an item, so its reader can tell that it is
-    incomplete. Only the format "full" also has a trailer, because other programs filter and
-    produce the other formats.
+    incomplete. The format "full" also ends with a trailer. The other formats cannot have one,
+    because users filter and produce them with other programs.
     """
 
     def __init__(self, out: BinaryIO) -> None:
@@ -62,8 +62,9 @@ class _Writer:
     def _flush(self) -> None:
         chunk, self._pending = self._pending, self._pending[-_WITHHELD_BYTES:]
         data = memoryview(chunk)[:-_WITHHELD_BYTES]
-        # A signal can cut a longer write to a pipe short at any byte. All boundaries between items
-        # are in the first PIPE_BUF bytes, which the kernel writes atomically.
+        # Write the first PIPE_BUF bytes separately, because the kernel writes that many to a pipe
+        # atomically. They contain every boundary between items in `data`. A signal can cut the rest
+        # short at any byte, but never exactly at the end of an item.
         for part in data[:PIPE_BUF], data[PIPE_BUF:]:
             self._out.write(part)
             self._out.flush()

@@ -4,10 +4,10 @@ If stdout is a pipe or a Unix socket, an item is acked only after the reader has
 item is not written until then, so a reader such as `head` cannot buffer items and discard them.
 To ack an item only after it has been processed, use `mpqueue exec`.
 
-A script such as `if jobs=$(mpqueue get -n 10 spool)` discards the output of a command that fails.
-A *counted* get, which has a numeric limit and no --follow, therefore handles a bad item as read(2)
-handles an error. It succeeds with the items that precede the bad one, and the next get fails.
-Likewise, once it has acked an item, it prints an I/O error of the queue but still succeeds.
+A script such as `if jobs=$(mpqueue get -n 10 spool)` discards the output of a command that fails,
+which would lose the acked items. A *counted* get (one with a numeric limit and no --follow)
+therefore succeeds once it has acked an item. If it then reaches a bad item, it stops there, and the
+next get fails. If the queue reports an I/O error, it prints the error and still succeeds.
 """
 
 from __future__ import annotations
@@ -178,7 +178,8 @@ def _only_reporting_errors(condition: Callable[[], bool]) -> Iterator[None]:
     try:
         yield
     except (MpqueueError, OSError) as error:
-        # Closing the queue can fail while another exception is already stopping the command.
+        # Find the exception that began this chain of errors. If it was a signal or a closed stdout,
+        # `error` came from closing the queue afterward, and must not turn that into a success.
         cause: BaseException | None = error
         while isinstance(cause, MpqueueError | OSError) and not isinstance(cause, BrokenPipeError):
             cause = cause.__context__
@@ -280,7 +281,8 @@ class _ItemWriter:
                 error = self._write_items(sys.stdout.buffer, items, written)
                 sys.stdout.buffer.flush()
         except BaseException as failure:
-            # An error of the queue occurs between two items, so a reader has only whole items.
+            # The output is intact if stdout is a pipe or socket and the error came from the queue.
+            # The queue can fail only between two items, so the reader has received whole items.
             self._output_failed = not (self._reader.exists and isinstance(failure, MpqueueError))
             if not self._reader.exists:
                 written.clear()
@@ -290,7 +292,7 @@ class _ItemWriter:
         return error
 
     def _ack(self, items: list[mpqueue.Item]) -> None:
-        """Ack and count the items. An ack takes effect even if it then cannot be saved."""
+        """Ack and count the items. They count as acked even if saving the acks fails."""
         try:
             self._consumer.ack_many([item for item in items if not item.settled])
         finally:

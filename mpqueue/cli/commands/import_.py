@@ -136,12 +136,12 @@ def run(args: argparse.Namespace) -> int:
                 if piped and args.key_file is None and not args.allow_plaintext:
                     pipe_format.refuse_decrypted(sys.stdin.fileno())
                 importer.put(entries)
-                # Report the progress in items. For a regular input file, the code that reads it
-                # reports the progress instead.
+                # Report the progress as a number of items. If the input is a regular file, skip
+                # this, because the code that reads the file already reports its progress.
                 if piped or foreign is not None:
                     progress.report("Importing", importer.done)
-                # The next read removes these entries from the pipe, and `get` then acks them.
-                # They must be durable first.
+                # The next read removes these entries from the pipe, and the `mpqueue get` that
+                # wrote them then acks its items. Make the copies durable first.
                 if piped:
                     importer.flush()
                     stdin_pipe.flush_before_ack(sys.stdin.fileno(), queue)
@@ -234,8 +234,8 @@ class _Importer:
         self._warned: set[str] = set()
         discarded = queue._counter_stats().items_skipped
         self._key_suffix = f"/{discarded}" if discarded else ""
-        # Maps the hash of a recent line's ID, body and headers to two values: the due time of the
-        # first line with that hash, and the number of such lines so far.
+        # For each recent input line, by the hash of its ID, body and headers: the due time of its
+        # first occurrence, and the number of occurrences so far.
         self._seen: dict[int, tuple[float | None, int]] = {}
 
     def _identity(self, id: str, enqueued_at: float, content: str, location: str = "") -> bytes:

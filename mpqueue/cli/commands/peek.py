@@ -40,7 +40,8 @@ def run(args: argparse.Namespace) -> int:
     code = exit_codes.OK
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
-        # `peeked` tells `import` that `attempts` does not include a delivery to this command.
+        # The field `peeked` tells `import` that `attempts` does not include a delivery for this
+        # line, unlike in the output of `get`.
         fields = key_file.encoding_fields(view, decryptor) | {"peeked": True}
         encode = framing.encoder("jsonl", framing.locator(view.meta))
         for stored in islice(view.items(args.start), args.count):

@@ -134,7 +134,7 @@ class _BatchWriter:
     def _put_plain(self, entries: list[framing.Entry]) -> None:
         rest, wait = entries, self._block
         # If put_many() fails midway, it does not report the sequence numbers of the accepted items.
-        # With --print-seq, therefore, put items one at a time if Full can be raised.
+        # --print-seq needs them, so put the items one at a time if a full queue can fail the put.
         may_fail = self._drop or not self._block or self._timeout is not None
         if len(entries) > 1 and not (self._print and may_fail):
             try:
@@ -321,7 +321,8 @@ def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:
     if key is not None and not 1 <= len(key) <= KEY_MAX:
         raise exit_codes.UsageError(f"--key has {len(key)} bytes (must be 1 to {KEY_MAX:,})")
     if args.key_from is not None and args.format != "jsonl":
-        # Distinct lines often have the same text before a word, and would count as duplicates.
+        # Reject a word as the delimiter, because the user probably meant a JSON field. Distinct
+        # lines often have the same text before that word, and would be dropped as duplicates.
         if re.fullmatch(r"[_.]?[A-Za-z0-9]([\w.-]*\w)?", args.key_from):
             raise exit_codes.UsageError(
                 f"--key-from {args.key_from!r} is a name or number, not a delimiter; add --jsonl "

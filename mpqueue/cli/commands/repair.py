@@ -39,7 +39,8 @@ def run(args: argparse.Namespace) -> int:
     report = vars(repaired)
     lost = repaired.lost_items
     code = exit_codes.CORRUPT if lost or repaired.losses_unknown else exit_codes.OK
-    # An interrupted repair may have removed items without reporting them.
+    # Also report the losses that were recorded before this run, because an interrupted repair may
+    # have removed items without reporting them.
     earlier = 0 if args.dry_run else max(0, _recorded_losses(Path(args.path)) - lost)
     if earlier:
         output.report(

@@ -187,8 +187,8 @@ def _from_json(value: Mapping[str, Any]) -> framing.Entry:
         location=location,
         id=_id_of(metadata),
         checksum=str(value.get("checksum", "")),
-        # A line counts as a listed dead letter only if it has a location. Without one, its identity
-        # would be the same as that of the original item.
+        # A line from `mpqueue dead` has `dead_at`. Treat it as a dead letter only if it also has a
+        # location, because `import` could not otherwise tell it from the original item.
         listed_by="dead" if location and "dead_at" in value else "peek" if peeked else "",
     )
 

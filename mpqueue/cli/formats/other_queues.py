@@ -103,7 +103,8 @@ def _queuelib(path: Path) -> Iterator[ForeignItem]:
     if (path / "info.json").exists():
         info = json.loads((path / "info.json").read_bytes())
         number, _, offset = info["tail"]
-        # The count is a lower bound, unless queuelib has since deleted a consumed chunk.
+        # The saved count is the minimum number of items to expect. It does not apply if queuelib
+        # has since consumed and deleted the chunk at which info.json says the items begin.
         expected = info["size"] if (path / f"q{number:05}").exists() else 0
     for file in _chunks(path, number, offset):
         while head := file.read(4):
@@ -214,9 +215,9 @@ def _rows(connection: sqlite3.Connection, path: Path, table: _Table) -> Iterator
 def _serializer(path: Path, samples: Iterator[bytes]) -> Callable[[bytes], Any]:
     """Return the function that loads all items of a persist-queue table, or raise UsageError.
 
-    The table does not record whether it uses pickle, JSON, MessagePack or CBOR. A single byte
-    cannot identify the format: b"1" is 1 in JSON, 49 in MessagePack and -18 in CBOR. CBOR's longer
-    negative integers, such as b"80", can also be valid JSON. Any other item is unambiguous.
+    The table does not record whether it uses pickle, JSON, MessagePack or CBOR, so the format is
+    taken from the first unambiguous item. An item of one byte is ambiguous: b"1" is 1 in JSON, 49
+    in MessagePack and -18 in CBOR. So is b"80", which is both JSON and a negative CBOR integer.
     """
     for data in samples:
         if re.fullmatch(rb".|8.|9..", data, re.DOTALL):

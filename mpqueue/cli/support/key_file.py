@@ -224,8 +224,8 @@ def codec_field(codec: str) -> dict[str, str]:
     """Return the JSON field `body_codec`, which names the codec of the decrypted bodies.
 
     The result is empty if the bodies are plain bytes. `put` and `import` accept a line with this
-    field only if the destination queue has the same codec or the codec "bytes". In contrast, a
-    queue of plain bytes refuses a line whose `codec` field names a codec such as "json".
+    field only if the destination queue has the same codec or the codec "bytes". The field `codec`,
+    which exports have, is stricter: a queue of plain bytes refuses a line with `"codec": "json"`.
     """
     name = codec.removesuffix(_AES)
     return {} if name == "bytes" else {"body_codec": name}

@@ -56,12 +56,13 @@ def show_status(line: str) -> None:
 def describe_error(error: BaseException) -> str:
     """Return the message for an error.
 
-    If an OSError has only the standard errno text, the message names stdout as the failing file.
-    Errors from other files have a file name, and errors from the C extension have a longer text.
+    If an OSError has only the standard errno text and no file name, it is assumed to come from a
+    write to stdout, and the message says so. Errors from other files have a file name, and errors
+    from the C extension have a longer text.
     """
     if isinstance(error, OSError) and error.errno is not None and error.filename is None:
         bare = os.strerror(error.errno)
-        # A write to an open descriptor cannot cause these errors.
+        # These errors cannot come from stdout, because writing to an open file never causes them.
         unrelated = errno.EMFILE, errno.ENFILE, errno.ENOENT
         if error.strerror == bare and error.errno not in unrelated:
             return f"stdout: {bare}"

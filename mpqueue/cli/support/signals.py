@@ -79,7 +79,8 @@ class Interrupts:
             return
         current.status_is_final = True
         if current._exiting:
-            # Stop the watchdog first, because stopping it later would undo the SIG_IGN for SIGALRM.
+            # Stop the watchdog before ignoring the signals. Stopping it restores the previous
+            # SIGALRM handler, which would replace the SIG_IGN that the loop below sets.
             watchdog.stop()
             for number in _TERMINATING:
                 if signal.getsignal(number) is signal.SIG_DFL:

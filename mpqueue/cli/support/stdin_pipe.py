@@ -140,9 +140,10 @@ def chunks(
             # Leave an incomplete item in a pipe, but remove everything from a socket. On a
             # message-based socket, reading part of a message would discard the rest of it.
             end = max(0, len(data) - incomplete()) if stat.S_ISFIFO(mode) else len(data)
-            # Empty the pipe if the writer is a command such as `peek` that prints decrypted lines,
-            # but this process expects another format. The last item would otherwise stay in the
-            # pipe until the writer exits, while the writer waits for the pipe to be emptied.
+            # An incomplete item normally stays in the pipe until the writer exits. That would
+            # deadlock if the writer is a command such as `peek` that prints decrypted lines,
+            # because it exits only when the pipe is empty. If this process does not split its input
+            # at newlines, it never sees a complete item in such output, so remove everything.
             if ending != b"\n" and pipe_format.carries_decrypted_listing(descriptor):
                 end = len(data)
             remove(data[:end])

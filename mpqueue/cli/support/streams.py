@@ -14,10 +14,9 @@ from typing import Any
 
 
 class _Buffered(io.BufferedWriter):
-    # This class waits for the descriptor to become writable. Wrapping _Unbuffered, which also
-    # waits, in an ordinary BufferedWriter would be simpler. However, a signal could then raise an
-    # exception before a raw write has returned its count, and the buffer would write the same data
-    # again.
+    # This class itself waits for the descriptor to become writable. An ordinary BufferedWriter
+    # around _Unbuffered would be simpler, but is unsafe: if a signal raised an exception in
+    # _Unbuffered.write() after some data was written, the buffer would write that data again.
 
     def write(self, data: Any, /) -> int:
         rest = whole = memoryview(data).cast("B")

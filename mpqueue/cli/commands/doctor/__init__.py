@@ -401,7 +401,8 @@ def _disk_space(view: Inspection, report: Report) -> Iterator[Advice]:
             used += allocated_bytes((view.path / name).stat())
     limit = options["segment_size"] * options["max_segments"]
     # The files can exceed max_bytes by three segments: the oldest and the newest are only partly
-    # used, and one more is empty. Detached segments are only partly used too.
+    # used, and one more is empty. The old segments that are kept for slow, delayed or retried items
+    # ("detached" segments) are only partly used too.
     extra = 3 * options["segment_size"] + sum(size for _, size in read_detached(view))
     if options["max_bytes"]:
         limit = min(limit, options["max_bytes"] + extra)

@@ -33,9 +33,8 @@ from mpqueue.reader.stats import (
 )
 
 _STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
-# Delivery pauses while an item is retried alone. A deadline that is at least this many seconds away
-# means that the pause has no time limit, as under `mpqueue forward`. In that case, `doctor` does
-# not advise the user to wait.
+# Delivery pauses while an item is retried alone. If the pause ends at least this many seconds from
+# now, it has no real time limit, as under `mpqueue forward`, so `doctor` does not advise waiting.
 _FOREVER_S = 1e9
 _SEGMENTS_MAX = layout.RING // 2
 
@@ -175,9 +174,9 @@ def _free_after_recovery(view: Inspection, depth: int, backlog: int) -> dict[str
 def valid_assignments(changes: dict[str, int], options: Mapping[str, Any]) -> list[str]:
     """Format `changes` as NAME=VALUE arguments that `mpqueue set` would accept.
 
-    `max_segments` is never set above its highest allowed value. If the other changes need more
-    segments, `max_segments` is set to that highest value. Return an empty list if no valid
-    combination is found.
+    `max_segments` is capped at its highest allowed value. If the other changes are valid only with
+    more segments, the result also raises `max_segments` to that value. Return an empty list if no
+    valid combination is found.
     """
     if "max_segments" in changes:
         if options["max_segments"] == _SEGMENTS_MAX:
@@ -196,8 +195,8 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
         yield "the filesystem is read-only, so puts and acks fail; mount it read-write"
         return
     segment_size, control = view.options["segment_size"], view.source.control
-    # These values are None if the queue needs recovery. The first put after recovery starts a new
-    # segment, so free space in the current segment does not count.
+    # `now` and `control` are None if the queue needs recovery. The first put after recovery starts
+    # a new segment, so free space in the current segment does not count.
     if now is None or control is None:
         frame = sizing.average_frame(counts.backlog_bytes, counts.depth)
         empty, refused, has_room = not counts.depth, 0, False
@@ -221,8 +220,9 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
         else:
             yield f"{text}, but {lack}"
     else:
-        # A put falls back to a smaller segment if the disk is full, but not if the segment exceeds
-        # `ulimit -f`. If that limit is below segment_size, test the full size.
+        # The disk seems to have room, so try a real allocation. The smallest segment normally
+        # suffices, because a put falls back to that size on a full disk. A put does not fall back
+        # if `ulimit -f` is too low, so test the full segment_size in that case.
         limited = 0 <= resource.getrlimit(resource.RLIMIT_FSIZE)[0] < segment_size
         size = max(segment_size, segment.size) if limited else segment.size
         if opening.size >= 0 and (failure := try_allocation(view.path, size + opening.size)):

@@ -45,8 +45,8 @@ class BatchPipe:
             # its buffer partly empty.
             max_unread = linux.pipe_size(writing) // 2
             for number, part in enumerate(parts, 1):
-                # Wait until the whole item fits. If this process were killed during a partial
-                # write, the command would take the truncated item for the end of its input.
+                # Wait until the whole item fits in the pipe. If this process were killed after
+                # writing part of it, the command would accept that part as a complete last item.
                 limit = 0 if number == len(parts) else max(0, max_unread - len(part))
                 rest = memoryview(part)
                 while rest:

@@ -114,8 +114,8 @@ class Command(Child):
                 on_failure.callback(self._batch.close)
                 stdin = self._batch.reading
             else:
-                # Unlike a batch, a single item may be left unread. It therefore needs no BatchPipe,
-                # and is passed in an in-memory file.
+                # Pass a single item in an in-memory file. BatchPipe is needed only to check that a
+                # command has read all its input, and a command may ignore a single item.
                 file = opened.enter_context(open(linux.anonymous_file("mpqueue-item"), "wb"))
                 file.write(data)
                 file.seek(0)
@@ -132,10 +132,10 @@ class Command(Child):
                 stderr=self.pipe.writing,
                 env={**environ, **reaper.environment()},
                 start_new_session=True,
-                # Let the child keep the pipe to the ProcessReaper open until exec(). When that pipe
-                # closes, the reaper finds the command by the ID in its environment. The
-                # child has the ID only after exec(). If it closed the pipe earlier and the
-                # supervisor died just then, the reaper would miss the child.
+                # The ProcessReaper kills leftover commands once its pipe closes, and finds them by
+                # an ID in their environment. The child has that ID only after exec(), so it must
+                # keep the pipe open until then. Otherwise, the reaper would miss the child if the
+                # supervisor died between fork() and exec().
                 close_fds=False,
             )
             on_failure.pop_all()

@@ -115,7 +115,7 @@ class Runner(Supervisor):
         self._format: str = args.format or ("lines" if args.batch else "raw" if raw else "text")
         self._running: dict[int, Command] = {}
         self._batches: deque[Items] = deque()  # Reserved, but not yet started.
-        self._resume_at = math.inf  # The end of a pause in which no command starts, if any.
+        self._resume_at = math.inf  # No command starts before this time. Infinity means no pause.
         self._search = RetrySearch(args.batch or 1)
         self._probe: Command | None = None  # The command that is running a part of the search.
         # The runner warns if this command exits with status 0 without reading stdin. Only one
@@ -291,8 +291,8 @@ class Runner(Supervisor):
         fields = key_file.codec_field(codec)
         if self._args.key_file:
             # The JSON field "codec" makes `mpqueue import` refuse to store the decrypted items in
-            # an unencrypted queue. The field "body_codec" tells it that the input is not an
-            # export, and may therefore be the only remaining copy of the items.
+            # an unencrypted queue. Exports have that field too, so add "body_codec", which they
+            # lack. It tells `import` that the input may be the only remaining copy of the items.
             fields = {"codec": codec, "body_codec": codec.removesuffix("+aes")}
         encode = framing.encoder(self._format, self._locate, **fields)
         return [encode(item, bytes(body)) for item, body in bodies.items()]
@@ -454,9 +454,10 @@ def _has_placeholder(command: list[str]) -> bool:
 def _is_unrunnable(program: str, command: Command) -> bool:
     """Return whether a command that exited with status 126 or 127 would do so for every item.
 
-    The status alone does not prove that, because an item can name the program to run. Either the
-    interpreter must be missing, or the command must have left its item unread. In the second case,
-    the item must have no headers or key, because the command receives those in its environment.
+    The status alone does not prove that, because an item can name the program to run. Return True
+    if the script's interpreter is missing. Also return True if the item cannot have affected the
+    command: its body was not read, and it has no headers or key, which the command would receive in
+    its environment.
     """
     if command.ignored_input and not (command.items[0].headers or command.items[0].key):
         return True
