@@ -66,8 +66,9 @@ void mpq_resolve_commit(struct mpq_consumer *consumer)
         /* Make the commit visible before mpq_wake_next() checks for waiting producers. Otherwise a
          * producer could miss both the freed space and the wakeup. */
         atomic_thread_fence(memory_order_seq_cst);
-        /* If the free space is being kept for one particular put, wake every waiting producer.
-         * Waking only the next one could leave that put asleep. */
+        /* A large put that has waited for a long time can have the free space kept for it, so that
+         * smaller puts cannot take it. In that case, wake every waiting producer. Waking only the
+         * next one could leave the large put asleep. */
         if (mpq_load(control->priority_enforced) != 0)
             mpq_wake(queue, &control->space_event, &control->space_waiting);
         else
@@ -129,10 +130,10 @@ static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struc
 
 static MPQ_NOINLINE void resolve_mark(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    /* Resolving a held item overwrites its attempt count, so the count is backed up until the next
-     * commit. There is room for only one backup, so commit any earlier change first (see I2 in
-     * attempts.c). This commit wakes no waiters. It leaves record_changed set, so that the next
-     * mpq_resolve_commit() wakes them. */
+    /* Marking the item as resolved overwrites the attempt count in its header, so the count is
+     * backed up until the next commit. All held items share one backup field (I2 in attempts.c), so
+     * first commit the resolution of any earlier item. write_record() wakes no waiters, but
+     * record_changed stays set, so the next mpq_resolve_commit() wakes them. */
     if (entry->held && consumer->record_changed)
         write_record(consumer);
     mpq_attempts_save(consumer, entry);
@@ -314,7 +315,8 @@ bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t toke
 bool mpq_delivery_is_acked(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     const bool locked = mpq_consumer_lock_if_local(consumer);
-    /* resolve_one() changes nothing if the delivery has ended. */
+    /* For a delivery that has already ended, resolve_one() changes nothing. It only reports whether
+     * the delivery ended with an ack. */
     const bool acked = locked && !mpq_token_is_valid(mpq_entry_of(consumer, seq), seq, token) &&
                        resolve_one(consumer, seq, token) == MPQ_OK;
     mpq_consumer_unlock_if_local(consumer, locked);

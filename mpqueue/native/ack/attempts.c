@@ -75,9 +75,10 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
         mpq_atomic_max(&consumer->queue->control->delayed_end,
                        entry->position + (entry->extent >> 5));
         consumer->cursor_dirty = true;
-        /* If another item may have caused the failure, this item must not become a dead letter.
-         * However, a mark that has a due time cannot record that the attempt was unattributed. Keep
-         * the stored count below max_attempts, so that the next consumer retries the item. */
+        /* The next consumer assumes that a delayed item was itself to blame for its last failure,
+         * because a mark can store a due time only together with the `attributed` flag. If another
+         * item may have been the cause, store a count below max_attempts. The next consumer then
+         * retries this item instead of dead-lettering it. */
         const uint32_t limit = mpq_attempts_limit(consumer);
         if (!entry->attributed && limit != 0)
             attempts = (uint16_t)mpq_min64(attempts, limit - 1);

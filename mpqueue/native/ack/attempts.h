@@ -41,9 +41,9 @@ void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *ou
 /* Counts the delivery of an in-flight item as an attempt. */
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Call this instead of mpq_attempts_increment() if the attempt will be counted later, as in a
- * worker pool. If another item was being processed alone, this function records that either item
- * could now be the cause of a crash. */
+/* Call this instead of mpq_attempts_increment() for a delivery whose attempt will be counted later,
+ * as in a worker pool. If another item has been alone in flight until now, this function records
+ * that a crash can no longer be blamed on that item. */
 void mpq_attempts_defer(struct mpq_consumer *consumer);
 
 /* Subtracts the current delivery from the item's attempt count, in memory only. The caller must
@@ -60,9 +60,9 @@ void mpq_attempts_refund(struct mpq_entry *entry);
  *   item may have caused the close. */
 void mpq_attempts_attribute_on_close(struct mpq_consumer *consumer);
 
-/* Stores an item's attempt count and due time where the next consumer will find them. An ordinary
- * first attempt is recorded in shared memory. Anything else is written into the item's header. If
- * that fails, the count goes to shared memory and the due time is not stored. */
+/* Stores an item's attempt count and due time where the next consumer will find them. They are
+ * written into the item's header if the item is delayed, has had several attempts or already has a
+ * mark there. Otherwise, or if that write fails, only the count is stored, in shared memory. */
 void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Stores an item's attempt count and due time in its header. This cannot fail if entry->marked is

@@ -13,8 +13,9 @@
  * I2. The window start does not pass the start of a lost range until the whole range is counted.
  * I3. Corrupt bytes are quarantined (copied to corrupt/), if space allows, before the consumer
  *     skips them.
- * I4. A lost item stays unresolved until the consumer reports it. If it was in a long range or at
- *     the end of the log, only the queue's totals show that it existed. */
+ * I4. A lost item stays unresolved until the consumer reports it. Lost items in a long range or at
+ *     the end of the log cannot be counted from the sequence numbers around them, so the queue's
+ *     totals are the only record of them. */
 #include "ack/corruption.h"
 
 #include "base/error.h"
@@ -130,9 +131,9 @@ bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment 
                               uint64_t seq)
 {
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
-    /* Report a file that ends before the tail, even if its missing items were already counted as
-     * lost. Otherwise the scan would continue into the next segment, and this one would be
-     * reclaimed while producers still need it. */
+    /* If the last segment's file ends before the tail, it counts as truncated even if the missing
+     * items were already recorded as lost. Otherwise the scan would treat the segment as finished,
+     * and it would be reclaimed while producers are still appending to it. */
     if (segment->generation == MPQ_POSITION_GEN(tail.position))
         return MPQ_POSITION_OFF(tail.position) > segment->bytes;
     /* If seq_at_end() fails, mpq_skip_corruption() calls it again and reports the error. */
@@ -176,9 +177,9 @@ static struct lost_range find_range(struct mpq_queue *queue, struct mpq_segment 
     const bool last = MPQ_POSITION_GEN(tail->position) == generation;
     const uint64_t limit = last ? MPQ_POSITION_OFF(tail->position) : UINT64_MAX;
     struct lost_range range = {.first = seq, .from = from};
-    /* Sequence numbers can jump at the start of a segment or after a rebuild of the control file.
-     * Start the range after the jump, because the skipped numbers were never issued or were already
-     * counted as lost. */
+    /* The expected item `seq` may not exist, because sequence numbers can jump forward at the start
+     * of a segment or after a rebuild of the control file. In that case, start the range after the
+     * jump. The skipped numbers were never issued or were already counted as lost. */
     struct mpq_roll roll;
     if (offset == MPQ_SEGMENT_FIRST && segment != NULL && mpq_roll_read(queue, segment, &roll) &&
         roll.base_seq > seq)
@@ -241,8 +242,8 @@ static void count_range(struct mpq_consumer *consumer, const struct lost_range *
         found->items -= mpq_is_acked(consumer->queue, seq);
 }
 
-/* Returns false if skipping the range loses nothing, for example because a repair has already
- * counted its items as lost. */
+/* Returns true if skipping the range would lose an unresolved item. The result is false if, for
+ * example, a repair has already counted the range's items as lost. */
 static bool has_unresolved(struct mpq_consumer *consumer, const struct lost_range *range)
 {
     struct backlog found = {0};
@@ -333,8 +334,9 @@ void mpq_recount(struct mpq_consumer *consumer)
     struct mpq_totals *totals = &consumer->record.totals;
     const struct backlog found = count_backlog(consumer, &tail);
     const uint64_t resolved = mpq_excess(tail.items, found.items);
-    /* count_backlog() counts a lost range of unknown size as a single item, which can make
-     * `resolved` too high. If it found such a range, never increase the total. */
+    /* `resolved` is too high if count_backlog() missed items. That can happen if it could not map a
+     * segment, in which case the total is left unchanged. It can also happen if it counted a lost
+     * range of unknown size as a single item, in which case the total may only decrease. */
     if (!found.incomplete && (!found.has_long_range || resolved < totals->resolved_items))
         totals->resolved_items = resolved;
     totals->resolved_bytes = mpq_excess(tail.bytes, found.bytes);

@@ -48,10 +48,10 @@ void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation);
 void mpq_defer_error(struct mpq_consumer *consumer, const struct mpq_error *error);
 void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_error *error);
 
-/* Saves the loss of `items` held items for the next reserve to report. `position` is that of the
- * corrupt data, or 0 if a file is missing. The items stay unresolved until mpq_commit_held_loss(),
- * so the next consumer reports them if this one dies first. The caller of either function holds
- * consumer->mutex. */
+/* mpq_defer_held_loss() saves the loss of `items` held items for the next reserve to report.
+ * `position` is that of the corrupt data, or 0 if a file is missing. The items stay unresolved
+ * until mpq_commit_held_loss() is called, so if this consumer dies first, the next one reports
+ * them. The caller of either function holds consumer->mutex. */
 void mpq_defer_held_loss(struct mpq_consumer *consumer, uint64_t position, uint64_t items);
 void mpq_commit_held_loss(struct mpq_consumer *consumer);
 

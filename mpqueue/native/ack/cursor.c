@@ -138,8 +138,9 @@ mpq_status mpq_cursor_open(struct mpq_queue *queue, int *out, struct mpq_error *
     if (io->fstat(io, fd, &now) != 0)
         goto failed;
     if ((uint64_t)now.st_size < bytes) {
-        /* Sync the directory before extending the file. If this process is killed, the next one
-         * syncs the directory only if the file is still too short. */
+        /* The file may be new, so sync its directory entry, and do so before extending it. If this
+         * process is killed, the next one takes a file of full size as proof that the directory was
+         * synced. */
         if (io->sync(io, mpq_dir_fd(queue)) != 0 || io->allocate(io, fd, bytes) != 0 ||
             io->sync(io, fd) != 0)
             goto failed;
@@ -185,10 +186,10 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
         if (head->number >= consumer->cursor_number) {
             consumer->cursor_number = head->number;
             consumer->moves_flushed = head->moved_items;
-            /* timer.c compares retries_stored_at with the clock to detect that the clock was set
-             * back. It needs a time by which all retry delays had been stored. This slot's
-             * timestamp is such a time only if no delivery, nack or lease expiry has happened since
-             * the slot was written. */
+            /* To detect that the clock was set back, timer.c needs to know when previous consumers
+             * last stored a retry delay. If no delivery, nack or lease expiry has happened since
+             * this slot was written, no delay is newer than the slot, so use the slot's timestamp.
+             * Otherwise the time is unknown (0). */
             const bool current =
                 head->delivered_items + head->nacked_items + head->expired_leases ==
                 activity_count(queue->control);
@@ -472,9 +473,9 @@ static bool serve_requests(struct mpq_consumer *consumer)
     consumer->writer_sync_requested = consumer->writer_reclaim_requested = false;
     consumer->held.emptied &= !reclaim;
     mpq_mutex_unlock(&consumer->mutex);
-    /* Errors need not be reported here. A failed flush is recorded in shared memory, and after a
-     * failed write the acks still count as unsaved. The next call that needs them on disk
-     * therefore fails or retries. */
+    /* This background work has no caller to report errors to, but none is lost. A failed flush is
+     * recorded in shared memory, and after a failed write the acks still count as unsaved. The next
+     * call that needs the acks on disk therefore fails or writes them again. */
     mpq_flush_if_due(queue);
     mpq_status status = mpq_cursor_write(consumer, NULL);
     if (status == MPQ_OK && reclaim)

@@ -36,13 +36,15 @@ void mpq_cursor_writer_stop(struct mpq_consumer *consumer);
 
 /* Returns true if the writer thread could not be started, and it is time to try again. */
 bool mpq_cursor_writer_retry_due(struct mpq_consumer *consumer);
-/* Tries again to start the writer thread if that is due, and returns whether it was due. If the
- * process still cannot start threads, the calling thread syncs the acks and frees segments. */
+/* If mpq_cursor_writer_retry_due() is true, tries again to start the writer thread and returns
+ * true. If the thread still cannot be started, the calling thread does its work: it syncs the acks
+ * and frees segments. */
 bool mpq_cursor_writer_retry(struct mpq_consumer *consumer);
 
-/* Starts the cursor writer thread if a new consumer already has work for it. That is the case if
- * previous consumers left delayed items, if they left segment files that must be freed, or if the
- * durability policy is `interval`. */
+/* Starts the cursor writer thread for a new consumer in any of these cases:
+ * - Previous consumers left delayed items.
+ * - Previous consumers left segment files that must be freed.
+ * - The durability policy is `interval`. */
 void mpq_cursor_writer_start(struct mpq_consumer *consumer);
 /* Writes all acks to disk. Updates both cursor slots if that allows segments to be reclaimed. */
 mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_error *error);

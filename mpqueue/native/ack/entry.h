@@ -40,8 +40,8 @@ struct mpq_entry {
     /* This delayed item was copied to the end of the queue so that its original file could be
      * freed. */
     bool copied : 1;
-    /* The ack window has moved past this item, so the item's own header records whether it is
-     * resolved. This implies `marked`. */
+    /* The ack window (the bitmap of recent acks) has moved past this item, so an ack must be
+     * recorded in the item's own header. If this is set, so is `marked`. */
     bool held : 1;
     /* How often the item was released with a delay, up to 2. See fairness.c. */
     uint8_t postponements : 2;

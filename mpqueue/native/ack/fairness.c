@@ -24,9 +24,9 @@
  * - A pass is one call of drain().
  *
  * An item that qualifies is demoted when its delay or lease ends, when it is nacked without a
- * delay, or when a new consumer inherits it. A release, a rewind or a supervisor's nack demotes the
- * item only if it includes a delay (but see I4). is_demoted() and mpq_fairness_inherit() explain
- * the other exceptions.
+ * delay, or when a new consumer inherits it. After a release, a rewind or a supervisor's nack
+ * without a delay, the item keeps its place, except in a release loop (I4). is_demoted() and
+ * mpq_fairness_inherit() explain the other exceptions.
  *
  * I1. Each failure of an item, except its first, raises the limit so that up to OTHERS_PER_FAILURE
  *     unread items go first. Postponements usually take little time, so they raise the limit only
@@ -44,11 +44,12 @@
  * I5. A bad item cannot make the same batch fail forever. A batch of demoted items ends at a
  *     position that varies from one attempt to the next.
  * I6. No item is demoted after mpq_keep_order(), or if `backoff` is empty or ends with 0.
- * I7. A pass ignores the limit and delivers demoted items last, so that a program that stops at its
- *     first error has finished the healthy items by then. However, a program that always leaves its
- *     loop early would never reach the demoted items. They therefore become "overdue" once
- *     OTHERS_PER_FAILURE items have overtaken them, and the next pass delivers them before any
- *     unread item. If the last item of a pass fails, the count of overtaking items is reset. */
+ * I7. A pass ignores the limit and delivers demoted items last. A program that stops at its first
+ *     error has then already finished the healthy items. However, a program that always leaves its
+ *     loop early would never reach the demoted items. Once OTHERS_PER_FAILURE items have overtaken
+ *     them, they are therefore "overdue", and the next pass delivers them before any unread item.
+ *     If the last item of a pass fails, the program has stopped at an error and not early, so the
+ *     count of overtaking items starts again from zero. */
 #include "ack/fairness.h"
 
 #include "base/checksum.h"
@@ -99,9 +100,9 @@ void mpq_fairness_open(struct mpq_consumer *consumer)
     const struct mpq_control *control = consumer->queue->control;
     consumer->fairness.inherited_turn_seq = mpq_load(control->retry_turn_seq);
     consumer->fairness.next_pass_turn_seq = consumer->fairness.inherited_turn_seq;
-    /* Choose which group of inherited items goes first (I3). Alternating between the groups would
-     * not work: if a program opens two consumers per run, its first consumer would always get the
-     * same group. */
+    /* Choose pseudorandomly whether inherited items with or without a due time go first (I3).
+     * Alternating with each consumer would not work: if a program opens two consumers per run, its
+     * first consumer would always make the same choice. */
     const uint64_t state[] = {mpq_load(control->consumer_opens), control->epoch, 0};
     consumer->fairness.undelayed_first = mpq_xxh64_24(state, 0) & 1;
 }
@@ -160,15 +161,17 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_frame *header = &item->frame.header;
-    /* An item is normally demoted after two postponements. Their number is not stored, so an
-     * inherited item is demoted after one. */
+    /* An item is normally demoted after two postponements. Its header shows only that it was
+     * postponed, not how often, so for an inherited item one postponement is enough. */
     if (!is_demoted(consumer, item->attempts, mpq_is_postponed(item)))
         return 0;
-    /* Sort by the due time of the latest retry, which is in the mark. The due time of a delayed put
-     * never changes, so it would give the item the same rank after every failure. */
+    /* Demoted items are sorted by due time (I3). Use only a due time from the item's mark, which
+     * each retry updates. The due time given to a delayed put never changes, so it would give the
+     * item the same rank after every failure. */
     const uint64_t due = item->marked ? mpq_mark_decode(header->state).due : 0;
-    /* If max_attempts is set, an item that repeatedly crashes the consumer becomes a dead letter,
-     * so it cannot starve the others and need not be demoted. */
+    /* An inherited item without a due time may have crashed the previous consumer. If max_attempts
+     * is set, repeated crashes make the item a dead letter, so it cannot starve the others and need
+     * not be demoted. */
     if (due == 0 && mpq_attempts_limit(consumer) != 0)
         return 0;
     /* A postponed item keeps its place if it became due before the oldest unread item was put.
@@ -208,9 +211,9 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
         seq >= consumer->read_seq || !is_demoted(consumer, next->attempts, false) ||
         mpq_tree_min(&consumer->ready) < MPQ_RANK_INHERITED)
         return false;
-    /* End the batch here with a probability of 1 / choices. Before the first retry in the batch,
-     * the probability is 1/2. After that, the batch is equally likely to end before any of the
-     * ready items, so most batches are still full if many retries are waiting. */
+    /* End the batch here with a probability of 1 / choices. If the batch has no repeatedly failed
+     * item yet, the probability is 1/2. Otherwise it is about 1 / (number of ready items), so that
+     * most batches are still full if many retries are waiting. */
     const uint64_t choices = consumer->fairness.batch_has_retry ? consumer->ready.count + 1 : 2;
     /* Use a hash instead of a random number, because the calls that fill one batch must agree on
      * where it ends. */
@@ -218,14 +221,17 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
     return mpq_xxh64_24(state, 0) % choices == 0;
 }
 
-/* Counts a postponement, and returns true if it begins a new round (see I1). */
+/* Counts a release of the item with a delay. Returns true if more unread items should now go ahead
+ * of the demoted items. That happens once per round, that is, once all ready retries have had a
+ * delivery (see I1). */
 static bool postpone(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     entry->postponements = entry->postponements == 0 ? 1 : 2;
     if (entry->postponements < 2)
         return false;
-    /* A retry that succeeds does not decrement round_left, so the value can be too high. Limit it
-     * to the number of ready items plus this one. */
+    /* round_left is the number of retries still to come in this round. It can be too high, because
+     * a retry that succeeds does not decrement it. Limit it to the number of ready items plus this
+     * one. */
     const uint64_t left = mpq_min64(consumer->fairness.round_left, consumer->ready.count + 1);
     consumer->fairness.round_left = left != 0 ? left - 1 : consumer->ready.count;
     return left == 0;

@@ -7,14 +7,16 @@
 #include "ack/reread.h"
 #include "ack/timer.h"
 
-/* The tree consumer->ready delivers the item with the lowest rank first. The rank is normally a
- * seq. An item that has failed or been postponed at least twice usually gets a higher rank in one
- * of three ranges, which start at these values. fairness.c lists the exceptions. The first range
- * also holds the items that isolation no longer defers (see retry/isolation.c). */
+/* Ready items are delivered in order of their rank in consumer->ready, lowest first. An item's rank
+ * is normally its seq. An item that has failed or been postponed at least twice is usually
+ * "demoted" (see fairness.c): it gets a rank in one of three higher ranges, which start at the
+ * values below. Items that isolation deferred move to the first range once they may be delivered
+ * again (see retry/isolation.c). */
 #define MPQ_RANK_INHERITED (1ULL << 62) /* the first group of retries from earlier consumers */
 #define MPQ_RANK_INHERITED_LAST (2ULL << 62) /* the second group; see I3 in fairness.c */
 #define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */
-/* The items that isolation has deferred follow all others. */
+/* While one item is retried alone, other items may have to wait (see retry/isolation.c). They get
+ * ranks from this value up, which places them last. */
 #define MPQ_RANK_DEFERRED (7ULL << 61)
 
 /* Items that fail together are retried separately once they have had this many attempts. */
@@ -23,8 +25,9 @@
 /* Initializes consumer->fairness. Call this before the new consumer loads any item. */
 void mpq_fairness_open(struct mpq_consumer *consumer);
 
-/* Records which demoted items a new drain() may deliver, and the seq from which they count as
- * overdue (see I7 in fairness.c). */
+/* Called when a drain() begins. Limits the drain() to the demoted items that are ready now, and
+ * loads the seq that decides whether they go before or after the unread items (see I7 in
+ * fairness.c). */
 void mpq_fairness_begin_pass(struct mpq_consumer *consumer);
 
 /* Resets the count of items that have overtaken the demoted items, so that neither the next drain()
@@ -35,9 +38,9 @@ void mpq_fairness_restart_wait(struct mpq_consumer *consumer);
  * in flight with its attempt counted. Call this when the consumer closes. */
 void mpq_fairness_close(struct mpq_consumer *consumer);
 
-/* Records the start of a redelivery. If `attempt` is 3 or more, an item that failed repeatedly has
- * finished waiting, so the saved limit retry_turn_seq is cleared. The next consumer then chooses a
- * new limit (see inherited_turn() in fairness.c). */
+/* Called when an item is redelivered. Items that have failed twice wait for the unread items below
+ * the seq retry_turn_seq. A third or later attempt shows that this wait is over, so the limit is
+ * cleared and the next consumer chooses a new one (see inherited_turn() in fairness.c). */
 static inline void mpq_fairness_note_redelivery(struct mpq_consumer *consumer, uint32_t attempt)
 {
     if (attempt > 2)
@@ -58,7 +61,9 @@ uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entr
  * the exceptions. */
 void mpq_fairness_demote(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Returns true if a batch that already has items should end before the next ready item (see I5). */
+/* Returns true if a batch that already has items should end before the item `next`. Batches of
+ * repeatedly failing items end at varying positions, so that one bad item cannot keep failing the
+ * same batch (I5 in fairness.c). */
 bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_scan_result *next);
 
 /* Called when an item returns to the queue. If it has now failed or been postponed at least twice,
@@ -67,9 +72,10 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
 void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry, bool failed,
                               bool delayed);
 
-/* Counts a release of `entry`, to detect a release loop (see I4 in fairness.c). Returns the seq of
- * the item that began the loop, or 0 if there is no loop. During a loop, also demotes `entry`,
- * unless reordering is disabled (I6). */
+/* Counts a release of `entry`, to detect an application that keeps reserving and releasing the same
+ * items (a "release loop", see I4 in fairness.c). Returns the seq of the item that began the loop,
+ * or 0 if there is no loop. During a loop, also moves `entry` behind the other ready items, unless
+ * reordering is disabled (I6 in that file). */
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Returns true if the next unread item should be delivered before the ready item that has this

@@ -124,8 +124,9 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
         return true;
     const uint32_t limit = mpq_load(queue->control->max_segments) - 1;
     /* Normally, trimming starts once the number of detached segments reaches one quarter of
-     * max_segments. If all remaining items of this segment are delayed, wait until three quarters,
-     * because they may be copied elsewhere first, which frees the whole file. */
+     * max_segments. If all remaining items of this segment are delayed, it starts at three
+     * quarters. That gives compaction time to move those items to the tail, which frees the whole
+     * file. */
     const uint32_t quarters = segment->active != 0 ? 1 : 3;
     return (consumer->held.disk_short || 4 * consumer->held.detached >= quarters * limit) &&
            2 * mpq_held_weight(segment) <= mpq_detached_bytes(queue, segment->trimmed_bytes);
@@ -249,9 +250,10 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    /* Also flush the delayed items below the window start. If a producer dies while it publishes a
-     * batch of delayed items, the consumer cancels the batch. That cancellation must be on disk, or
-     * the items could reappear after a power cut. */
+    /* Decide whether the log must be flushed first. That is necessary if it has an unflushed frame
+     * with a mark, or an unflushed delayed put below the window start. The second case arises if a
+     * producer dies while it publishes a batch of delayed items, and the consumer cancels the
+     * batch. Unless that cancellation is on disk, the items could reappear after a power cut. */
     const uint64_t puts_end =
         mpq_min64(mpq_load(queue->control->delayed_end), consumer->record.window_position);
     const bool unflushed =

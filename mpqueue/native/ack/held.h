@@ -27,11 +27,12 @@ struct mpq_held_segment {
     /* The byte range in which marks were written since the last sync. It is empty if dirty_to is
      * 0. */
     uint64_t dirty_from, dirty_to;
-    /* The mark number of the latest resolved mark in this segment (see held.c). */
+    /* The serial number of the latest ack that was written into a frame of this segment (see
+     * held.c). The file is kept until that ack is durable. */
     uint64_t last_mark_number;
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 if not started */
-    /* After trimming (see trim.c), the number of bytes that still count toward max_segments. The
-     * value is 0 if the segment has not been trimmed. */
+    /* Once the disk blocks of the resolved items have been freed (see trim.c), this is the number
+     * of bytes that still count toward max_segments. Until then, it is 0. */
     uint64_t trimmed_bytes;
     enum mpq_holes holes;
     bool touched; /* Pages of `mapping` may have been added to the resident set. */
@@ -40,13 +41,13 @@ struct mpq_held_segment {
 struct mpq_held {
     struct mpq_held_segment *segments; /* in generation order */
     uint32_t count, capacity;
-    uint64_t active; /* held entries that are neither resolved nor delayed, in all segments */
+    uint64_t active; /* held items that are neither resolved nor delayed, in all segments */
     uint64_t first_active; /* the lowest seq among the entries that `active` counts, or 0 */
     uint64_t missing; /* held items that were not found, and whose loss is not yet reported */
     bool file_missing; /* The items that `missing` counts were lost with a whole segment file. */
     /* Every frame in which the consumer has written a mark starts before this position. */
     uint64_t marks_end;
-    uint32_t reads; /* uses of the mappings since their pages left the resident set */
+    uint32_t reads; /* accesses to detached segments since their pages were last released */
     /* The number of detached segments, which stay on disk for unresolved items while newer ones are
      * freed. */
     uint32_t detached;
@@ -78,9 +79,9 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
  * pointer is valid until a segment is added to or removed from consumer->held. */
 struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation);
 
-/* Like mpq_held_segment(), but creates the state if necessary. Returns NULL on error. Segments are
- * searched by sequence number, so `seq` must be above those of all items in earlier segments, and
- * no higher than any in later ones. */
+/* Like mpq_held_segment(), but creates the state if necessary. Returns NULL on error. `seq` becomes
+ * the segment's first_seq, by which items are looked up. It must be higher than the seq of every
+ * item in earlier segments, and no higher than that of any item in later segments. */
 struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uint64_t generation,
                                               uint64_t seq, struct mpq_error *error);
 void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);
@@ -89,9 +90,9 @@ void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segm
  * notes whether any of their space can be freed. */
 void mpq_held_count_detached(struct mpq_consumer *consumer);
 
-/* Checks whether detached segments must give up disk space, and stores the answer in
- * held.disk_short. They must if the free space is less than their total size plus DISK_MARGIN
- * segments. */
+/* Sets held.disk_short if the disk is so full that detached segments must give up space. That is
+ * the case if there are detached segments, and the free space is less than their total size plus
+ * DISK_MARGIN further segments. */
 void mpq_held_check_disk(struct mpq_consumer *consumer);
 
 /* Returns true if allocating `segments` additional segment files would leave the disk nearly

@@ -1,9 +1,9 @@
 /* held_load.c - Find the held items that previous consumers left, by reading the marks of all
  * frames below the window start.
  *
- * I1. If the previous consumer wrote a resolved mark but died before committing it, the item is
- *     marked as held again. Otherwise the old mark would take effect when this consumer commits the
- *     same mark number for another item.
+ * I1. The previous consumer may have marked an item as resolved and died before committing that
+ *     mark's number. The item is then marked as held again. Otherwise this consumer would reuse the
+ *     number for another item, and committing it would resolve both items.
  * I2. The previous consumer may have died before it synced its marks, so they are synced before
  *     the next cursor write.
  * I3. Each held item that the consumer record counts is either found or reported as lost. */

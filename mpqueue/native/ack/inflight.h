@@ -60,7 +60,8 @@ struct mpq_isolation {
     uint64_t turn_began_ns;
     uint64_t next_turn_ns; /* Until this time, other items go before suspects. */
     uint16_t attempts; /* the attempt count of item `seq` before its latest delivery */
-    bool deferred; /* Ready items may have a rank of MPQ_RANK_DEFERRED or higher. */
+    /* Isolation may have moved some ready items behind all others (see MPQ_RANK_DEFERRED). */
+    bool deferred;
     bool reported; /* mpq_take_suspect() has already reported an isolated retry. */
     bool blocking; /* The last reserve delivered nothing so that an item can be retried alone. */
 };
@@ -83,8 +84,9 @@ struct mpq_fairness { /* see fairness.c */
     uint64_t others_end;
     uint64_t inherited_turn_seq; /* control->retry_turn_seq when the consumer opened */
     bool undelayed_first; /* see I3 in fairness.c */
-    /* Counts down each time that an item is postponed again (released with a delay). At 0, the next
-     * such release raises others_end, which lets more unread items go first. */
+    /* How many more times items can be postponed (released with a delay) before others_end is
+     * raised to let more unread items go first. The first postponement of an item does not
+     * count. */
     uint64_t round_left;
     /* The put time of the oldest item that was unread when the consumer opened, or 0. */
     uint64_t oldest_unread_at;
@@ -92,8 +94,9 @@ struct mpq_fairness { /* see fairness.c */
     /* The rank of the first demoted item to become ready after the latest drain() began. drain()
      * delivers only lower ranks, so it skips the demoted items that become ready while it runs. */
     uint64_t pass_end;
-    /* If the first unread item of the current drain() has at least this seq, the demoted items are
-     * overdue and go first. If this is 0, they go last. */
+    /* The current drain() delivers the demoted items first if its first unread item has at least
+     * this seq, because they have then waited long enough. Otherwise, or if this is 0, it delivers
+     * them last. */
     uint64_t pass_turn_seq;
     uint64_t next_pass_turn_seq; /* the value of pass_turn_seq for the next drain() */
     uint64_t pass_seq; /* the item that drain() delivered most recently, or 0 */
@@ -155,9 +158,9 @@ struct mpq_consumer {
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
     bool compacting; /* A thread is copying delayed items out of an old segment to free it. */
-    /* The number of items that compaction has moved since the last delivery. Each batch of moves
-     * counts as BATCH_ITEMS, even if it was smaller. A reserve that requests n items stops
-     * compacting and delivers once this count reaches n. */
+    /* The number of items that compaction has moved to the tail since the last delivery. It limits
+     * how long compaction delays a reserve: a reserve of n items stops compacting once this count
+     * reaches n. Each batch of moves counts as BATCH_ITEMS, even if it was smaller. */
     uint64_t compacted;
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t open_first, open_end; /* bounds on the seqs that can be acked; see deliveries.h */

@@ -55,9 +55,9 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
         return true;
     if (mpq_load(control->durability) != MPQ_DURABILITY_NONE)
         return false;
-    /* The file will get a higher generation when it is reused, but will still be slow to flush.
-     * Raise large_body_generation to cover the new generation, so that the file is not reused again
-     * if the policy changes from `none`. */
+    /* Files up to generation large_body_generation count as slow to flush. When this file is
+     * reused, it gets a higher generation but is still slow. Raise the limit to include the highest
+     * generation that it can get, so that it is deleted if the policy later changes from `none`. */
     mpq_atomic_max(&control->large_body_generation, MPQ_POSITION_GEN(mpq_tail_position(control)) +
                                                         mpq_load(control->keep_segments) + 1);
     return true;
@@ -142,9 +142,9 @@ static bool may_retain(struct mpq_queue *queue)
     if (mpq_disk_is_short(queue, 0) || mpq_load(control->wanted_bytes) != 0)
         return false;
     uint64_t needed = MPQ_POSITION_GEN(mpq_tail_position(control)) + 2;
-    /* Retain acked segments only while max_segments leaves room for two segments after the tail. If
-     * a producer is waiting for space, its item may be too large for the segments that are already
-     * prepared, so also require room for a new one after those. The limits `capacity` and
+    /* Keep acked segments only while max_segments leaves room for two more segments after the tail.
+     * If a producer is waiting for space, also require room for one segment beyond those that are
+     * already prepared, because its item may be too large for them. The limits `capacity` and
      * `max_bytes` are not checked, because acked items do not count toward them. */
     while (mpq_load(control->space_waiting) != 0 && mpq_ring_ready(queue, needed))
         needed++;
@@ -204,8 +204,9 @@ static void start_retention(struct mpq_consumer *consumer, uint64_t end)
     mpq_mutex_unlock(&consumer->mutex);
 }
 
-/* Returns true if the `retain` option keeps a segment in the ring. A segment with held items is
- * detached instead, so that it does not delay the segments after it. */
+/* Returns true if the `retain` option keeps this segment, which also keeps all later segments from
+ * being freed. Returns false for a segment that still has held items. That segment is detached
+ * instead, so that later segments can be freed. */
 static bool retained_in_ring(struct mpq_queue *queue, uint64_t generation)
 {
     const uint64_t since = mpq_load(mpq_ring_at(queue, generation)->freed_at);
@@ -347,7 +348,8 @@ static void free_detached(struct mpq_consumer *consumer)
     }
 }
 
-/* Drops the cached view of a segment below `end`, which would keep the file's blocks allocated. */
+/* Releases the consumer's cached mapping for zero-copy views if its segment is numbered below
+ * `end`. The mapping would keep the file's disk blocks allocated after the file is deleted. */
 static void drop_cached_view(struct mpq_consumer *consumer, uint64_t end)
 {
     struct mpq_segment *view = NULL;
@@ -372,7 +374,8 @@ static void reclaim_segments(struct mpq_consumer *consumer)
     const uint64_t used = mpq_ring_used(queue, 0);
     const uint64_t wanted = mpq_load(control->wanted_bytes);
     drop_cached_view(consumer, end);
-    /* Detached segments are older, so free them first if retained items must make room. */
+    /* Free the detached segments first. If disk space is short, `retain` is ignored until enough is
+     * free, and the oldest acked items should be the first to go. */
     free_detached(consumer);
     if (mpq_load(control->poison_errno) == 0)
         advance_ring(consumer, end);

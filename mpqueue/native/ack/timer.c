@@ -141,8 +141,8 @@ uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segm
     const uint64_t due = mpq_frame_due(segment, offset, header);
     if (due == 0 || (consumer->ordered && (header->flags & MPQ_FLAG_DELAYED) == 0))
         return 0;
-    /* The cached clock readings may be out of date, because a reserve refreshes them only while an
-     * item is delayed. This call refreshes them. */
+    /* The code below uses wall_offset and delays_checked_ns. A reserve updates them only while some
+     * item is delayed, so if none is, update them here by calling mpq_delays_expire(). */
     if (consumer->delays.count == 0)
         (void)mpq_delays_expire(consumer, NULL);
     const uint64_t deadline =

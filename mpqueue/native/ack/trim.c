@@ -109,8 +109,9 @@ static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segm
     if (queue->io->msync(queue->io, trim->mapping->base, trim->mapping->bytes) != 0) {
         mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
     } else if (holes && !shared) {
-        /* Check again, because a backup that started after the first check may have copied the
-         * frames before they became holes. */
+        /* Before freeing the blocks, check again that the file has no other user. A backup that
+         * started after the first check may already have copied a frame header from before the hole
+         * was recorded, and would then mistake the zeros for corruption. */
         shared = !is_private(trim);
         if (!shared)
             visit_holes(trim, release_hole);

@@ -27,10 +27,12 @@
 
 #define FOREVER_NS (3600000 * MPQ_MS)
 
-/* Returns true if the descriptor should become readable because a reserve might return an item or
- * an error. This includes the case where the last scan stopped at an unpublished frame, because
- * only another reserve can tell whether the scan can continue. A stalled put also needs a reserve,
- * which logs the warning. */
+/* Returns true if the descriptor should become readable, so that the application calls reserve.
+ * That is so in these cases:
+ * - A reserve might return an item or an error.
+ * - The last scan stopped at an unfinished put. Only another reserve can tell whether that put has
+ *   finished.
+ * - A warning about a stalled put is waiting to be logged, which a reserve does. */
 static bool should_signal(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);

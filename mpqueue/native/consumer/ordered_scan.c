@@ -225,7 +225,8 @@ void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, 
     struct mpq_segment *next = mpq_segment_acquire(consumer->queue, generation, NULL);
     if (next != NULL && next->read_ahead == 0) {
         (void)request_pages(consumer, next, MPQ_SEGMENT_FIRST);
-        next->read_ahead = 0; /* Call this function again when the scan enters that segment. */
+        /* This makes the scan call mpq_read_ahead() when it enters the next segment. */
+        next->read_ahead = 0;
     }
     mpq_segment_release(next);
 }

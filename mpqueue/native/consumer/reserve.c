@@ -92,9 +92,10 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
     return consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed);
 }
 
-/* Returns the first demoted item (see ack/fairness.c). Returns NULL if there is none, or if the
- * item was demoted during the current drain(). Also records that this drain() has reached the
- * demoted items, so that the next drain() does not treat them as overdue (I7 in that file). */
+/* Returns the first demoted item, that is, one that was moved behind the others because it keeps
+ * failing (see ack/fairness.c). Returns NULL if there is none, or if it was demoted during the
+ * current drain(). Also records that the demoted items have had their turn, so that the next
+ * drain() does not deliver them first (I7 in that file). */
 static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry;
@@ -183,19 +184,19 @@ static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mp
     if (status != MPQ_OK || !mpq_copies_unread(consumer) || !mpq_copies_may_tie(consumer, out))
         return status;
     status = mpq_copies_scan(consumer, error);
-    /* Before it reached the corruption, the scan may have found an item that the next reserve will
-     * deliver without scanning further. A peek must return that item too. */
+    /* A peek that reads ahead can run into corruption. If the next item is already known and no
+     * unread copy can precede it, a reserve would deliver that item before it reports the
+     * corruption. The peek must therefore return the item too. */
     if (status == MPQ_CORRUPT && consumer->peeking && next_known(consumer, out, error) == MPQ_OK &&
         !mpq_copies_may_tie(consumer, out))
         return MPQ_OK;
     return status == MPQ_OK ? next_known(consumer, out, error) : status;
 }
 
-/* Like next_candidate(), but applies max_attempts. An item that has reached the limit is queued
- * to be moved to the dead-letter queue, unless it must be retried in isolation first. Returns
- * MPQ_AGAIN if the caller should perform those moves before it continues, and MPQ_EMPTY if no item
- * is ready or a suspect blocks delivery. If `defer_moves` is true, the search continues instead
- * of returning MPQ_AGAIN. */
+/* Like next_candidate(), but applies max_attempts. An item that has reached the limit is scheduled
+ * to be moved to the dead-letter queue, unless it must be retried alone first. Returns MPQ_AGAIN so
+ * that the caller performs that move, or, if `defer_moves` is true, continues with the next item.
+ * Returns MPQ_EMPTY if no item is ready, or if delivery is paused to retry an item alone. */
 static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct mpq_range *range,
                                           bool defer_moves, struct mpq_scan_result *out,
                                           struct mpq_error *error)

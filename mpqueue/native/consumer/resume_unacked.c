@@ -70,8 +70,9 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
         status = mpq_held_load(consumer, error);
     if (status == MPQ_OK)
         status = mpq_copies_load(consumer, error);
-    /* Return without overwriting control->read_position. The next open needs the previous
-     * consumer's value to find the retry delays that it must sync. */
+    /* If loading failed, return before control->read_position is overwritten. The next consumer
+     * needs the old value, which tells it how far to search for retry delays that are not on disk
+     * yet. */
     if (status != MPQ_OK)
         return status;
     mpq_held_reconcile(consumer, held_items);

@@ -123,7 +123,8 @@ static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
     return position;
 }
 
-/* Returns true if the frame is delayed but unpublished, so its due time may not be written yet. */
+/* Returns true if the frame belongs to an unfinished put with a delay. Its due time may not have
+ * been written yet. */
 static bool is_being_delayed(const struct mpq_frame_info *frame)
 {
     return frame->code == MPQ_CLAIMED && (frame->header.flags & MPQ_FLAG_DELAYED) != 0;

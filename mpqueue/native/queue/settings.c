@@ -162,8 +162,9 @@ mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
     status = mpq_options_get_verified(queue, &current, error);
     const bool flush =
         (given & MPQ_GIVEN_DURABILITY) != 0 && options->durability != MPQ_DURABILITY_NONE;
-    /* The new policy may hide unflushed items from the consumer. Flush the backlog first, so that
-     * it stays visible even if this process is killed. */
+    /* Under the policies `sync` and `group`, the consumer sees only flushed items. Flush the
+     * backlog before changing the policy, so that it stays visible even if this process is killed
+     * right after the change. */
     if (status == MPQ_OK && flush && !mpq_visible_is_durable(queue))
         status = mpq_flush(queue, call, error);
     if (status == MPQ_OK)

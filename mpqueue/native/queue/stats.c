@@ -171,8 +171,9 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_
     /* Read the consumer record first, so that a race can only overestimate the depth. */
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     /* Memory ordering (unfinished items): this acquire pairs with the release in
-     * mpq_set_unfinished. Read the gauge after the acks and before the tail. If a job puts an item
-     * and then finishes, either the job or the new item is therefore counted. */
+     * mpq_set_unfinished. Read unfinished_items after the acks and before the tail. If a job puts a
+     * new item and then finishes, this order ensures that the statistics count the job, the new
+     * item or both. */
     const uint64_t unfinished =
         atomic_load_explicit(&control->unfinished_items, memory_order_acquire);
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
@@ -207,13 +208,15 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_
             stats->oldest_age_ns = mpq_excess(queue->io->wall_ns(queue->io), delays.ready_since);
     }
     stats->ready_items = mpq_excess(stats->depth, stats->reserved_items + stats->delayed_items);
-    /* Resolved items should not count as unsynced, so limit the count to the depth. The result is
-     * exact if items are resolved in order, and may be too high otherwise. */
+    /* The number of items put since the last flush can include items that are already acked. Those
+     * should not count as unsynced, so limit the number to the depth. The result is exact if items
+     * are resolved in order, and may be too high otherwise. */
     stats->unsynced_items =
         mpq_min64(stats->depth, mpq_excess(tail.items, mpq_load(control->durable_items)));
     stats->unsynced_bytes =
         mpq_min64(stats->backlog_bytes, mpq_excess(tail.bytes, mpq_load(control->durable_bytes)));
-    /* No item has one of the sequence numbers that the last recovery skipped. */
+    /* Recovery makes the sequence numbers jump forward. If the window start is within the latest
+     * jump, report the first number after it, because no item has a skipped number. */
     uint64_t start = consumer.window_start;
     if (start >= mpq_load(control->epoch_previous_seq))
         start = mpq_max64(start, mpq_load(control->epoch_first_seq));

@@ -90,10 +90,10 @@ struct copies {
     uint64_t seqs[BATCH_ITEMS];
     uint64_t deadlines[BATCH_ITEMS];
     uint64_t dues[BATCH_ITEMS]; /* in ns since 1970 */
-    /* The attempt count of copy i is kept below limits[i], unless that is 0. The limit is set if
-     * another item may have caused the item's last failure, because the item must then be delivered
-     * again. A copy does not store whether its last attempt was attributed, so with a count of
-     * max_attempts it would be dead-lettered without that delivery. */
+    /* If limits[i] is not 0, copy i gets an attempt count below that value. limits[i] is
+     * max_attempts for an item whose last failure may have been caused by another item. Such an
+     * item deserves another delivery, but a copy with a count of max_attempts would be
+     * dead-lettered without one. */
     uint32_t limits[BATCH_ITEMS];
     struct mpq_item_copy *items[BATCH_ITEMS];
     struct mpq_item_in in[BATCH_ITEMS];
@@ -173,7 +173,8 @@ static void abort_batch(struct mpq_consumer *consumer, const struct copies *copi
         struct mpq_entry *entry = mpq_entry_of(consumer, copies->seqs[i]);
         if (entry->seq != copies->seqs[i] || entry->state != MPQ_ENTRY_MOVING)
             continue;
-        /* Out of memory: leave the item to the next consumer. */
+        /* If memory runs out, the remaining items of the batch stay in the queue, but only the next
+         * consumer can deliver them. */
         if (!mpq_heap_reserve(io, &consumer->delays)) {
             struct mpq_error error;
             (void)mpq_fail_memory(consumer, &error);

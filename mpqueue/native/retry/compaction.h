@@ -13,11 +13,13 @@ bool mpq_compaction_due(const struct mpq_consumer *consumer);
  * 1970. The caller holds consumer->mutex. */
 void mpq_compaction_note_copy(struct mpq_consumer *consumer, uint64_t end, uint64_t due);
 
-/* If the queue is short of disk space or segments, moves one batch of delayed items to the tail
- * from a segment that is at most half full. If no segment is selected for that, and the last
- * segment is larger than segment_size, rolls to a new segment once the ack window has passed all
- * items. Returns true if a move or a roll was attempted, even if it failed. The caller holds no
- * lock. */
+/* Does at most one of these two things:
+ * - If the queue is short of disk space or segments, moves one batch of delayed items to the tail
+ *   from a segment that is at most half full.
+ * - If the last segment is larger than segment_size and the ack window has passed all items, starts
+ *   a new segment so that the large file can be freed.
+ *
+ * Returns true if either was attempted, even if it failed. The caller holds no lock. */
 bool mpq_compaction_run(struct mpq_consumer *consumer);
 
 #endif

@@ -150,7 +150,8 @@ static bool is_in_place(struct mpq_queue *queue, const struct mpq_queue *dead)
     return meta.st_ino == dead->meta_inode;
 }
 
-/* This compares directories instead of names, because the queue's path may be a symbolic link. */
+/* Returns true if `queue` is itself the dead-letter queue of another queue. The check compares
+ * inodes instead of names, because the queue's path may be a symbolic link. */
 static bool is_dead_letter_queue(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
@@ -173,7 +174,9 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     mpq_status status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK || consumer->dead_letters->queue != NULL)
         return status;
-    if (is_dead_letter_queue(queue)) { /* An item in dead/dead would not be listed or backed up. */
+    /* Refuse to create a dead-letter queue inside another one (dead/dead), because its items would
+     * not be listed or backed up. */
+    if (is_dead_letter_queue(queue)) {
         errno = ENOTSUP;
         return mpq_fail_errno(error,
                               "%s: cannot dead-letter an item that is already a dead letter "
@@ -271,10 +274,12 @@ static mpq_status release_key(struct mpq_consumer *consumer, uint64_t seq,
     const uint8_t *key = mpq_extension_key(item->ext, item->ext_length, &length);
     if (key == NULL || consumer->queue->dedup == NULL)
         return MPQ_OK;
-    /* The key of a requeued item is listed under the item's original seq. A later entry for the
-     * same key belongs to another item. */
+    /* Release the deduplication key only if it still belongs to this item, and not to a later put
+     * with the same key. The key's entry stores the seq that the item had when it was first put,
+     * even if it has since been requeued. */
     seq = mpq_original_seq(consumer->queue, item->ext, item->ext_length, seq);
-    pthread_mutex_lock(&consumer->cursor_mutex); /* Reclamation also writes the `keys` file. */
+    /* cursor_mutex protects the `keys` file, which mpq_reclaim() also writes. */
+    pthread_mutex_lock(&consumer->cursor_mutex);
     const mpq_status status = mpq_dedup_release(consumer->queue, key, length, seq, error);
     pthread_mutex_unlock(&consumer->cursor_mutex);
     return status;

@@ -16,9 +16,9 @@
  * I2. The time limit doubles with each attempt beyond max_attempts, up to a maximum. If a suspect
  *     runs for a long time and then crashes the consumer, the limit thus grows until the crash
  *     happens while the suspect is still alone.
- * I3. The time limit does not apply to other items that were in flight during a crash. They wait
- *     until the suspect is settled or isolation ends (I6). If one of them ran alongside the suspect
- *     and the consumer crashed again, the cause would still be unknown.
+ * I3. Other items that were in flight during a crash are blocked for longer than the limit of I2.
+ *     They wait until the suspect is settled or isolation ends (I6). If one of them ran alongside
+ *     the suspect and the consumer crashed again, the cause would still be unknown.
  * I4. Suspects and other items take turns at being delivered, so that the time for which other
  *     items wait does not grow with the number of suspects. The turn of the suspects begins early
  *     if no other item is ready.
@@ -152,8 +152,8 @@ static bool others_go_first(struct mpq_consumer *consumer, const struct mpq_entr
         isolation->next_turn_ns = began + 2 * mpq_min64(now - began, ISOLATION_NS);
         isolation->turn_began_ns = 0;
     } else if (mpq_tree_rank(&consumer->ready, entry) >= MPQ_RANK_DEFERRED) {
-        /* This suspect was deferred, and is now next again. Either the other items have used up
-         * their turn or none of them is ready, so end their turn. */
+        /* This suspect was moved behind the other items, but is next in line again. The other items
+         * have therefore used up their turn or none of them is ready, so end their turn. */
         isolation->next_turn_ns = 0;
     }
     return !consumer->ordered && now < isolation->next_turn_ns;

@@ -18,7 +18,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
  * passes `item` to mpq_isolate(), which defers it. */
 bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
-/* Returns true if a ready item was deferred and must still wait for the suspect in flight. */
+/* Returns true if mpq_isolate() deferred this ready item, and the item must keep waiting because
+ * another item is still being retried alone. */
 bool mpq_isolation_withholds(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Returns true if there is a ready item that does not have to wait for an item that is being
@@ -29,7 +30,8 @@ static inline bool mpq_has_deliverable(struct mpq_consumer *consumer)
            !mpq_isolation_withholds(consumer, mpq_tree_first(&consumer->ready));
 }
 
-/* Ranks the deferred items ahead of the demoted items if they no longer have to wait. */
+/* If the items that mpq_isolate() deferred no longer have to wait, moves them forward in the
+ * delivery order, to the front of the demoted items (see ack/fairness.c). */
 void mpq_isolation_end_deferral(struct mpq_consumer *consumer);
 
 /* Returns true if delivery is paused so that one item can be retried alone. The pause includes the

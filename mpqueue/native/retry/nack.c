@@ -64,8 +64,10 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     const uint64_t rank = mpq_ready_rank(consumer, entry);
     if (!count_attempt)
         mpq_attempts_refund(entry);
-    /* Set `attributed`, which blames the latest failure on this item rather than on another one
-     * (see ack/attempts.c). There are two exceptions:
+    /* Normally the item itself is blamed for the failure, by setting `attributed` (see
+     * ack/attempts.c). An item that has reached max_attempts without that flag is a "suspect",
+     * which is retried alone instead of being dead-lettered. There are two exceptions to setting
+     * the flag:
      * - This was the last allowed attempt, and another item may have caused the failure. The flag
      *   keeps its value, which is true only if the item was alone in flight. If it was not, the
      *   item becomes a suspect.
@@ -130,7 +132,8 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
     if (delay_ns == 0)
         return false;
     mpq_tree_remove(&consumer->ready, entry);
-    /* A mark can store a due time only for an attributed attempt (see mpq_mark_held()). */
+    /* Record the attempt as this item's own failure, because the item's header cannot store a due
+     * time otherwise (see mpq_mark_held()). */
     entry->attributed = true;
     mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, delay_ns));
     mpq_entry_store(consumer, entry);
@@ -242,8 +245,9 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
         if (entry->state != MPQ_ENTRY_IN_FLIGHT) {
             entry->token = 0; /* The lease has expired. Prevent a late ack. */
         } else if (!entry->prefetched) {
-            /* Only the attempts beyond MPQ_BUSY_LOOP_ATTEMPTS count toward the backoff. A loop can
-             * reach that number during a brief outage, which does not justify a long delay. */
+            /* A rewound item is redelivered at once for its first MPQ_BUSY_LOOP_ATTEMPTS attempts.
+             * After that, the backoff starts from its first step. A retry loop can use up that many
+             * attempts during a brief outage, so the item should not get the longest delay. */
             const uint64_t delay_ns =
                 entry->attempts > MPQ_BUSY_LOOP_ATTEMPTS
                     ? mpq_backoff(consumer->queue, entry->attempts - MPQ_BUSY_LOOP_ATTEMPTS)

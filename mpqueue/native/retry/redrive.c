@@ -70,7 +70,8 @@ static mpq_status send(struct mpq_queue *to, const struct copies *copies,
     *count = mpq_batch_fit(to, copies->in, copies->count);
     mpq_status status = mpq_put_moved(to, copies->in, *count, *count > 1 ? &nonblocking : call,
                                       &seq, &ticket, error);
-    /* Another producer may have taken the space, or the disk may have room for fewer items. */
+    /* If the batch does not fit, retry with fewer items. Another producer may have taken the free
+     * space in the queue, or the disk may have room for only part of the batch. */
     while ((status == MPQ_FULL || status == MPQ_NO_SPACE) && *count > 1) {
         *count = status == MPQ_FULL ? 1 : *count / 2;
         status = mpq_put_moved(to, copies->in, *count, *count > 1 ? &nonblocking : call, &seq,
@@ -96,8 +97,9 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
         const struct mpq_copy_args args = {.target = MPQ_COPY_TO_ORIGIN,
                                            .max_attempts = mpq_load(to->control->max_attempts)};
         status = gather(consumer, seqs, tokens, count, &args, &copies, error);
-        /* End the call on the dead-letter queue before send() waits. A signal handler may close
-         * that queue during the wait, and a close waits for all calls to end. */
+        /* Stop counting as an active call on the dead-letter queue before send() waits for space. A
+         * signal handler may close that queue during the wait, and the close would deadlock,
+         * because it waits for all active calls. */
         mpq_exit(from);
     }
     if (status == MPQ_OK)

@@ -10,14 +10,15 @@ bool may_run_loop(struct state *state);
 /* Returns the current counts of task cancellations, interrupting signals and started puts. A `with`
  * block saves them on entry, to detect such events when it ends. Never raises. */
 struct block_events block_events(struct state *state);
-/* Calls `settle` with the arguments of __exit__(). ExitStack.close() passes no exception to
- * __exit__(), even from a `finally` clause while an exception is propagating. In that case,
- * `settle` receives the propagating exception, so that it does not ack. `on_entry` is the id() of
- * the exception that was already active when the block began, which is ignored. */
+/* Implements __exit__() by calling `settle` with its arguments. If ExitStack.close() is called in a
+ * `finally` clause, __exit__() is told that there was no exception, even if one is propagating. In
+ * that case, `settle` receives the propagating exception, so that it does not ack. An exception
+ * that was already active when the block began is ignored, and `on_entry` is its id(). */
 PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunction settle);
-/* Calls `settle` as if the block had raised the current exception, and returns NULL with that
- * exception still set. A refused ack thus counts as a failure. Otherwise, a loop that catches the
- * exception would receive the same item again immediately, forever. */
+/* Called when mpqueue refuses to enter a `with` block or to ack at its end, and has set an
+ * exception. Calls `settle` as if the block itself had raised that exception, and returns NULL with
+ * the exception still set. The item is thus nacked with a backoff. Otherwise, a loop that catches
+ * the exception would receive the same item again immediately, forever. */
 PyObject *block_fail(PyObject *object, PyCFunction settle);
 enum { BLOCK_INTERRUPTED = 1, BLOCK_CANCELED };
 /* Checks whether a `with` block that ended without an exception may ack its items, and returns 0 if

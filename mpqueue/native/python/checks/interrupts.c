@@ -71,8 +71,9 @@ void interrupts_watch(void)
             atomic_store_explicit(&watching, true, memory_order_relaxed);
         Py_DECREF(module);
     }
-    /* If wrapping failed in the main thread, a signal may have interrupted it, so the next call
-     * tries again. In any other thread it would fail again, so do not retry there. */
+    /* Only the main thread can wrap the handlers, so record that any other thread need not try
+     * again. In the main thread, the next call does try again, because a signal may have caused the
+     * failure. */
     if (!atomic_load_explicit(&watching, memory_order_relaxed) && !is_main_thread())
         tried_in = process_key();
 }

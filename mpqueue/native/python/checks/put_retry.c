@@ -121,7 +121,8 @@ struct read_link {
     uint64_t seq;
 };
 
-/* Returns the seq in the item's id if the id belongs to this queue, or else the current seq. */
+/* Returns the seq that the item had when it was first put, which is part of its id. If the item was
+ * first put into another queue, returns its current seq instead. */
 static uint64_t first_seq(const struct item_object *item)
 {
     size_t length;

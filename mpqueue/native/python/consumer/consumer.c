@@ -188,8 +188,8 @@ static PyObject *consumer_close(PyObject *object, PyObject *ignored)
     struct consumer_object *self = (struct consumer_object *)object;
     if (!self->role)
         Py_RETURN_NONE;
-    /* Continue even if another thread is already closing the consumer. role_close() waits for that
-     * thread, so the acks are durable when this call returns. */
+    /* If another thread is already closing the consumer, skip the report of losses but still call
+     * role_close(). It waits for that thread, so the acks are durable when this call returns. */
     PyObject *reported =
         self->role->closing ? Py_NewRef(Py_None) : consumer_report_losses(object, ignored);
     PyObject *type = NULL, *value = NULL, *traceback = NULL;
@@ -308,7 +308,8 @@ static int consumer_init(PyObject *object, PyObject *args, PyObject *kwargs)
     if (block_entry_load(self->state) < 0)
         return -1;
     interrupts_watch();
-    /* Check this only after parsing, which can run Python code that calls __init__ again. */
+    /* Check for a repeated __init__() only now, because parsing the arguments can run Python code
+     * that calls __init__() again. */
     if (self->role || self->opening)
         return FAIL(PyExc_TypeError, "this consumer is already open");
     self->typed = ((struct queue_object *)queue)->decode != NULL;

@@ -196,8 +196,8 @@ static PyObject *fast_task_done(PyObject *object, PyObject *const *args, Py_ssiz
     if (kwnames || nargs > 1 || is_handling_exception() || may_run_loop(queue->state) ||
         is_exiting_after_ctrl_c())
         return general_call(object, FAST_TASK_DONE, args, nargs, kwnames);
-    /* Get the frame first. PyEval_GetFrame() can run the garbage collector, and therefore Python
-     * code that changes queue->tasks. */
+    /* Call PyEval_GetFrame() before reading queue->tasks. It can run the garbage collector, and
+     * therefore Python code that changes queue->tasks. */
     PyFrameObject *frame = PyEval_GetFrame();
     struct tasks_object *tasks = (struct tasks_object *)queue->tasks;
     if (UNLIKELY(tasks && tasks->puts != puts_started) && is_open_here(tasks) && tasks->item) {

@@ -49,8 +49,8 @@ int loss_report(struct consumer_object *self, const struct mpq_error *error, boo
     events_report((struct queue_object *)self->queue);
     if (signals_check() == 0)
         return loss_deliver(self, error, keep);
-    /* A signal handler raised. The loss is reported only once, so pass it to on_loss or keep it for
-     * the next call before that exception propagates. */
+    /* A signal handler raised an exception, which must propagate. The core reports each loss only
+     * once, so first pass the loss to on_loss or save it for the next call. */
     PyObject *type, *value, *traceback;
     PyErr_Fetch(&type, &value, &traceback);
     if (loss_deliver(self, error, true) < 0)

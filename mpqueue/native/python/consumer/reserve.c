@@ -24,7 +24,8 @@
 /* ---- waiting --------------------------------------------------------------------------------- */
 
 /* Under gevent, wait_for_items() alternates between checking for items and sleeping. It returns
- * after this many sleeps, so that a call takes about as long as it does without gevent. */
+ * after this many sleeps, which take about as long as the single sleep that it makes without
+ * gevent. */
 #define GREENLET_ROUNDS 10
 
 #define STALL_CHECK_NS 500000000u
@@ -162,8 +163,9 @@ inline PyObject *item_next(struct consumer_object *self, uint64_t timeout, struc
                                          .bytes = buffer.needed_bytes};
             found = operation_wait(self, OP_RESERVE, 0, range, &buffer, &item);
         }
-        /* Use `body` only if the item filled it exactly. The second reserve can return a different
-         * item than `body` was sized for, for example if the first was corrupt. */
+        /* If the item did not fit in the stack buffer, `body` was allocated for it and the reserve
+         * was repeated. That reserve can return a different item, for example if the first was
+         * corrupt, so use `body` only if the item filled it exactly. */
         if (LIKELY(found > 0)) {
             const bool filled = body && !item.segment && item.length == Py_SIZE(body);
             wrapped = item_wrap(self, &item, filled ? body : NULL, false);
@@ -192,7 +194,8 @@ PyObject *consumer_reserve(PyObject *object, PyObject *const *args, Py_ssize_t n
     return item_next(self, timeout, NULL);
 }
 
-/* This limit on the items that one call skips lets signal handlers and other threads run. */
+/* One call of consumer_redrive_next() skips at most this many dead letters before it returns to
+ * Python, so that signal handlers and other threads can run. */
 #define SKIP_MAX 256
 
 PyObject *consumer_redrive_next(PyObject *object, PyObject *argument)

@@ -139,8 +139,8 @@ static enum step collector_step(struct consumer_object *self, struct collector *
     case MPQ_OK:
         return collector_add(self, collector, items, taken) < 0 ? STEP_ERROR : STEP_CONTINUE;
     case MPQ_CORRUPT: {
-        /* Flag the items collected so far as prefetched, so that the on_loss callback cannot settle
-         * them with rewind(). */
+        /* The on_loss callback may call rewind(). Flag the items collected so far as prefetched
+         * (not yet received by the application), so that rewind() does not nack them. */
         const bool in_flight = collector_set_prefetched(self->role, collector, true);
         if (loss_report(self, &error, collector->got > 0) < 0)
             return STEP_ERROR;

@@ -141,7 +141,9 @@ PyObject *consumer_rewind(PyObject *object, PyObject *Py_UNUSED(ignored))
     mpq_status status = mpq_rewind(role->consumer, &items, &bytes, &most_attempts, &error);
     if (status != MPQ_OK)
         return error_raise(self->state, status, &error);
-    if (most_attempts >= MPQ_BUSY_LOOP_ATTEMPTS) /* The backoff may be zero. */
+    /* rewind() delays items that have failed this often, but the queue's backoff may be zero, so
+     * also pause to avoid a busy loop. */
+    if (most_attempts >= MPQ_BUSY_LOOP_ATTEMPTS)
         pause_busy_loop();
     return Py_BuildValue("(KK)", (unsigned long long)items, (unsigned long long)bytes);
 }

@@ -107,9 +107,9 @@ struct item_object {
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     uint32_t blocks; /* the number of open `with` blocks; only the outermost one acks */
-    /* The event counters at the start of the outermost `with` block. If no block was entered, only
-     * `puts` is set. It is recorded at the delivery, and again when the application first reads the
-     * item. */
+    /* The event counters at the start of the outermost `with` block. Until a block is entered, only
+     * `interrupts` and `puts` are set. Both are recorded at the delivery, and `puts` again when the
+     * application first reads the item. */
     struct block_events entered;
     unsigned signals; /* the value of `signals_handled` at the delivery */
     char settled;
@@ -122,8 +122,8 @@ struct item_object {
     char lost; /* this delivery is known to have ended because its lease expired */
     /* Acks are refused because the item's Inbox.once() transaction is still open. */
     char ack_refused;
-    char refusals; /* see block_throttle_retry() */
-    char uses_role; /* the item is counted in role->users */
+    char refusals; /* how often entering the `with` block failed; see block_throttle_retry() */
+    char uses_role; /* The item keeps the consumer open; it is counted in role->users. */
 };
 
 /* Returns the value of the item's extension entry of the given type, or NULL if it has none. */

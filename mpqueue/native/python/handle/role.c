@@ -32,8 +32,9 @@ void role_auto_close(struct role *role)
     PyThreadState *thread = PyEval_SaveThread();
     const mpq_status status = mpq_consumer_sync(role->consumer, NULL);
     PyEval_RestoreThread(thread);
-    /* Stay open after an error, so that a repeated ack can report it. If another thread has started
-     * a call in the meantime, that call closes the consumer. */
+    /* Do not close the consumer if the sync failed, so that a repeated ack can report the error. Do
+     * not close it either if another thread started to use it during the sync. That thread closes
+     * it when its call ends. */
     if (--role->users != 0 || status != MPQ_OK)
         return;
     role->closing = role->auto_closed = true;

@@ -37,7 +37,7 @@ bool waiter_is_active(const struct handle *handle);
  * Returns -1 if it raises. The call is skipped in these cases:
  * - `producer` is NULL.
  * - The handle is closing, or has not joined the queue since a fork.
- * - No put has waited since space was last freed. */
+ * - No put has had to wait for space since the consumer last freed some. */
 int waiter_report_blocked(PyObject *producer, const struct handle *handle);
 
 #endif

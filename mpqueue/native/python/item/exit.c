@@ -64,7 +64,8 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
             error_ignore(); /* propagate the block's exception instead */
         self->settled = 1;
-        /* If `rejected` is set, item_nack() has already done any dead-lettering. */
+        /* Dead-letter the item if this was its last attempt. If item_nack() was called above, it
+         * has already done so, and has set `rejected`. */
         if (failed && !self->rejected)
             item_dead_letter_if_exhausted(self);
         exit_report(self->role, value);

@@ -402,10 +402,11 @@ static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
     if (!stored || stored == Py_None)
         return stored;
     PyObject *result = without_id(object, stored);
-    /* Remember the key. If the application tries to retry the item by putting it again with this
-     * key, the put would be discarded as a duplicate, so put_retry.c refuses it. The key is not
-     * remembered if the item was settled without an ack (a nack, for example), or if the item is
-     * stored under a different key. */
+    /* The application might try to retry the item by putting it again with this key, but that put
+     * would be discarded as a duplicate. Remember the key object, so that put_retry.c can refuse
+     * such a put. This is unnecessary in two cases:
+     * - The item was settled without an ack, as by a nack, so discarding the put loses nothing.
+     * - The item is stored under a different key, so the put would not be its duplicate. */
     if (result == stored && (!self->settled || self->acked)) {
         Py_DECREF(result);
         result = retry_key_remember(self, stored);

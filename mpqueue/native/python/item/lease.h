@@ -14,8 +14,9 @@ void pause_busy_loop(void);
 /* Calls the function `name` of mpqueue._checks.blame to log a warning about an item. This runs
  * Python code, but never raises. */
 void item_report(struct role *role, const char *name, uint64_t seq);
-/* Logs a warning if a lease has expired since the previous call, and another the first time that
- * this consumer retries a suspect in isolation. */
+/* Logs a warning if a lease has expired since the previous call. Also logs a warning the first time
+ * that this consumer retries an item alone to find out whether it caused a failure of several items
+ * (see retry/isolation.c). */
 void redelivery_report(struct role *role);
 
 /* Returns whether the delivery ended because its lease expired. Call this before setting

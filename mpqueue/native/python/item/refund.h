@@ -8,8 +8,9 @@
  * - During an orderly shutdown, every Item in flight.
  * - Otherwise, those whose processing never started or was canceled by a signal.
  *
- * If other Items remain in flight while this thread handles an exception, the close is treated as a
- * crash (see mpq_consumer_set_failed()). Batches are passed to reserved_refund(). */
+ * If this thread is handling an exception and some Items were not released, the next consumer
+ * treats the close as a crash (see mpq_consumer_set_failed()). reserved_refund() does the same for
+ * batches. */
 void items_refund(struct handle *handle);
 
 #endif

@@ -89,8 +89,9 @@ struct mpq_buffer reserved_buffer(struct reserved_object *self)
 static int body_add(struct reserved_object *self, const struct mpq_item *item)
 {
     uint8_t *to = reserved_buffer(self).data;
-    /* The core has already copied the item into the buffer, possibly together with extensions. Move
-     * the body so that it directly follows the previous body. */
+    /* An item without a segment was already copied into the buffer by the core. If its metadata was
+     * copied too, there is a gap before the body, so move the body to directly follow the previous
+     * one. */
     if (LIKELY(!item->segment)) {
         if (item->body != to)
             memmove(to, item->body, item->length);
@@ -257,8 +258,8 @@ static size_t count_in_flight(const struct reserved_object *self, bool any)
     return held;
 }
 
-/* Returns true if the batch has items, and none of them is in flight or has had its delivery ended
- * by a lease expiry. */
+/* Returns true if the batch is not empty and all its items are already settled. Returns false if an
+ * item's lease expired, because settling such an item only logs a warning. */
 static bool is_stale(const struct reserved_object *self)
 {
     if (self->count == 0 || count_in_flight(self, true))

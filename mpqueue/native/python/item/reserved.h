@@ -31,11 +31,12 @@ struct reserved_object {
     unsigned blocks; /* the number of `with` blocks that are running for the batch */
     unsigned signals; /* the value of `signals_handled` at the delivery */
     char iterated; /* The application has started a loop over the batch. */
-    /* The application nacked an empty slice or range, which shows that a loop left no item
-     * unprocessed. See has_unread_item(). */
+    /* The application nacked an empty slice or range, as in nack(positions=slice(n, None)) after a
+     * loop that processed all n items. This shows that the last item was processed. See
+     * has_unread_item(). */
     char rest_is_empty;
-    char refusals; /* see block_throttle_retry() */
-    char uses_role; /* the batch is counted in role->users */
+    char refusals; /* how often entering the `with` block failed; see block_throttle_retry() */
+    char uses_role; /* The batch keeps the consumer open; it is counted in role->users. */
     char settled; /* the batch was settled as a whole */
     char rejected; /* A nack had invalid arguments, so the `with` block must not ack any item. */
 };

@@ -39,9 +39,8 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
                              ? -1
                              : greenlet_sleep(sleep, round, deadline_ns);
         if (more == 0 && status == MPQ_FULL && call_deadline_ns == MPQ_DEADLINE_REPEAT) {
-            /* The timeout has expired. While this put was waiting, it may have left free space to a
-             * larger put that has priority. Try once more as a non-waiting put, which may use that
-             * space. */
+            /* The timeout has expired. A waiting put does not take free space that is being kept
+             * for a larger put, but a non-blocking put may. Try once more as a non-blocking put. */
             call_deadline_ns = MPQ_DEADLINE_UNCOUNTED;
             continue;
         }

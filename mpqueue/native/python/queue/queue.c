@@ -199,9 +199,9 @@ static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (!handle)
         Py_RETURN_NONE;
     events_report(self);
-    /* In a forked child, register the handle as a member now, so that its final statistics can be
-     * saved below. Skip this if a signal handler called close() during another call on the handle.
-     * The interrupted call may itself be registering the handle, and waiting for it would
+    /* In a forked child, the statistics that are saved below can be read only after the handle has
+     * joined the queue, so join now. Skip this if a signal handler called close() during another
+     * call on the handle. The interrupted call may itself be joining, and waiting for it would
      * deadlock. */
     if (!waiter_is_active(handle) && handle_join(handle) < 0)
         return NULL;

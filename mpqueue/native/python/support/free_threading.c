@@ -45,7 +45,8 @@ void section_begin_unlocked(struct section *section)
     PyEval_RestoreThread(PyEval_SaveThread());
 }
 
-/* Reset the mutex, because its owner may be a thread that does not exist in the child. */
+/* Runs in a forked child. Unless the forking thread holds the module lock, resets the mutex,
+ * because its owner may be a thread that does not exist in the child. */
 static void reset_in_child(void)
 {
     if (!held)

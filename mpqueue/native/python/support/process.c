@@ -7,8 +7,8 @@
 #include <stdatomic.h>
 #include <unistd.h>
 
-/* The lower half is the process ID, and the upper half increases with each fork. The key is 0 if
- * fork() does not keep it up to date. */
+/* The value of process_key(). Its lower half is the process ID, and its upper half increases with
+ * each fork. It stays 0 if the fork handler that updates it could not be registered. */
 static uint64_t cached_key;
 
 static void update_key(void)

@@ -43,8 +43,9 @@ struct state {
     PyObject *raise, *drop; /* interned values of on_full */
     PyObject *free_list[FREE_LIST_MAX]; /* deallocated Items, kept for reuse */
     unsigned free_count;
-    /* Caches the code object of the last function that entered a `with` block and needed no check.
-     * See python/checks/block_entry.c. */
+    /* The code object of the last function whose `with item:` blocks were found to need no check.
+     * The check is skipped while the same function enters further blocks. See
+     * python/checks/block_entry.c. */
     PyObject *plain_code;
     struct fast_state fast[FAST_METHODS];
     PyObject *asyncio_name, *back_name; /* the interned strings "asyncio" and "f_back" */
