@@ -105,11 +105,14 @@ class Sealed(MpqueueError, _ShutDown):
 class UnfinishedTasks(MpqueueError, RuntimeError):
     """A call cannot proceed because items that get() returned are still unacked.
 
-    No item was lost. The error is raised after 30 seconds without progress, or sooner if waiting
-    cannot help. A wait does not end with this error while another thread is known to be working on
-    the items. `get()` also raises it if an item's lease expired while acks were deferred. An ack is
-    deferred if `task_done()` does not say which of several items is finished. `join()` raises it if
-    the process holds the consumer role and has no other thread that could finish the items.
+    No item was lost. The error is raised in the following cases:
+
+    - The unacked items have blocked the call for 30 seconds, or for less if waiting cannot help.
+      This does not apply while another thread is known to be working on the items.
+    - `get()` finds that an item's lease expired while acks were deferred. An ack is deferred if
+      `task_done()` does not say which of several items is finished.
+    - `join()` would wait forever, because the process holds the consumer role and has no other
+      thread that could finish the items.
     """
 
 
@@ -158,6 +161,7 @@ class UnsettledItem(MpqueueError, RuntimeError):
     - A generator would yield inside the `with` block of an item or a batch.
     - A `with` block would only pass its item to a thread or task, without waiting for the result.
     - `task_done()` was called at a point where the item may be unfinished.
+    - The code that processed an item called a coroutine function without `await`.
     - An item would be acked before a put or an inbox transaction that belongs to it is committed.
     """
 
@@ -216,9 +220,10 @@ class QueueRemoved(_SystemError, FileNotFoundError):
     the directory is renamed, the handle keeps working, and only reading the dead letters raises
     this error.
 
-    This error is also raised if another queue appears at the handle's path, for example after a
-    rename. No items are lost in that case. A consumer raises it once the original queue has
-    no items that are ready or in flight.
+    This error is also raised if another queue appears at the handle's path, for example because the
+    original was renamed and a new one was created. No items are lost in that case. The consumer
+    keeps delivering the original queue's items, and raises this error once none is ready or in
+    flight.
 
     A `StoreQueue` raises this error at the next write after its store was deleted, replaced or
     renamed.
@@ -250,9 +255,12 @@ class KeyMismatch(MpqueueError):
 class UnsupportedFilesystem(_SystemError):
     """The filesystem cannot store a queue safely.
 
-    Its type is known to have unreliable shared memory mappings, it lacks open file description
-    locks, or it is btrfs and copy-on-write cannot be disabled. To skip the check of the type, set
-    the environment variable MPQUEUE_ALLOW_FILESYSTEM to the type. The other checks always apply.
+    The cause is one of the following:
+
+    - Filesystems of this type are known to have unreliable shared memory mappings. To skip this
+      check, set the environment variable MPQUEUE_ALLOW_FILESYSTEM to the type.
+    - The filesystem lacks open file description locks.
+    - The filesystem is btrfs, and copy-on-write cannot be disabled.
 
     Attributes:
         fstype: The filesystem type, or "" if the cause is the lack of locks.
@@ -279,9 +287,9 @@ class LockTimeout(_SystemError, TimeoutError):
 class QueueInUse(_SystemError, BlockingIOError):
     """`destroy()` or `repair()` needs exclusive access, but the queue is open. It was not changed.
 
-    Opening a `StoreQueue` also raises this error if its store is already in use, and so does
-    `Inspection.items()` if a producer is stalled or the consumer moves items faster than they can
-    be read.
+    Opening a `StoreQueue` also raises this error if its store is already in use.
+    `Inspection.items()` raises it if a producer is stalled, or if the consumer moves items faster
+    than they can be read.
 
     Attributes:
         pid: The ID of one process that has the queue open, or -1 if it is unknown.

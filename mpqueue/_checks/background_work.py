@@ -34,7 +34,8 @@ _PACKAGES = {
     *("concurrent", "multiprocessing", "threading"),
     *("asyncio", "trio", "anyio", "twisted", "tornado", "distributed"),
 }
-# The calls that return the current event loop. Its methods need no lookup in _PACKAGES.
+# The calls that return the current event loop. A starter that is called on their result, as in
+# `get_running_loop().create_task()`, counts as one whatever package defines the loop.
 _LOOP_GETTERS = "get_running_loop()", "get_event_loop()", "IOLoop.current()"
 # The names of the calls that neither process an item nor wait for a result.
 _BOOKKEEPING = {
@@ -109,9 +110,10 @@ def _only_starters(block: ast.With) -> list[str]:
             item = argument
     uses_item = _dependency_test([item], nodes)
     uses_result = _dependency_test(starters, nodes)
-    # Find the first statement that logs the item. If the block can skip the background work after
-    # that line, the work may be optional, so the block is accepted. A skip before that line is
-    # assumed to be input validation, which does not make the block acceptable.
+    # Find the first statement that logs the item, which may be all the processing that the item
+    # needs. If a `continue`, `break` or `return` after that line can skip the background work, the
+    # work may be optional, so the block is allowed to run. A skip before that line is assumed to be
+    # input validation, and the block can still be refused.
     statements = (each for each in block.body if isinstance(each, ast.Expr))
     logged_at = next((x.lineno for x in statements if uses_item(x) and not uses_result(x)), inf)
 
@@ -138,7 +140,8 @@ def _only_starters(block: ast.With) -> list[str]:
                 return _is_variable(node.target) or not uses_item(node)
             case ast.comprehension(ifs=[_, *_]) if logged_at <= node.iter.lineno:
                 return False
-            # Only a loop over the item is bookkeeping. Any other loop may wait for the work.
+            # A loop over the item's data, as in `for part in item.value`, is bookkeeping. Any other
+            # loop may be waiting for the work to finish.
             case ast.For() | ast.comprehension():
                 return uses_item(node.iter) and not uses_result(node.iter)
             case ast.If() | ast.IfExp() | ast.BoolOp() | ast.Match() | ast.ExceptHandler():
@@ -158,9 +161,10 @@ def _gets_loop(node: ast.AST) -> bool:
 
 
 def _dotted_name(call: ast.Call, nodes: list[ast.AST]) -> str:
-    """Return the name of the function that `call` calls, in a form that is valid before the block.
+    """Return the dotted name of the function that `call` calls, such as "self.pool.submit".
 
-    After `loop = get_event_loop()` in `nodes`, for example, "loop.f" becomes "get_event_loop().f".
+    The name is looked up before the block runs, when the block's own variables are not set yet. If
+    the block contains `loop = get_event_loop()`, "loop.f" therefore becomes "get_event_loop().f".
     """
     name = ast.unparse(call.func)
     owner, _, method = name.rpartition(".")
@@ -229,7 +233,8 @@ def _is_starter(frame: FrameType, name: str) -> bool:
         owner, value = value, inspect.getattr_static(value, attribute, None)
     if issubclass(type(owner), getattr(sys.modules.get("asyncio"), "AbstractEventLoop", ())):
         return True
-    # OpenTelemetry instruments functions with this class from wrapt, which some tools also vendor.
+    # Unwrap a function that OpenTelemetry has instrumented with a wrapper from the `wrapt` package.
+    # Compare class names, because some tools bundle their own copy of that package.
     while type(value).__name__ in ("FunctionWrapper", "BoundFunctionWrapper"):
         value = getattr(value, "__wrapped__", None)
     is_code = issubclass(type(value), FunctionType | type)

@@ -22,8 +22,8 @@ RELEASE_LOOP = 1000  # Releasing one item this many times in a row causes a warn
 _RETRY_LOOP = 100  # The C extension counts retries only up to 127.
 _RETRY_PAUSE_S = 0.01
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
-# The event loops that are canceling several tasks in their current iteration. Listing all tasks for
-# each canceled one would take quadratic time.
+# The event loops in which is_shared() has found several canceled tasks during the loop's current
+# iteration. Without this cache, every canceled task would list all tasks, in quadratic time.
 _canceling_loops: WeakSet[Any] = WeakSet()
 
 
@@ -129,10 +129,11 @@ def report_reentry(path: str, seq: int) -> None:
 
 
 def throttle_retry(path: str, seq: int, acked: bool, refusals: int) -> None:
-    """Log a warning, because the same `with` block has raised StaleItem `refusals` times before.
+    """Warn that the application keeps retrying a `with item:` block whose delivery has ended.
 
-    A retry decorator hides that exception, and may retry forever without a delay. Pause only if the
-    retries appear to be endless, because the pause can block an event loop.
+    Each retry raises StaleItem, and `refusals` is the number of earlier ones. A retry decorator
+    hides that exception, and may retry forever without a delay. This function therefore also sleeps
+    briefly, but only after _RETRY_LOOP retries, because sleeping can block an event loop.
     """
     if refusals >= _RETRY_LOOP:
         time.sleep(_RETRY_PAUSE_S)

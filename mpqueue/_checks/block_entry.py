@@ -27,7 +27,8 @@ def check_block(depth: int = 0) -> bool:
 
 
 def _needs_check(code: CodeType) -> bool:
-    # A function that calls __enter__ explicitly may be acting for a generator. From Python 3.15 on,
-    # ExitStack.enter_context() looks the method up indirectly.
+    # A generator can enter `with item:` through a helper function that calls __enter__() for it, so
+    # such helpers need the check too. ExitStack.enter_context() is recognized by its name, because
+    # its code does not mention `__enter__` from Python 3.15 on.
     enters = "__enter__" in code.co_names or code.co_name == "enter_context"
     return bool(code.co_flags & _GENERATOR_FLAGS or enters or candidate_blocks(code))

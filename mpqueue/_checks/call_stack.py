@@ -30,8 +30,8 @@ from mpqueue._util import threads
 from mpqueue._util.deadlines import monotonic
 
 _OWN_PACKAGES = ("mpqueue._core", "mpqueue._checks")
-# The packages whose frames do not count as application code. Their event loops and executors run
-# unrelated calls, one after another, in the same thread.
+# The packages whose frames do not count as application code. An event loop or executor runs many
+# unrelated calls in one thread, so its frames do not show on whose behalf a call is running.
 _RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "outcome", "uvloop"}
 # How long an executor's thread waits for the task that submitted its call to reach the `await`.
 _SUSPEND_SECONDS = 1.0
@@ -56,8 +56,8 @@ class Stack:
 def capture(depth: int) -> Stack:
     """Return the current call stack, extended with any coroutines that await this thread.
 
-    The stack omits this function and its nearest `depth` callers. It also omits the next callers,
-    up to the first one outside the packages `_core` and `_checks`.
+    The innermost frames are left out: this function, its nearest `depth` callers, and then all
+    further callers in the packages `_core` and `_checks`.
     """
     frame = sys._getframe(depth).f_back
     while frame is not None and frame.f_globals.get("__package__") in _OWN_PACKAGES:
@@ -80,8 +80,9 @@ def capture(depth: int) -> Stack:
     task = _awaiting_task(future, work)
     awaiting, error = _suspended_stack(task.get_coro()) if task else ([], None)
     inherited = task and _inherited_error(task)
-    # Always report the exception that the awaiting task was handling at the first capture() of this
-    # executor call. A later failure of the task does not affect the work in this thread.
+    # One executor call can run capture() several times. Save the awaiting task's exception the
+    # first time, and report the same one afterward. If the task fails later, for example through a
+    # timeout, the work in this thread is not affected.
     future._mpqueue_error = error = getattr(future, "_mpqueue_error", error or inherited)
     return Stack(frames + awaiting, task, error)
 
@@ -95,7 +96,7 @@ def _work_item(frames: Iterable[FrameType]) -> Any:
 
 
 def _in_asyncio_executor() -> bool:
-    """Return whether asyncio has created this thread's executor. That is not so under uvloop."""
+    """Return whether this thread belongs to asyncio's default executor (False under uvloop)."""
     return threading.current_thread().name.startswith("asyncio_")
 
 
@@ -243,7 +244,9 @@ def calling_task() -> Any:
     if (work := _work_item(frame for frame, _ in walk_stack(sys._getframe()))) is None:
         return None
     task = capture(0).task if is_default or _resembles_to_thread(work) else None
-    if task or not is_default:  # A task may await the result of run_in_executor(None, ...) later.
+    # In the default executor, do not cache the absence of a task. A task may call
+    # run_in_executor(None, ...) and await the result only later.
+    if task or not is_default:
         _last_call.references = weakref.ref(work.future), task and weakref.ref(task)
     return task
 
@@ -262,7 +265,8 @@ def _worker_variables(frames: list[FrameType], library: str) -> list[Any]:
     """
     values: list[Any] = []
     if library in sys.modules and frames and _package(frames[-1]) == "threading":
-        # The library's frames need not come first, because tools such as Sentry wrap Thread.run().
+        # The outermost frames may belong to a tool such as Sentry, which wraps Thread.run(), so
+        # search inward for the library's frames.
         for frame in reversed(frames):
             package = _package(frame)
             if package == library:
@@ -282,7 +286,7 @@ def _anyio_future(frames: list[FrameType]) -> Any:
 
 
 def _trio_task(frames: list[FrameType]) -> Any:
-    """Return the Trio task that awaits this thread, or None. Wait for the task to suspend."""
+    """Return the Trio task that awaits this thread once that task is suspended, or None."""
     if not (values := _worker_variables(frames, "trio")):
         return None
     lowlevel = sys.modules["trio"].lowlevel

@@ -26,8 +26,9 @@ class ControlFlow:
     def at(self, offset: int) -> int:
         """Return the start of the instruction at `offset`, which may point into its middle.
 
-        An `await` or `yield from` compiles to several instructions, of which only SEND always runs.
-        For an offset in such an expression, the offset of its SEND is returned.
+        An `await` or `yield from` compiles to several instructions, and a frame can be at any of
+        them during the wait. Only SEND always runs, so all of them are mapped to the offset of the
+        SEND.
         """
         index = bisect.bisect_right(self._offsets, offset)
         nearest = self._offsets[max(index - 3, 0) : index]

@@ -24,7 +24,10 @@ from mpqueue._native import count_put
 from mpqueue._util import log
 
 OWN_THREAD_PREFIX = "mpqueue-aio"
-"""Identifies the executor of AsyncQueue. A call that it rejects still runs, so no work is lost."""
+"""The thread name prefix of AsyncQueue's executor, whose rejections do not prevent an ack.
+
+If that executor rejects a call, AsyncQueue runs the call on the event loop, so no work is lost.
+"""
 
 _PAUSE_S = 1.0
 _this_thread = threading.local()
@@ -33,8 +36,9 @@ _this_thread = threading.local()
 @functools.cache
 def watch() -> None:
     """Arrange to record the work that executors reject after the main thread has ended."""
-    # threading._register_atexit() is not enough. An executor module that is imported later would
-    # run its own exit function first.
+    # Wrap threading._shutdown() instead of using threading._register_atexit(). Exit functions run
+    # in reverse order, so an executor module that is imported later would start to reject work
+    # before its submit() was wrapped.
     shutdown = vars(threading)["_shutdown"]
 
     @functools.wraps(shutdown)
@@ -93,7 +97,8 @@ def refuse_rejected(before: int) -> None:
         return
     if getattr(_this_thread, "stopped", False):
         time.sleep(_PAUSE_S)  # Keep a loop that also catches SystemExit from spinning.
-    # An executor's own thread also catches SystemExit, but it has a finite number of jobs left.
+    # Do not make a thread of a ThreadPoolExecutor sleep on its next call. Such a thread catches
+    # SystemExit too, but it cannot spin, because it has only a finite number of jobs left.
     pooled = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
     _this_thread.stopped = threading.current_thread() not in pooled
     log.warn_rarely(

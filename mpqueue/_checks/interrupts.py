@@ -5,11 +5,12 @@ unfinished. A caught exception leaves no trace, so this module counts the interr
 SIGINT or SIGTERM counts as an interruption in two cases:
 
 - Its handler raises an exception.
-- Its handler returns normally, and another handler is installed later. This detects the temporary
-  handlers of asyncio.run() and trio.run(). Those handlers only cancel the work, and run() raises
-  KeyboardInterrupt afterward.
+- Its handler returns normally, and is later replaced by another handler. This is the pattern of
+  asyncio.run() and trio.run(): their temporary handler only cancels the work, and run() then
+  restores the previous handler and raises KeyboardInterrupt.
 
-SIGHUP and SIGQUIT count only in the first case, because they need not request a shutdown.
+SIGHUP and SIGQUIT count only if their handler raises, because applications also use them for
+purposes other than a shutdown.
 
 The functions behind signal.signal() and signal.getsignal() are replaced, so that later handlers are
 wrapped too and the application never sees a wrapper. The number of interruptions is stored in
@@ -133,7 +134,8 @@ class Condition:
             _run_pending()
             return waiter.acquire(True, timeout)
         finally:
-            # Restore the depth first, because Python can run a signal handler at any call.
+            # Defer signals again before calling anything. Python can run a signal handler at any
+            # call, and its exception would keep the lock from being taken again.
             _deferral.depth += depth
             self._lock.acquire()
             if waiter in self._waiters:
@@ -167,7 +169,8 @@ def watch(number: int) -> bool:
 
     Only the main thread can wrap the current handler. Other threads get ValueError.
     """
-    # After a handler calls sys.exit(), executors reject the work of other threads.
+    # A signal handler that calls sys.exit() ends the main thread. Executors then reject the work of
+    # the other threads, so start to watch for that too.
     executors.watch()
     # The check for a missing `await` is unrelated to signals. It is installed here because every
     # kind of consumer calls this function before its first ack.

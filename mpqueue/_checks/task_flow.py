@@ -93,8 +93,9 @@ class TaskFlow:
                 continue
             verdict = _judge(code, frozenset(gets), frame.f_lasti)
             if verdict is Verdict.YIELDS:
-                # A generator that implements a context manager may yield, because it is resumed
-                # only after its caller's `with` block has ended.
+                # Allow the yield if __exit__() has resumed the generator, as with
+                # `@contextmanager`. The caller's `with` block has then ended, so the value has been
+                # processed.
                 if not any(f.f_code.co_name in _EXIT for f in frames[index + 1 : index + 2]):
                     raise UnsettledItem(
                         f"{code.co_qualname}() can yield between get() and the task_done() call at "
@@ -117,7 +118,9 @@ def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
     """
     flow = ControlFlow(code)
     done, gets = flow.at(offset), {flow.at(each) for each in known_gets}
-    if done in gets:  # This function made one call that ran both get() and task_done().
+    # A single call, such as `process_next()`, ran both get() and task_done(). This function cannot
+    # have done anything between them.
+    if done in gets:
         return Verdict.PLAIN
     if code.co_name in _NEXT:
         return Verdict.YIELDS if gets and done < min(gets) else Verdict.FINISHED
@@ -129,8 +132,10 @@ def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
         if follows_yield(each) and not flow.yields_constant(each.offset)
     }
     if not gets:
-        # No get() call was recorded in this function, so its values come from other code. Assume
-        # that it receives one value at the start of each iteration of its loop.
+        # This function calls task_done() but never get(), so other code passes it the values.
+        # Assume that a value arrives at the top of the loop around the task_done() call. If there
+        # is no loop, or all yields come before it, assume that the value arrives when the function
+        # starts.
         head = min(flow.reachable([done]), default=done)
         earlier = {each for each in yields if each < head}
         gets = {0 if head >= done or (earlier and earlier == yields) else head}

@@ -25,9 +25,9 @@ from mpqueue._checks.code_cache import code_cache
 from mpqueue._native import call_observed, count_put
 from mpqueue.exceptions import UnsettledItem
 
-# For each stack frame, the latest coroutine that it discarded without `await`. The value is a
-# serial number from count_put() and a description of the call. The key has the id() of the frame
-# and of its code, because a reference to the frame would keep its variables alive.
+# The latest coroutine that each stack frame discarded without `await`, as a serial number from
+# count_put() and a description of the call. The key is `(id(frame), id(frame.f_code))`. The frame
+# itself is not stored, because that would keep its variables alive.
 _discarded: dict[tuple[int, int], tuple[int, str]] = {}
 
 

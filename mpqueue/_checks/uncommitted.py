@@ -9,9 +9,10 @@ Code that acks implicitly calls `puts_started()` when it receives an item, and p
 asyncio task or, inside `asyncio.to_thread()`, the task that awaits the thread. Without a task, it
 is the current thread.
 
-After `begin_block()`, the caller is also responsible for the child tasks that it creates. A put
-that a child has left unfinished prevents the ack, unless the child is still running. In the same
-way, a thread is responsible for the tasks that it runs with `asyncio.run()`.
+After `begin_block()`, the puts of the child tasks that the caller creates count as its own. If a
+child has ended and left a put unfinished, the ack is refused. A child that is still running does
+not prevent the ack. Likewise, a thread's puts include those of the tasks that it has run with
+`asyncio.run()`.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 _PRUNE_MIN = 16
 _ENDED_TASKS_MAX = 256
 _KEEP_SECONDS = 10.0
-_DISCARDED = 1  # The key of a put that _refuse_discarded() rejected.
+# The key in `_Puts` for a put method that was called without `await`. See _refuse_discarded().
+_DISCARDED = 1
 # The state of an unfinished put that can never finish, because its batch or coroutine was freed.
 _ABANDONED = object()
 
@@ -58,7 +60,8 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
 
     prune_at = _PRUNE_MIN
     block: object = None  # Identifies the job or `with item:` block that the task entered last.
-    # The key of the unfinished put that record_unchecked_ack() found, or 0.
+    # The key of a put that was still unfinished when an item was acked, or 0. Until that put
+    # finishes, later acks are not checked. record_unchecked_ack() explains why.
     unfinished_at_ack: object = 0
 
     def state(self, key: object) -> object:
@@ -90,10 +93,11 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
             self.add((key, task), entry[0], lambda: puts.state(key), entry[2])
 
     def prune(self) -> None:
-        """Forget the finished puts, and each abandoned put that is older than another one.
+        """Forget the finished puts and the redundant abandoned ones.
 
-        An ack is refused if any put was abandoned after its item was received. The newest abandoned
-        put is enough to detect that.
+        An abandoned put can never finish, because its batch or coroutine was freed. An ack is
+        refused if any put that started after the item was received has been abandoned. The newest
+        abandoned put is enough to detect that, so the older ones are dropped.
         """
         superseded = False
         for key, (_, is_unfinished, _) in reversed(list(self.items())):
@@ -105,7 +109,10 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
 
 
 class _LoopPuts(local):
-    """The puts of this thread's tasks. The thread takes them over when its loop stops."""
+    """The puts of the asyncio tasks that run in this thread.
+
+    Once the event loop has stopped, as after asyncio.run(), they count as the thread's own puts.
+    """
 
     prune_at = _PRUNE_MIN
 
@@ -126,8 +133,8 @@ class _LoopPuts(local):
         """Forget the tasks that have ended, except the newest ones that may have unfinished puts.
 
         At most _ENDED_TASKS_MAX ended tasks are kept, because a server's loop never stops and they
-        would accumulate. An outbox row is assumed to be uncommitted, because checking it can query
-        a database.
+        would accumulate. A task that called Outbox.add() is assumed to have an unfinished put,
+        because finding out whether its transaction was committed can require a database query.
         """
         kept = 0
         for key, (reference, puts, _) in reversed(list(self.entries.items())):
@@ -222,11 +229,11 @@ def _share_with_parent(puts: _Puts, key: int) -> None:
 def record_append(batch: object, entries: list[Any], committed: list[int]) -> None:
     """Record an append to a batch, so that the caller's item is not acked before the commit.
 
-    `entries` is the batch's list of pending items. `committed[0]` is the value that
-    `puts_started()` had when the batch's last successful commit began.
-
-    The append is finished once `entries` is empty. Other threads can keep that list from becoming
-    empty, so the append is also finished once a later commit has succeeded.
+    `entries` is the batch's list of pending items, which a commit empties. The append is finished
+    once that list is empty. However, the list may never be empty if other threads keep appending to
+    the same batch. The append therefore also counts as finished once a commit that began after it
+    has succeeded. `committed[0]` shows that: it is the value that `puts_started()` had when the
+    batch's last successful commit began.
     """
     before, alive = puts_started(), weakref.ref(batch)
     _record(
@@ -270,9 +277,10 @@ def _warn_if_exiting() -> None:
 
 
 def _refuse_discarded(caller: FrameType | None, name: str) -> None:
-    """Raise TypeError if `caller` will discard the coroutine of the put method with this name.
+    """Raise TypeError if `caller` is calling the async put method `name` without `await`.
 
-    A producer has no ack to refuse, and would otherwise continue as if its item were in the queue.
+    Refusing a later ack is not enough. A program that only produces items never acks, so it would
+    continue as if its item were in the queue.
     """
     if caller and unawaited.statement_name(caller.f_code, caller.f_lasti) == name:
         # Prevent an ack even if the error is caught.
@@ -292,10 +300,11 @@ def recorded(function: F) -> F:
     import inspect
 
     def own_task(puts: _Puts) -> Any:
-        """Return the current task if it was given the put, as in `create_task(q.put(x))`.
+        """Return the current task if it was created to run the put, as in `create_task(q.put(x))`.
 
-        Return None if the caller awaits the put directly. The task's coroutine does not distinguish
-        the two cases, because Sentry and OpenTelemetry wrap it in a coroutine of their own.
+        Return None for a plain `await q.put(x)`, which runs in the task that called put(). That
+        task is recognized as the owner of `puts`. Comparing the task's coroutine with the put would
+        not work, because Sentry and OpenTelemetry wrap each task's coroutine in one of their own.
         """
         task: Any = call_stack.running_loop() and asyncio.current_task()
         return None if getattr(task, "_mpqueue_puts", None) is puts else task
@@ -303,9 +312,10 @@ def recorded(function: F) -> F:
     @functools.wraps(function)
     async def run(caller: int, puts: _Puts, number: int, args: Any, options: Any) -> Any:
         put_caller.set(caller)
-        # An earlier cancellation does not stop a put that the task awaits during its cleanup.
+        # Tag the put's task, so that _is_canceled() can find it. Do not tag a task that is already
+        # canceled. It is running the put as part of its cleanup, so the put will not be stopped.
         if own_task(puts) and not call_stack.task_cancellations():
-            own_task(puts)._mpqueue_put = number  # Let _is_canceled() find this put's task.
+            own_task(puts)._mpqueue_put = number
         try:
             return await function(*args, **options)
         except asyncio.CancelledError:
@@ -325,8 +335,9 @@ def recorded(function: F) -> F:
             del task  # The traceback refers to this frame, so the variable would form a cycle.
             raise
         finally:
-            # The garbage collector clears `alive` before it closes a suspended coroutine, so the
-            # entry may have been pruned.
+            # The entry may already be gone. If the garbage collector is closing this coroutine, it
+            # has first cleared the weak reference to it, and prune() may have dropped the put as
+            # abandoned.
             if (entry := puts.get(-number)) and entry[2] is _NOT_AWAITED:
                 puts.pop(-number, None)
 
@@ -388,7 +399,7 @@ def _in_running_child(key: Any) -> bool:
 
 
 def record_unchecked_ack() -> None:
-    """Record an ack that did not go through refuse_uncommitted().
+    """Record that an item was acked without checking for unfinished puts.
 
     If the caller has an unfinished put, stop refusing the caller's acks until that put finishes.
     For example, suppose that item 1 is acked while its output is in an uncommitted batch. Refusing
@@ -413,8 +424,9 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     executors.refuse_rejected(before)
     if (puts := _own_puts()).checks_suspended():
         return
-    # The loop below copies all entries, including finished puts. Lower the pruning threshold in
-    # proportion to that cost, so that a burst of puts does not slow down every later ack.
+    # The loop below copies the whole dictionary, including the finished puts. Lower the pruning
+    # threshold a little on every call. Otherwise, the entries left by one burst of puts might never
+    # be pruned, and would slow down every later ack.
     puts.prune_at -= len(puts) // _PRUNE_MIN
     if len(puts) >= puts.prune_at:
         puts.prune()

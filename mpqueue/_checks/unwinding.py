@@ -43,11 +43,11 @@ class Unwinding(NamedTuple):
     def count(self, step: int) -> bool:
         """Count a get() (+1) or task_done() (-1) that is called while this exception propagates.
 
-        Return True for a task_done() that has no matching get() since the exception was raised. Its
-        item was received earlier, so the exception has interrupted the work on that item.
-
-        Return False otherwise. For example, a `finally` block may drain the queue with pairs of
-        get() and task_done(), and the exception does not affect those items.
+        Return True if the call is a task_done() for an item whose work the exception has
+        interrupted. That is the case if the item was received before the exception was raised, so
+        that no get() counted here matches the call. In contrast, a `finally` block may drain the
+        queue with pairs of get() and task_done(). The exception does not affect those items, so the
+        result is False.
         """
         balance: int = self.notes.get("_mpqueue_gets", 0) + step
         self.notes["_mpqueue_gets"] = max(balance, 0)
@@ -115,15 +115,16 @@ def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException |
         propagates = None
         if frame and _is_caller(frame, error, stack):
             level = list(seen.values()).count(frame)
-            # `level` estimates how many running clauses are nested inside this exception's clause.
-            # It can be too high, because `seen` includes exceptions whose clauses have ended. The
-            # exception would then appear inactive, so cap `level` for the three types below, which
-            # must not be missed.
+            # `level` is the number of `except` or `finally` clauses that are running inside this
+            # exception's clause. It is overestimated if `seen` includes exceptions whose clauses
+            # have ended, and this exception would then wrongly appear to be inactive. Overlooking
+            # one of the three types below could ack interrupted work, so limit `level` for them.
             if isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit):
                 level = min(level, 1)
             propagates = _propagates(frame.f_code, frame.f_lasti, level)
-            # A `contextmanager` generator has caught the exception. The `with` statement keeps the
-            # exception active until the generator ends, and then suppresses it.
+            # The frame is a `@contextmanager` generator that has caught the exception and left its
+            # `except` clause. sys.exception() reports the exception until the generator ends, but
+            # the `with` statement will then suppress it, so treat it as handled.
             if propagates is None and error is innermost and _is_context_manager(frame):
                 propagates = False
         elif error is sys.exception():
@@ -247,10 +248,10 @@ def _cancellation() -> Unwinding | None:
     callback is not part of a task, so CancelledError is never raised in it.
     """
     if (loop := running_loop()) is None:
-        # In a to_thread() call, report the cancellation of the task that made the call. Normally
-        # the task suspends itself to wait for the thread, which clears its cancellation in
-        # `_cancellations` (see below). From Python 3.14 on, the task does not suspend itself if the
-        # thread finishes quickly.
+        # No loop runs in this thread, so the caller may be in `await to_thread(...)`. Report the
+        # cancellation of the task that made that call, if it is still recorded. Usually it is not,
+        # because the last branch below forgets it once the task is suspended. From Python 3.14 on,
+        # however, a task is not suspended if its thread finishes quickly.
         task = (reference := _canceled_task.get()) and reference()
         return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]
@@ -283,10 +284,11 @@ def _propagates(code: CodeType, offset: int, level: int) -> bool | None:
     """
     flow = ControlFlow(code)
     exits, starts = flow.named("POP_EXCEPT"), {flow.at(offset)}
-    # Count the `except` and `finally` blocks that contain `offset`. The compiler gives each one a
-    # cleanup handler whose second instruction, two bytes in, is POP_EXCEPT. `handlers` also
-    # includes blocks that are not running, but that an exception at `offset` would enter. Those
-    # start with PUSH_EXC_INFO, and are subtracted from the count.
+    # Count the `except` and `finally` clauses that are running at `offset`. The compiler gives each
+    # clause a cleanup handler whose second instruction, two bytes in, is POP_EXCEPT. However,
+    # `handlers` also has the cleanup handlers of clauses that have not started, and that an
+    # exception at `offset` would enter. Each such clause starts with PUSH_EXC_INFO, so subtract
+    # their number.
     handlers = flow.handlers_of(offset)
     not_entered = len(flow.named("PUSH_EXC_INFO").intersection(handlers))
     if level >= sum(target + 2 in exits for target in handlers) - not_entered:

@@ -58,9 +58,9 @@ def refuse_yield(depth: int = 0) -> None:
 def _block_yields(code: CodeType, offset: int, constants: bool) -> bool | None:
     """Return whether the `with` block of the call at bytecode `offset` contains a yield.
 
-    The relevant block is the one that the call enters, or else the innermost block that encloses
-    the call. Return None if there is neither. A yield of a constant counts only if `constants` is
-    true.
+    If the call is the `__enter__()` of a `with` statement, examine that statement's block.
+    Otherwise, examine the innermost `with` block around the call, and return None if there is none.
+    A yield of a constant, such as a bare `yield`, counts only if `constants` is true.
 
     An instruction is inside the block if an exception there would reach the block's handler.
     """

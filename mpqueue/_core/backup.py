@@ -90,8 +90,9 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
                 os.path.dirname(source),
             )
         stack.enter_context(_explaining_file_limit())
-        # Read the count of dead letters before taking the snapshot. Otherwise, a first dead letter
-        # that is added in between would cause a false warning below.
+        # Check for dead letters before taking the snapshot. In the opposite order, the queue's
+        # first dead letter could be added in between, and the warning below would wrongly report
+        # that the dead letters are missing.
         had_dead_letters = queue._counter_stats().dead_items > 0
         snapshot, letters = _take_snapshots(queue, stack)
         if had_dead_letters and letters is None:
@@ -187,9 +188,9 @@ class _Snapshot:
 
         Items that are acked later remain unacked in the copy.
         """
-        # Lock every old segment before reading the acks, because the acks do not say which of these
-        # segments still contain unacked items. If a segment disappears before it is locked, all of
-        # its items are acked, so the copy does not need it.
+        # Lock the segments first. Otherwise, the consumer could ack more items and delete their
+        # segment, although the acks that were read show those items as unacked. If a segment
+        # disappears before it is locked, all of its items are acked, so the copy does not need it.
         self._listed, _ = layout.position_parts(read_tail(self._directory)[0])
         self._lock(number for number in list_segments(self._directory) if number < self._listed)
         control = read_control(self._directory, self._meta)
@@ -199,8 +200,9 @@ class _Snapshot:
             reason = "it is missing" if control is None else control.reason
             raise InternalError(f"{self._directory}: the control file cannot be read: {reason}")
         self._control = control
-        # Read the inboxes' commit counters after the acks. An inbox saves its counter before it
-        # acks, so the copied counters include the transaction of every acked item.
+        # Each `inbox-*` file counts the database transactions that an Inbox has committed. Read
+        # these files after the acks. An inbox updates its file before it acks, so the copied count
+        # then includes the transaction of every acked item.
         for name in filter(INBOX_NAME.fullmatch, os.listdir(self._directory)):
             with contextlib.suppress(FileNotFoundError, FormatError):  # Copy only regular files.
                 self._inbox_files[name] = read_file(self._directory / name)
@@ -251,8 +253,8 @@ class _Snapshot:
             return True
         if control.consumer["held_items"]:
             return not is_kept(control, generation)
-        # Also keep the segments of acked items whose deduplication keys may not be in the `keys`
-        # file yet.
+        # All items of this segment are acked. It is needed only if the queue uses deduplication,
+        # because their keys may not have been saved in the file `keys` yet.
         in_ring = generation >= control.values["oldest_generation"]
         return bool(in_ring and self._meta.options["key_window"])
 
@@ -416,7 +418,8 @@ class _Snapshot:
         previous = previous[-layout.MAX_PREVIOUS_UUIDS :]
         last, offset = layout.position_parts(self._end)
         values["generation_high_water"] = max(1, last + (offset >= layout.SEGMENT_FIRST))
-        # Ignore a seal that followed the snapshot, because the copy may lack the last items.
+        # If the queue was sealed after the snapshot, leave the copy unsealed. It may lack the last
+        # items, so it must not appear to be complete.
         values["sealed"] &= self._meta.sealed
         values["own_uuid"] = self._uuid
         values["intent"] = b""  # An unfinished recovery concerns only the original's files.
@@ -428,10 +431,12 @@ class _Snapshot:
         return pack_meta_slot(values)
 
     def _required_items(self) -> int:
-        """Return how many items, including resolved ones, recovery of the copy must account for.
+        """Return how many of the items ever put must be present or resolved in the copy.
 
-        Recovery reports any shortfall as lost. Unflushed items are normally excluded, because their
-        puts may have been unfinished when they were copied.
+        When the copy is first opened, recovery reports any missing items as lost. Unflushed items
+        are not required, because their puts may have been unfinished when they were copied.
+        However, all items are required if the original has lost a segment or its last items, so
+        that the copy reports the loss too.
         """
         flushed: int = self._control.values["durable_items"]
         if flushed >= self._claimed or self._segments_missing or self._end_is_lost():
@@ -484,7 +489,7 @@ class _Snapshot:
 
 
 def _raise_file_limit(descriptor: int) -> None:
-    """Raise the soft limit on open files if the number `descriptor` exceeds half of that limit.
+    """Double the soft limit on open files if the number `descriptor` exceeds half of that limit.
 
     The limit is not restored, because other threads may have come to depend on it.
     """

@@ -138,8 +138,8 @@ class Batch(Generic[T]):
             if timeout is not None:
                 timeout = max(0.0, float(timeout) - (monotonic() - started))
             appends, count = puts_started(), len(self._entries)
-            # Take the entries out of the batch without calling a function. A signal handler can run
-            # at any call, and could otherwise interrupt the removal.
+            # Take the entries out of the batch in one statement that calls no function. A signal
+            # handler can raise at any call, which could otherwise leave the removal half done.
             entries, self._entries[:count] = self._entries[:count], []
             try:
                 keys = [key for _, key, _ in entries]

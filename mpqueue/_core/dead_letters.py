@@ -99,11 +99,11 @@ Select = Callable[[DeadLetter], bool] | Iterable[DeadLetter | str]
 _Keys = set[str | tuple[int, str]]
 # A function that is given all dead letters, and returns the seqs to process in ascending order.
 _Choose = Callable[[Iterator[DeadLetter]], Iterable[int]]
-# For each handle on a dead-letter queue, two parallel arrays with the seqs of its dead letters and
-# the hashes of their IDs, and the seq below which the arrays are complete. They can include dead
-# letters that have since been removed.
+# An index for finding dead letters by item ID, for each handle on a dead-letter queue. It is a
+# tuple (seqs, hashes, complete), where `hashes[i]` is the hash of the ID of dead letter `seqs[i]`.
+# It lists every dead letter below the seq `complete`, and may also list removed ones.
 _id_indexes: WeakKeyDictionary[object, tuple[array[int], array[int], int]] = WeakKeyDictionary()
-# The process, the thread and the UUID of the dead-letter queue for each call that is in progress.
+# The (process, thread, dead-letter queue UUID) of each redrive or deletion that is in progress.
 _calls: set[tuple[int, int, str]] = set()
 
 
@@ -419,8 +419,8 @@ class DeadLetters(Generic[T]):
             elif choose is not None:
                 found = choose(each for each in self.letters() if each.seq < end)
                 wanted = array("Q", islice(found, maximum))
-            # A move also flushes this handle's acks. If that keeps failing, it must fail before
-            # anything is copied, or every retry would add more copies.
+            # Moving a dead letter flushes the main queue's acks. Try that flush before copying
+            # anything. If it kept failing after the copy, every retry would add more duplicates.
             if target and isinstance(self._queue, mpqueue.Queue) and len(queue):
                 self._queue.flush()
             work = _Pass(consumer, target, accept)
@@ -468,7 +468,7 @@ class DeadLetters(Generic[T]):
         # Remove the index from the cache during the update, so that an exception cannot leave a
         # partly updated index there.
         index = _id_indexes.pop(queue, None)
-        if index is None or len(index[0]) > 4 * len(queue):  # Most entries are obsolete.
+        if index is None or len(index[0]) > 4 * len(queue):  # Rebuild a mostly obsolete index.
             index = array("Q"), array("q"), 0
         seqs, hashes, complete = index
         if complete < end:
@@ -669,7 +669,7 @@ class _Pass:
 
 @contextmanager
 def _track_call(uuid: str) -> Iterator[bool]:
-    """Yield whether this thread is already in a call, which cannot finish before this one does."""
+    """Yield whether this call is nested in another one of this thread on the same dead letters."""
     call = process_key(), threading.get_ident(), uuid
     nested = call in _calls
     try:

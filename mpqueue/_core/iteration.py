@@ -57,8 +57,9 @@ class LoopState(Generic[T]):
     def __init__(self, queue: Any) -> None:
         self._queue = queue
         self._path = queue.path
-        # The seqs of the items redelivered since the last ack. `_acked` and `_expired` are the
-        # queue's counts of acks and expired leases at the first of those redeliveries.
+        # The state of _check_livelock(). `_retried` has the seqs of the items that were redelivered
+        # since the last ack. `_acked` and `_expired` are the queue's totals of acks and of expired
+        # leases at the time of the first of those redeliveries.
         self._retried: set[int] = set()
         self._acked = self._expired = -1
         self._previous: Item[T] | None = None
@@ -114,7 +115,7 @@ class LoopState(Generic[T]):
         self._previous = item
 
     def _check_livelock(self, item: Item[T]) -> None:
-        """Raise UnsettledItem if many redelivered items expire again while nothing is acked."""
+        """Raise UnsettledItem if the leases of many items keep expiring and no item is acked."""
         if not getattr(self._queue, "options", self._queue).lease_timeout:
             return
         stats = self._queue._quick_stats()
@@ -280,8 +281,9 @@ def release_if_interrupted(item: Item[Any], error: type[BaseException]) -> None:
 def ack_on_read(item: Item[T]) -> Item[T]:
     """Decode, ack and return an item.
 
-    If the ack raises, the item is attached to the exception as its `item` attribute. After a
-    MemoryError, it is returned to the queue instead.
+    If the ack raises, the item is attached to the exception as its `item` attribute. MemoryError is
+    treated differently. If the ack took effect, the item is returned as usual. Otherwise, the item
+    goes back to the queue and the error propagates.
     """
     try:
         _ = item.value
@@ -290,8 +292,8 @@ def ack_on_read(item: Item[T]) -> Item[T]:
         raise
     try:
         item.ack()
-        # The ack had no effect because the lease expired. Returning the item as well would deliver
-        # it twice.
+        # If the lease expired during decoding, the ack had no effect and the queue redelivers the
+        # item. Raise instead of returning the item, which would then be delivered twice.
         if not item._acked:
             raise StaleItem(
                 f"item {item.seq} lost its lease while it was being decoded; increase lease_timeout"

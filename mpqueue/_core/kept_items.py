@@ -51,7 +51,8 @@ class KeptItems:
         self._lock = lock
         self._process = process_key()
         self.by_seq: dict[int, Any] = {}
-        # The kept items that could not be dead-lettered yet, each with its failure reason.
+        # The items whose work failed but that could not be dead-lettered yet, each with the reason
+        # for its dead letter. They are also in `by_seq`.
         self.failed: dict[Any, str] = {}
         self.last_error = ""  # The message of the error that last added an item to `failed`.
         self.retry_at = 0.0  # The monotonic time at which to retry a failed dead-lettering.

@@ -36,8 +36,8 @@ def complete(queue: Queue[Any], file: StateFile) -> None:
         change, confirmed = reconstruct(queue, known, header)
         confirmed = ledger.confirmed if file.purged else max(confirmed, ledger.confirmed)
         file.apply(change)
-        # Advance the confirmed position, but leave `state.receipt` unchanged. The receipt, which
-        # the sink uses to detect lost records, may therefore belong to an earlier record.
+        # Advance the confirmed position. The sink's receipt for that position is unknown, so
+        # `state.receipt`, which the sink uses to detect lost records, keeps its older value.
         sent = file.state.sent + ledger.advance(confirmed)
         epoch, seq = offset_of(ledger.confirmed)
         file.state = file.state._replace(epoch=epoch, seq=seq, sent=sent)
@@ -114,9 +114,13 @@ def _confirmed_spans(
 ) -> list[Span]:
     """Return the ledger entries for (after, until], given that the sink has confirmed `until`.
 
-    Items are sent and acked in order. A queued item in this range was therefore sent, unless it was
-    delayed or rejected, or a power cut has returned it to the queue. A delayed item was not sent if
-    it was copied to the end of the queue, or if it is still queued although a later item is acked.
+    Items are sent and acked in order, so every position in the range starts as "possibly sent". The
+    queue's items then refine that in two ways:
+
+    - An unacked item is presumed sent, unless it is delayed, may have been rejected, or dates from
+      before a power cut, which could have undone its ack.
+    - A delayed item is left out as never sent if it was copied to the end of the queue, or if it is
+      still queued although a later item is acked.
     """
     ledger, first_seq, epoch = Ledger(), offset_of(after)[1] + 1, queue.stats().epoch
     ledger.spans = possibly_sent(queue, after, until)
@@ -165,10 +169,11 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     epoch, last_seq = state.offered
     limit = position_of(state.offered)
     start = max(ledger.end, position_of((epoch, max(state.seq, state.since))))
-    # `unresolved` will be the position of the first unresolved item that is neither delayed nor
-    # rejected. It must not exceed the position after the last item of `epoch`, which the loop over
-    # the segment headers finds. Higher sequence numbers in that epoch were never assigned, or their
-    # items were lost in the power cut.
+    # Find `unresolved`, the position of the first unacked item that is neither delayed nor
+    # rejected. The sent items before it were acked, so the sink had confirmed them. If `epoch` has
+    # ended, the first loop below also limits `unresolved` to the position after that epoch's last
+    # item. Higher sequence numbers were never assigned or were lost in the power cut, so their
+    # absence from the queue does not show that they were acked.
     unresolved = position_of((epoch, queue.stats().next_seq))
     presumed = Span(start + 1, limit, last_seq, Kind.PRESUMED)
     for roll in read_rolls(Path(queue.path)):

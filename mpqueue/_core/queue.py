@@ -679,7 +679,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         settings = {"codec": self._named, "raw": self._raw, "auto_ack": self._auto_ack}
-        # Omit the other options, because set_options() may have changed them.
+        # Pass no option other than `key_window`, because set_options() may have changed them.
         settings["key_window"] = self._given.get("key_window")
         return reopen, (type(self), self.path, settings)
 

@@ -1,9 +1,12 @@
 """Keep qsize() and get_nowait() in agreement, so that `while not q.empty():` loops work.
 
-qsize() counts an item as soon as its put begins, but the item can be delivered only after it is
-written and, by default, flushed. Until then, it also blocks all later items. Counting only the
-deliverable items would thus omit items whose puts have already returned. Instead, a non-blocking
-get() waits briefly for the items that qsize() has counted.
+qsize() counts an item as soon as its put begins. However, the item can be delivered only after it
+is written and, by default, flushed, and until then it blocks all later items. get_nowait() could
+thus raise Empty although qsize() was positive.
+
+qsize() cannot simply count the deliverable items, because it would omit finished puts that are
+blocked behind an unfinished one. Instead, a non-blocking get() waits briefly for the items that
+qsize() has counted.
 """
 
 from __future__ import annotations

@@ -40,8 +40,8 @@ checks: ContextVar[Iterable[Callable[..., None]]] = ContextVar("mpqueue_checks",
 # without a deduplication key are ignored. record_read() sets the value, and new tasks and
 # asyncio.to_thread() inherit it.
 _current: ContextVar[object] = ContextVar("mpqueue_item", default=False)
-# This dictionary maps each queue's UUID to the highest sequence number that this process has passed
-# to record_read(). Only items that have a deduplication key are recorded.
+# For each queue UUID, the highest sequence number of an item with a deduplication key that this
+# process has read. check_duplicate() uses it to tell whether an item was already delivered.
 _highest_read: dict[bytes | str, int] = {}
 job_id: Callable[[], str] = lambda: os.environ.get("MPQUEUE_ID", "")  # noqa: E731
 """Return the ID of the item whose job this process is running, or "" if there is none.
@@ -68,7 +68,7 @@ def is_current(read_id: object) -> bool:
 
 
 def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, read_id: object) -> bool:
-    """Return whether to raise an error for a put that duplicates the key of item `seq`.
+    """Return whether a put must raise because it has the same deduplication key as item `seq`.
 
     Return True if the put has a delay and the caller is processing item `seq`. Such a put is meant
     as a retry, and discarding it would lose the job. If it is unclear whether the put is a retry,

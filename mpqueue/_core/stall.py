@@ -46,7 +46,7 @@ class Stall:
     def cause(self) -> str | None:
         """Return the reason to give up, or None to keep waiting. Call this after each Full."""
         stats, now = self._queue.stats(), time.monotonic()
-        # Exclude the items that were only moved within the queue, because that frees no space.
+        # An item that was moved to the end of the queue counts as resolved, but frees no space.
         removed = stats.items_resolved - stats.items_moved
         if self._first_new_seq is None:
             self._first_new_seq = stats.next_seq

@@ -80,9 +80,9 @@ def progress_of(stats: Stats) -> int:
 
 
 def _expects_signal() -> bool:
-    """Return whether a signal handler may run for a reason other than a shutdown.
+    """Return whether the application has a timer or handles a signal such as SIGUSR1 or SIGCHLD.
 
-    Such a handler could ack an item, so a wait in the only thread is not necessarily a deadlock.
+    A signal handler could ack an item, so a wait in the only thread need not be a deadlock.
     """
     numbers = signal.SIGCHLD, signal.SIGHUP, signal.SIGIO, signal.SIGUSR1, signal.SIGUSR2
     has_alarm = signal.getitimer(signal.ITIMER_REAL)[0] > 0
@@ -105,9 +105,9 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # _stall() uses these values to measure how long a call has been blocked: the monotonic time at
-    # which the queue stopped making progress, the time of the latest check, and the result of
-    # progress_of() at that check.
+    # _stall() uses these three values to measure how long a call has been blocked: the monotonic
+    # time at which an item was last seen to enter or leave the queue, the time of the latest check,
+    # and the result of progress_of() at that check.
     _self_blocked = (0.0, 0.0, 0)
     _stall_check_at = 0.0  # The monotonic time of the next check in _warn_if_stalled().
     _warned_in_join = False
@@ -503,8 +503,8 @@ class StdlibMixin(Generic[T]):
             raise UnfinishedTasks(f"{problem}, but the process has no other thread. {remedy}")
         if seconds < SLOW_WARN_SECONDS:
             return
-        # Raise only if items are still waiting for get(). Otherwise, the thread that called get()
-        # may have ended normally, after passing all items to threads that are still working.
+        # If the threads that called get() have ended, raise only if ready items remain. Otherwise,
+        # those threads may have passed every item to other threads that are still working.
         if workers_ended and unfinished and stats.ready_items:
             raise UnfinishedTasks(f"{problem}, but the worker threads have ended. {remedy}")
         if not self._warned_in_join and pending > stats.delayed_items:

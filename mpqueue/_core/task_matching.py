@@ -42,8 +42,9 @@ class ThreadState:
 class PerThread(local):
     """Creates a `state` for each thread, and calls `owner()._thread_ended(state)` when it ends.
 
-    A thread that C code has started appears to end after each callback into Python. If it has
-    unfinished items, its next callback finds the same state in `states`.
+    If C code has started a thread, Python discards the thread's local data after each callback into
+    Python, so the thread appears to end every time. As long as the thread has unfinished items, its
+    state survives in `states`, and its next callback continues with that state.
     """
 
     def __init__(

@@ -72,9 +72,9 @@ PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
-# After a pause of get() times out, get() does not pause again for PAUSE_SPACING times the length of
-# the next pause. This applies only if the application calls get() and task_done() in different
-# threads.
+# If the application passes items between threads, get() cannot tell when a slow job has ended.
+# After a pause has timed out, the next pause is therefore put off for PAUSE_SPACING times its own
+# length.
 PAUSE_SPACING = 20
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
@@ -144,8 +144,8 @@ class Tasks(FastTasks):
         self._pause_until = 0.0
         # The delivery count and time when get() last gave up waiting for items to finish.
         self._failed_pause = 0, 0.0
-        # While unacked items block a get() or put(), this holds the total number of get() and
-        # task_done() calls and the time at which that number last changed. Otherwise, it is None.
+        # None, unless unacked items are blocking a get() or put(). It is then a pair: the total
+        # number of get() and task_done() calls so far, and the time when that total last changed.
         self._stall: tuple[int, float] | None = None
         self._warned = False
         self.ended_by_ctrl_c = False  # Whether an uncaught KeyboardInterrupt is ending the process.
@@ -304,8 +304,8 @@ class Tasks(FastTasks):
                 item.release()
                 problem = f"the lease of item {item.seq} expired while acks were deferred"
                 raise UnfinishedTasks(self._explain(problem))
-            # Count the unfinished item first. While the count is nonzero, a signal handler that
-            # calls get() or task_done() cannot switch back to the fast path.
+            # Increase `_count` first. A signal handler may call get() or task_done() at any point
+            # below, and a nonzero count keeps that call from re-enabling the fast path.
             self._count += 1
             try:
                 self._merge_fast_path()
@@ -376,8 +376,8 @@ class Tasks(FastTasks):
             release_if_interrupted(item, error)
         thread = self._local.state
         self._workers.pop(thread, None)
-        # Update the count of interrupts, so that a Ctrl-C during get() is not mistaken for an
-        # interruption of an item's work.
+        # A Ctrl-C that ended this get() interrupted no work on an item. Save the current count of
+        # interruptions, so that the next task_done() does not mistake it for a new one.
         thread.interrupts = interrupts()
         # Remember the callers, so that a task_done() from them can be rejected. Do not do so in an
         # event loop, where a task_done() may be valid: the coroutine can retry the get() in another
@@ -472,8 +472,8 @@ class Tasks(FastTasks):
         interrupted, for example by Ctrl-C, the item stays unacked.
         """
         stack, thread = call_stack.capture(2), self._local.state
-        # Keep a failed TaskGroup from making its task look canceled (see `task_groups`). get()
-        # installs the same workaround, but not on the fast path.
+        # Before Python 3.13, a failed TaskGroup can make its task look canceled. Install the
+        # workaround here too, because a get() that took the fast path has not done so.
         task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
@@ -487,10 +487,10 @@ class Tasks(FastTasks):
             item, puts = self._only_item(stack.task or call_stack.calling_task()) or (None, 0)
             if item is not None and (value is ... or value is item.value):
                 uncommitted.refuse_uncommitted(puts)
-        # An executor that rejects work shows that Python is exiting, and refuse_rejected() below
-        # can then raise SystemExit. In a future's done callback, that exception would end the
-        # executor's thread, and the remaining futures would never complete. In such a callback,
-        # leave the item unacked instead.
+        # Executors reject work once Python is exiting, and refuse_rejected() below then raises
+        # SystemExit. In a future's done callback, that exception would end the executor's thread,
+        # and the remaining futures would never complete. In a callback, therefore, treat the work
+        # as interrupted instead, which leaves the item unacked without raising.
         if in_callback and executors.has_rejected():
             found = unwinding.interruption()
         if executors.has_rejected() and (found is None or issubclass(found.kind, Exception)):
@@ -759,8 +759,8 @@ class Tasks(FastTasks):
         return bool(self.deferred or not self.finished)
 
     def _at_limit(self) -> bool:
-        # Do not enforce UNACKED_MAX if the queue has leases and task_done() is working normally.
-        # The application may omit task_done() on purpose, so that a failed item's lease expires.
+        # With leases, an application may omit task_done() on purpose so that a failed item expires.
+        # Ignore UNACKED_MAX then, unless acks are deferred or task_done() was never called.
         if self._count < UNACKED_MAX or (self._lease < math.inf and not self._may_owe_acks()):
             return False
         return self._count - self.deferred >= UNACKED_MAX or not self._may_have_slow_job()

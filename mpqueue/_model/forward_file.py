@@ -40,7 +40,7 @@ class Resend(NamedTuple):
     time_ns: int = 0
     """The `time.time_ns()` of the resend, or 0 if there was none."""
     exact: bool = True
-    """False if the resend is unfinished, and includes items that the sink may never have had."""
+    """False while a resend is in progress that includes items which the sink may never have had."""
 
 
 _Entry = Bases | Change | Departures | frozenset[int] | str | Resend
@@ -63,16 +63,19 @@ class State(NamedTuple):
         offered_seq: The sequence number of that item.
         offered_time: No item that was put after this time has been sent.
         receipt: A value that the sink uses to detect a loss. See `Source.receipt`.
-        rejected: The last item that the sink rejected and that could not be dead-lettered, or 0.
-            The acks of all earlier items that the sink accepted are durable.
+        rejected: The sequence number of the last item that the sink rejected and that stayed in the
+            queue because it could not be dead-lettered, or 0. The acks of all earlier items that
+            the sink accepted are durable.
         unreported: The part of `lost` that no forwarder has reported on exit yet.
         origin: The first epoch of the queue that wrote the file. It is 0 unless that queue is a
             restored backup.
-        running: Whether the ledger on disk is complete. It is 0 if every change has been synced,
-            -1 if some changes were never written, and -2 if the journal is older than the header.
-            The value -3 is like -1, but the queue was also purged, so the removal of an item after
-            `seq` does not show that the sink confirmed it. Any other value is the epoch in which
-            changes were written but not synced.
+        running: Whether the ledger on disk is complete. The values are:
+            0: Every change has been synced.
+            A positive number: Changes were written but not synced, in the epoch with this number.
+            -1 (UNSAVED): Some changes were never written.
+            -2 (_OUTDATED): The journal is older than the header.
+            -3 (PURGED): Some changes were never written, and the queue was also purged. An item
+            after `seq` may therefore have left the queue although the sink never confirmed it.
         size: The length of the journal in bytes.
         events: The value of the queue's `loss_events` counter that a forwarder last reported on
             exit. Until the first report, it is 0.
@@ -111,9 +114,10 @@ class State(NamedTuple):
     def pack(self) -> bytes:
         """Return the encoded header.
 
-        The header must fit in one disk sector. To save space, a long receipt is written in base64,
-        and some fields are omitted if they are 0. When the optional fields are present, the header
-        makes room for them by storing related fields as one list, without their names.
+        The header must fit in one disk sector, so space is saved in three ways. A long receipt is
+        written in base64. The fields `since`, `bases`, `events`, `missing` and `in_doubt` can be
+        omitted if they are 0. If one of the last four is needed, groups of related fields are
+        stored as lists, without their names, to make room for it.
         """
         fields = self._asdict()
         if not self.since:
@@ -206,8 +210,9 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
 
     `state` is the header of the file `forward`, and `copy` is the contents of the file `progress`.
     The totals of sent and lost items never decrease, so `progress` is newer if its totals are
-    higher. With equal totals, it is newer if it records a later batch for the same destination. The
-    `running` field of the result then shows that the ledger in `forward` is incomplete.
+    higher. With equal totals, it is newer if it records a later batch for the same destination.
+    Whenever `progress` is newer, the ledger in `forward` lacks the latest changes, and the
+    `running` field of the result says so.
 
     `lineage` has the UUIDs of this queue and of the queues that it was restored from. If `progress`
     was written under any other UUID, it was left by the queue that occupied this directory before a

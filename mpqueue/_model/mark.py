@@ -46,8 +46,8 @@ def _check_bits(payload: int) -> int:
 def held(attempts: int) -> int:
     """Return the state word for a held item with the given number of attempts.
 
-    The word's due time is 0. That value means that the item can be retried at once, and that
-    another item may have caused its last failure.
+    The due time in the word is 0, so the item can be retried at once. A due time of 0 also records
+    that the item's last failure may have been caused by another item.
     """
     return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD
 
@@ -71,10 +71,11 @@ def decode(state: int) -> Mark | None:
 
 
 def is_held(state: int, committed_mark_number: int) -> bool:
-    """Return whether an item below the ack window is unresolved, given its frame state word.
+    """Return whether an item that the consumer has moved past is still unresolved.
 
-    A word that says "resolved" takes effect only if its serial number is at most
-    `committed_mark_number`, the last number that the consumer committed.
+    `state` is the state word of the item's frame. The consumer resolves a held item in two steps:
+    it writes a "resolved" mark with a serial number, and then commits that number. The item is
+    therefore still held if the number in its mark is above `committed_mark_number`.
     """
     code = CODE_OF_BYTE[state & 0xFF]
     if code != layout.MARK_RESOLVED:

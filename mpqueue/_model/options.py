@@ -41,10 +41,10 @@ class Options:
         keep_segments: The number of freed segment files to keep for reuse, 0 to 64. They are
             deleted if a put or a dead letter needs their disk space. Default 4.
         capacity: The maximum number of unacked items. Default None (no limit).
-        max_bytes: The maximum total size of the frames of unacked items, at least 64 bytes. It
-            determines `segment_size` and `max_segments` unless they are given, in which case they
-            must be able to hold this many bytes. It must allow one item of `max_item` bytes, unless
-            that option has its default value. Default None (only the segments limit the size).
+        max_bytes: The maximum total size of the unacked items as stored, at least 64 bytes. Default
+            None (only the segments limit the size). `segment_size` and `max_segments` are derived
+            from it. If you set those too, the segments must be able to hold this many bytes. If you
+            set a nondefault `max_item`, one item of that size must fit within `max_bytes`.
         max_item: The maximum size of a body, 1 byte to 2 GiB. Headers have a separate limit of
             61,440 bytes. Default 64 MiB.
         durability: The flush policy. Under "sync" and "group", a put returns once the item is on

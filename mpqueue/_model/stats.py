@@ -40,9 +40,10 @@ def buckets(histogram: Histogram) -> list[tuple[float, int]]:
 class Stats:
     """A snapshot of a queue's counters and gauges.
 
-    Counters are totals over all processes and the lifetime of the queue, except that those for
-    locks, waits, flushes, files and duplicates restart after a reboot. Gauges are current values.
-    The fields are read without a lock, so related fields of a busy queue can differ slightly.
+    Counters are totals over all processes. They cover the lifetime of the queue, except that the
+    counters of locks, waits, flushes, files and duplicates restart after a reboot. Gauges are
+    current values. The fields are read without a lock, so related fields of a busy queue can be
+    slightly inconsistent.
 
     The most useful fields to monitor are `oldest_ready_age_seconds`, `depth`, `unsynced_items`,
     `blocked_on_claim`, `poisoned` and `lost_items`.
@@ -71,8 +72,8 @@ class Stats:
         lost_bytes: Counter of corrupt bytes that were skipped. It is a lower bound.
         lost_segments: Counter of segment files with unacked items that were missing or replaced.
         loss_events: Counter of losses reported to the consumer.
-        torn_items: Counter of incomplete items that recovery discarded and that were not known to
-            be flushed.
+        torn_items: Counter of items that recovery discarded because a power cut left them
+            incomplete. Items that were known to be flushed count as lost instead.
         lock_takeovers: Counter of takeovers of the header lock from a dead process.
         lock_waits: Counter of sleeps while waiting for the header lock.
         lock_wait_max_seconds: The longest wait for the header lock.
@@ -92,8 +93,9 @@ class Stats:
         floor: The lowest unresolved sequence number, or `next_seq` if the queue is empty.
         next_seq: The sequence number of the next put.
         read_seq: The sequence number that the consumer reads next.
-        floor_lag_items: The difference between `next_seq` and `floor`. While items from before a
-            reboot remain, it includes the million or more numbers that recovery skipped.
+        floor_lag_items: The difference between `next_seq` and `floor`. Recovery after a reboot
+            skips a million or more sequence numbers, which inflate this value until the items from
+            before the reboot are resolved.
         epoch: A number that increases whenever `control` is rebuilt, for example after a reboot or
             when a copy of the queue is first opened. It is part of every item ID.
         segments: The number of segment files in use, including those that are preallocated or are

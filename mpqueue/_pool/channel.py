@@ -8,9 +8,9 @@ kernel gives each permit to only one reader, which has two consequences:
 - The supervisor can recall the jobs that have not started, without the help of a busy worker.
 - After a crash, the unread permits show exactly which job was running.
 
-The worker reports each unsuccessful job before it reads the next permit, and replies to END. Every
-other job that precedes the running one has therefore succeeded. GNU make's jobserver shares job
-slots in a similar way.
+The worker does not report successful jobs. It reports each unsuccessful job before it reads the
+next permit, and it replies to END. A job has therefore succeeded if the worker has read a later
+permit without reporting that job. GNU make's jobserver shares job slots in a similar way.
 
 A separate pipe, the lifeline, kills the worker when the supervisor dies.
 """
@@ -117,7 +117,11 @@ def _reopen_stdout() -> None:
 
 @dataclass
 class WorkerEnd:
-    """The worker's side of a channel. `Connection` is used only to pass descriptors to a child."""
+    """The worker's side of a channel.
+
+    The `Connection` objects never carry messages. They only wrap descriptors, so that
+    `multiprocessing` can pass them to the worker process.
+    """
 
     permits: socket.socket
     batch: Connection
@@ -245,9 +249,9 @@ class Channel:
     def refuse_put(self, progress: int) -> None:
         """Make the worker's put, which is waiting for space, raise Full.
 
-        The supervisor calls this method. A counter increases whenever an item enters or leaves the
-        queue, and `progress` is its value in the worker's report. If the counter has changed since,
-        there may be space, so the worker ignores the refusal.
+        `progress` comes from the worker's "blocked" report. It is the value of a counter that
+        increases whenever an item enters or leaves the queue. If the counter has changed by the
+        time the worker reads the refusal, there may be space, so the worker ignores the refusal.
 
         The refusal is written into the shared file that holds the batch. Overwriting the batch is
         safe, because the worker has already loaded it.

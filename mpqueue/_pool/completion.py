@@ -249,7 +249,8 @@ def _result_or_error(get: Callable[[], object]) -> object:
 async def _wait_without_tasks(result: object) -> object:
     """Wait for `result`, but not for the asyncio tasks that it starts.
 
-    begin_block() keeps the puts of those tasks from being mistaken for puts of a later job.
+    Those tasks keep running while the worker runs jobs. begin_block() assigns their puts to this
+    call, so that an unfinished one does not prevent the ack of a later job.
     """
     uncommitted.begin_block()
     return await _wait(result)
@@ -302,8 +303,9 @@ async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
         seconds = wait_limit()
         pending = await _wait_until_idle(tasks, generators, seconds)
     except (Exception, asyncio.CancelledError) as error:
-        # Awaiting a canceled future is an ordinary failure. If the job's own task was canceled,
-        # it must end without waiting.
+        # Wait for the failed job's tasks, unless the job's own task was canceled, in which case it
+        # must end at once. A CancelledError that only comes from awaiting a canceled future is an
+        # ordinary failure.
         own: Any = asyncio.current_task()
         if shared_loop and (isinstance(error, Exception) or not own.cancelling()):
             await _end_failed_job(tasks)

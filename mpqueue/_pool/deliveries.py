@@ -36,8 +36,8 @@ from mpqueue.exceptions import Corrupt, Full, MpqueueError, NoSpace, Sealed
 
 Items = Sequence[Item[Any]]
 
-# The delay in seconds before retrying a dead-lettering that failed for lack of space. It is also
-# the default delay of postpone() if all the remaining delays in the backoff are 0.
+# The seconds to wait before trying again to dead-letter an item if there was no space for it.
+# postpone() also uses this delay if the backoff has no nonzero delay left.
 POSTPONE_S = 1.0
 _MIN_BACKOFF_S = 0.001
 _IDLE_REJECTS_MAX = 5
@@ -163,7 +163,10 @@ class Deliveries:
         return [item for item in items if item not in rejected]
 
     def _stop_if_sealed(self) -> None:
-        """End the run if a sealed dead-letter queue has only the items that failed again."""
+        """When consuming a sealed dead-letter queue, end the run once every item has been tried.
+
+        Dead letters that fail again stay in the queue, so the queue never becomes empty.
+        """
         queue = self.consumer.queue
         if self.left_in_place and queue.stats().sealed and len(queue) <= self.left_in_place:
             self._stop(None)
@@ -228,7 +231,8 @@ class Deliveries:
         """Record a failure after the next command in the pipeline has rejected some output.
 
         `items` belong to the jobs that may have written that output. If there are several, it is
-        unknown which one is at fault, so none of them is dead-lettered.
+        unknown which one is at fault. Those that have attempts left are then nacked, and none is
+        dead-lettered.
         """
         cause = "the next command in the pipeline rejected the output"
         if len(items) == 1:
@@ -350,9 +354,9 @@ class Deliveries:
             )
         elif self._policy.until_empty:
             stats, rejected = self.consumer.queue.stats(), len(self._rejected)
-            # Count the consecutive failures during which no other item is ready or running. Ignore
-            # delayed items. The rejected items that wait for space are delayed too, and the
-            # statistics cannot tell them from jobs that wait for a retry.
+            # Count the consecutive failures to dead-letter while no other item is ready or running.
+            # Delayed items do not reset the count. The rejected items themselves are delayed while
+            # they wait for space, and the statistics cannot tell them from jobs that await a retry.
             idle = stats.ready_items + stats.reserved_items <= rejected
             self._idle_rejects = self._idle_rejects + 1 if idle else 0
             if stats.depth <= rejected or self._idle_rejects > _IDLE_REJECTS_MAX * rejected:

@@ -78,8 +78,9 @@ def main(
     if method == "fork":
         output.after_fork(shared)
     output.prevent_freezing(forked=method == "fork")
-    # Do not warn about files that the fork server opened with mode "w". They were truncated only
-    # once, and all workers share one file offset.
+    # The pool warns if each worker opens the same file with mode "w". Exempt the files that a
+    # worker inherits from the fork server. They were truncated only once, and all workers share one
+    # file offset, so no output is overwritten.
     preloaded = output.truncated_files() if method == "forkserver" else set()
     _configure_process(end)
     # multiprocessing has made the pool's start method this process's default. Restore the
@@ -205,8 +206,9 @@ def _run_jobs(
             stray_errors.collect_kept_tasks()
             report = _report(position, error)
             # If an earlier job left the database connection unusable, retry this job in a new
-            # worker without counting an attempt. That does not apply to a worker's first failure.
-            # Otherwise, a job that breaks its own connection would be retried forever.
+            # worker without counting an attempt. If no earlier job has failed in this worker, this
+            # job must have broken the connection itself. Count the attempt then, or the job would
+            # be retried forever.
             if has_failed and connections.was_unusable(error):
                 report = Report("broken_connection", position)
             has_failed = True

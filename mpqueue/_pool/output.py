@@ -159,7 +159,8 @@ class OpenFiles:
         self._files = inherited + output_files()
         self._new: Files = []
         self._stdout = getattr(sys.stdout, "buffer", None)
-        # The highest reference count that each binary file has had at the end of a job.
+        # The highest reference count that each binary file has had at the end of a job. A higher
+        # count suggests that a job has wrapped the file; see _add_new_wrappers().
         self._references: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         # The reference counts of `_stdout` and `_files` at the end of the previous job.
         self._last_counts: list[int] = []
@@ -176,10 +177,11 @@ class OpenFiles:
             self._watch_deletion(reference())
         for stream in (sys.__stdout__, sys.__stderr__):
             with contextlib.suppress(OSError, ValueError):  # The stream was closed or detached.
-                # Intercept write errors if the stream is a regular file or is unbuffered. A
-                # buffered pipe or device does not need this: the unwritten data stays in the
-                # buffer, so the next flush raises the error again. Also intercept the writes to a
-                # non-blocking stream, in order to wait while it is full.
+                # Replace the write() method of stdout and stderr in two cases. If the stream is a
+                # regular file or is unbuffered, a failed write may leave nothing for a later flush
+                # to detect, so the error must be flagged when it occurs. If the stream may be
+                # non-blocking, writes must wait while it is full. A buffered pipe needs neither:
+                # unwritten data stays in its buffer, so the next flush raises the error again.
                 unbuffered = type(getattr(stream, "buffer", None)) is io.FileIO
                 if _is_regular(stream) or unbuffered or _may_be_nonblocking(stream):
                     raw = _layers(stream)[-1]
@@ -333,10 +335,10 @@ class OpenFiles:
 
 
 def _write_standard_stream(raw: io.FileIO, unbuffered: bool, data: Any) -> int:
-    """Write to the file behind stdout or stderr, and let is_stream_error() recognize a failure.
+    """Write to the file behind stdout or stderr. Flag any error for is_stream_error().
 
-    A later flush cannot detect the failure, because an unbuffered or large write bypasses the
-    buffer and so leaves nothing to flush.
+    The flag is the only evidence that the stream is broken. An unbuffered or large write bypasses
+    the buffer, so a later flush has nothing to write and succeeds.
     """
     try:
         if not unbuffered and os.get_blocking(raw.fileno()):
@@ -540,9 +542,10 @@ def after_fork(shared: list[Any]) -> None:
     compressed files, archives and shelves refuse writes.
     """
     _freeze()
-    # The thread that ran the pool is now the main thread. Clear its daemon flag, which new threads
-    # would inherit. Also remove it from the list of executor threads, or Python 3.11 would make it
-    # join itself at exit.
+    # In the child, the thread that ran the pool has become the main thread. Clear its daemon flag,
+    # because new threads would inherit it. The thread may also have belonged to a
+    # ThreadPoolExecutor. Forget the executor threads, or Python 3.11 would make the thread join
+    # itself at exit.
     threading.current_thread()._daemonic = False  # type: ignore[attr-defined]
     if executors := sys.modules.get("concurrent.futures.thread"):
         executors._threads_queues.clear()
@@ -600,13 +603,13 @@ def _run_finalizers(needed: object) -> list[str]:
     seen: set[int] = set()
     _inner_first([needed, sys.stderr], seen)
     found = _find_instances(lambda kind: hasattr(kind, "__del__"))
-    # Objects in one reference cycle are finalized in the order of `found`. A GzipFile is in a cycle
-    # with its buffers and must be closed before them, so move buffers and other private objects to
-    # the end.
+    # The two sorts below decide the order where references do not. Within a reference cycle, the
+    # object that is earliest in `found` is finalized first. A GzipFile is in a cycle with its
+    # buffers and must be closed before them, so move buffers and other private objects to the end.
     found.sort(key=lambda each: type(each).__module__ == "_io" or type(each).__name__[:1] == "_")
-    # Objects that do not refer to each other are finalized in the reverse order of `found`. Move
-    # the application's objects to the very end so that they are finalized first, because they may
-    # use a file or connection through a global variable.
+    # Among objects that do not refer to each other, the one that is last in `found` is finalized
+    # first. Move the application's objects to the very end, because their finalizers may still use
+    # a file or connection through a global variable.
     found.sort(key=lambda each: not isinstance(each, _FILE) and _package(each) not in _STANDARD)
     own, ordered, failures = set(map(id, found)), _inner_first(found, seen), []
     for each in reversed(ordered):

@@ -7,8 +7,8 @@ job, whose timeout the supervisor can measure.
 
 Invariants:
     An item is acked only after its worker has finished the job without reporting a failure.
-    A delivery counts as an attempt only if its job is the only one in its batch, or is known to
-    have run.
+    A delivery counts as an attempt only in two cases: the job is known to have started, or it was
+    sent as a batch of one.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ RECALL_SECONDS = 0.06
 BATCH_BYTES = 1 << 20
 QUIT_SECONDS = 5.0  # The time that a worker gets to exit, even if less of the grace period is left.
 LINGER_POLL_SECONDS = 0.05
-# During startup, a worker that is killed before it is ready is replaced. The pool stops if that
-# happens this many times in a row to a worker and its replacements.
+# While the pool is starting, a worker that is killed before it is ready is replaced. The pool stops
+# if this many workers in a row are killed in that way in the same slot.
 KILLED_STARTS = 10
 # The seconds to wait after each consecutive failure to replace a worker. The last value repeats.
 START_DELAYS = (0, 1, 2, 4, 8, 16, 30)
@@ -151,9 +151,9 @@ class Scheduler(Supervisor):
             if items is None:
                 return True
             if items:
-                # If the batch has only one job, count its attempt now, in case the job kills the
-                # supervisor. A restarted supervisor begins with batches of one job, so such a job
-                # eventually runs out of attempts.
+                # If the batch has only one job, count its attempt before it starts. The job might
+                # kill the supervisor, which could then count nothing. A restarted supervisor begins
+                # with batches of one job, so such a job eventually runs out of attempts.
                 if len(items) == 1:
                     self.deliveries.begin(items)
                 idle.pop().send(items, ordered)
@@ -250,8 +250,9 @@ class Scheduler(Supervisor):
 
     def _ack(self, worker: Worker, end: int) -> None:
         if items := worker.take(end):
-            # Submit the output of each retry separately, so that the job can be identified if the
-            # reader of stdout rejects its output again.
+            # A job may be running again because the program that reads stdout rejected its output.
+            # If any job is a retry, pass on each job's output separately, so that another rejection
+            # can be traced to one job.
             retried = self.output.captures and any(item.attempts > 1 for item in items)
             for part in [[item] for item in items] if retried else [items]:
                 self.deliveries.ack(part, worker.outputs(len(part)))
@@ -383,7 +384,10 @@ class Scheduler(Supervisor):
             self.monitor.report(text, details if slot.failures == 1 else "")
 
     def _usable_slots(self) -> int:
-        """Return the pool's size, minus the workers that still fail to start after START_DELAYS."""
+        """Return how many workers the pool can be expected to have.
+
+        A slot is not counted if its worker still fails to start after every delay in START_DELAYS.
+        """
         return sum(slot.failures <= len(START_DELAYS) for slot in self._slots)
 
     def _queue_is_gone(self) -> bool:
@@ -510,10 +514,10 @@ def _lost_output(worker: Worker, code: int, cause: str, killed: str) -> str:
     """
     reported = worker.exit_failure is not None
     if worker.quitting:
-        # If the worker has reported the end of its cleanup, only death by a signal counts as a
-        # failure. A signal can still lose output then, because C libraries flush their buffers
-        # after that report. A positive status is ignored, because reap() returns 1 if the real
-        # status is unknown.
+        # A worker reports when it has finished its cleanup. Without that report, any nonzero status
+        # is a failure. After the report, death by a signal is still a failure, because C libraries
+        # flush their buffers later. A positive status is then ignored, because reap() also returns
+        # 1 if the real status is unknown.
         died = code < 0 if reported else code != 0
         ending = killed or (f"it died while it was exiting ({cause})" if died else "")
         return "; ".join(filter(None, (worker.exit_failure, ending)))

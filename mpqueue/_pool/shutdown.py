@@ -48,9 +48,10 @@ class Shutdown:
                 for number in (*self._wake_on, *not_ignored(*TERMINATING)):
                     in_child = signal.getsignal(number)
                     stack.callback(fork_signals.install(number, self._handle, in_child))
-                # Set the wakeup descriptor after installing the handlers, so that it is restored
-                # before they are removed. The application's handlers may raise, which could
-                # interrupt the cleanup and leave the wakeup descriptor set to a closed socket.
+                # Set the wakeup descriptor last, so that the cleanup restores it first, before the
+                # application's signal handlers are reinstalled. Those handlers may raise, which
+                # could interrupt the cleanup and leave the wakeup descriptor set to a closed
+                # socket.
                 previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
                 stack.callback(signal.set_wakeup_fd, previous)
             yield
@@ -66,10 +67,12 @@ class Shutdown:
     def caused(self, code: int) -> bool:
         """Return whether a process with the exit status `code` died from the shutdown signal.
 
-        By default, systemd signals every process of a service. The job is then not at fault.
+        By default, systemd signals every process of a service, including the job's. Such a job is
+        not at fault, so its attempt is not counted.
 
-        Any other failure must count as an attempt. Otherwise, a job that causes the shutdown, or
-        that outlasts each run of `timeout 60 mpqueue exec`, would block the queue forever.
+        Any other failure during a shutdown must count as an attempt. Otherwise, a job that causes
+        the shutdown itself would be retried forever and block the queue. So would a job that needs
+        more than 60 seconds under `timeout 60 mpqueue exec`.
         """
         return self.signal != 0 and code in (-self.signal, 128 + self.signal)
 

@@ -93,10 +93,10 @@ def allow_cancellation(task: Any, coroutine: object) -> None:
     def on_done(task: Any) -> None:
         if not task.cancelled():
             return
-        # Search the task's local variables for more unstarted coroutines, using the traceback of
-        # its CancelledError. The task gives out that exception only once, so find it without
-        # calling task.result(). If another task has already received the exception, only the
-        # coroutines that were passed as arguments are renamed.
+        # `held` has the coroutines that were passed as arguments. Add those in the task's local
+        # variables, which the traceback of its CancelledError leads to. Find that exception through
+        # the garbage collector, because task.result() would give it out and so take it away from
+        # the application. If another task has already received the exception, nothing is added.
         for error in gc.get_referents(task):
             if issubclass(type(error), BaseException):
                 for frame, _ in traceback.walk_tb(error.__traceback__):
@@ -151,9 +151,9 @@ def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
     count = len(errors)
     loop.default_exception_handler(context)
     del errors[count:]  # Remove any entry that _on_log_record() added during the logging.
-    # Ignore an error that comes from a task or from a job's executor call. If the error belonged to
-    # the running job, completion.finish() would have retrieved it, and asyncio would not be
-    # reporting it here.
+    # Do not fail the running job for an error of a task or of a tracked executor call.
+    # completion.finish() retrieves the errors of the running job's own tasks and calls, so any such
+    # error that asyncio reports here comes from an earlier job or from a background task.
     future = context.get("future")
     if not (hasattr(future, "get_coro") or hasattr(future, "_mpqueue_tracked")):
         _collect(context.get("message"), context.get("exception"))

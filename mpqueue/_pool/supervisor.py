@@ -179,8 +179,9 @@ class Supervisor(ABC):
             wake_at = self.monitor.update(self.summary)
             exhausted = not (self.stopping or self.output.full) and self.dispatch()
             if self.deliveries.left_in_place:
-                # Poll to notice if the queue is sealed. The dead letters that failed again stay in
-                # flight, and sealing does not wake a consumer that has items in flight.
+                # The supervisor is consuming a dead-letter queue, and items that failed again stay
+                # in flight. Sealing the queue does not wake a consumer that has items in flight, so
+                # check for a seal periodically.
                 wake_at = min(wake_at, now + _STALL_POLL_S)
         if not self._renice_children():
             wake_at = min(wake_at, now + linux.RENICE_INTERVAL_S)
@@ -228,8 +229,8 @@ class Supervisor(ABC):
         start soon, and no finished job is still waiting for its ack.
         """
         if self.stopping and self.policy.grace is not None:
-            # Let the puts keep waiting. When the grace period ends, the jobs are stopped without
-            # using up an attempt. A job whose put raised Full now would use one up.
+            # During a shutdown, let the puts keep waiting. Raising Full would cost the job an
+            # attempt, whereas stopping it at the end of the grace period costs none.
             return False
         # If stats() fails, ignore the error. The job's own put will report it.
         with contextlib.suppress(MpqueueError):

@@ -141,12 +141,14 @@ class Worker(Child):
         """The monotonic time at which to kill a process that has been told to quit."""
         self.tasks_left = tasks
         self.free_retry = tasks > 1
-        """Whether the next job that leaves an asyncio task running is retried without penalty.
+        """Whether this worker can still grant one retry that does not count toward `max_attempts`.
 
-        That retry does not count toward `max_attempts`. The task may belong to a network client
-        that the handler creates on first use. The retry then reuses the client, starts no new task,
-        and succeeds. The flag is false if workers are replaced after every job, because each retry
-        would then create a new client, and the job would be retried forever.
+        The retry goes to the first job that fails only because it left an asyncio task running.
+        That task may belong to a network client that the handler creates on first use. The retry
+        then reuses the client, starts no new task, and succeeds.
+
+        No such retry is granted if workers are replaced after every job. Each retry would create a
+        new client, so the job would be retried forever.
         """
         self.items = []
         """The items of the current batch that are not settled yet, in order."""

@@ -1,9 +1,10 @@
 """Detect a deadlock in which a command run by `mpqueue exec` puts into its own, full queue.
 
-Commands inherit no descriptors from `exec`, so they send a datagram to an abstract Unix socket. An
-environment variable holds the job's address, of the form "QUEUE_UUID.RUN:JOB", where the part
-before the colon is the socket's name. Any local user can see that name, but cannot guess the random
-JOB.
+When a command's put is waiting for space, the command notifies `mpqueue exec`. It inherits no
+descriptor for that purpose, so it sends a datagram to an abstract Unix socket. The variable
+MPQUEUE_EXEC_JOB holds the job's address, in the form "QUEUE_UUID.RUN:JOB", and the part before the
+colon is the socket's name. Any local user can see that name, but cannot pose as a job, because JOB
+is random.
 """
 
 from __future__ import annotations

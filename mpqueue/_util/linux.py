@@ -52,7 +52,10 @@ def process(pid: int) -> Process | None:
 
 
 def pid_was_reused(pid: int, start_time: int) -> bool:
-    """Return whether the process `pid` has another start time. A `start_time` of 0 matches any."""
+    """Return whether `pid` now belongs to a process other than the one started at `start_time`.
+
+    The result is False if `start_time` is 0, which means that it is unknown.
+    """
     return bool(start_time and (now := process(pid)) and now.start_time != start_time)
 
 
@@ -92,8 +95,9 @@ def session_members(sessions: Set[int]) -> Iterator[tuple[int, int, int]]:
 def signal_session(session: int, number: int) -> None:
     """Send a signal once to each process group in a session, even if its leader has exited."""
     groups, signaled = {session}, set[int]()
-    # Search again after each round, because a process may have just started another group. A
-    # process that survives the signal can do so indefinitely, so limit the rounds.
+    # For SIGKILL, search again after each round, because a process may have just started another
+    # group. Other signals get one round, because a process that survives them could keep starting
+    # groups.
     for _ in range(100 if number == signal.SIGKILL else 1):
         groups.update(group for _, group, _ in session_members({session}))
         if groups == signaled:
@@ -187,7 +191,7 @@ def filesystem(path: Path) -> str:
 
 
 def inode_generation(descriptor: int) -> int:
-    """Return the number that distinguishes files with the same inode number, or 0 if unknown."""
+    """Return a file's generation number, which changes if its inode is reused, or 0 if unknown."""
     fs_ioc_getversion = 0x80007601 | struct.calcsize("l") << 16
     try:
         return int(struct.unpack_from("I", fcntl.ioctl(descriptor, fs_ioc_getversion, bytes(8)))[0])

@@ -32,7 +32,8 @@ def not_ignored(*numbers: int) -> list[int]:
 
 def call_uninterrupted(function: Callable[[], bool]) -> bool:
     """Call `function` with SIGINT and SIGTERM blocked in this thread, and return its result."""
-    # Read the mask separately, because a signal handler can raise from the call that changes it.
+    # Save the mask in a separate call. The call that blocks the signals can run a pending signal
+    # handler, and if that handler raised, the old mask would be lost.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM))

@@ -278,7 +278,8 @@ class AsyncConsumer(Generic[T]):
 
     def _dispatch(self, limit: int = RESERVES_PER_ITERATION) -> None:
         """Reserve items for the waiting tasks. The loop calls this when the fd is readable."""
-        # A forked child must not modify the selector, which it shares with its parent.
+        # A forked child shares the event loop's selector (its epoll descriptor) with the parent.
+        # Removing the reader in the child would stop the parent from receiving items.
         if self._threads.forked():
             return
         if not self._waiters:
@@ -374,9 +375,9 @@ class AsyncConsumer(Generic[T]):
         else:
             self.consumer.ack_many(items)
 
-    # The next three methods flag the item as rejected, which stops `with item:` from acking it.
-    # They are not `async def`, so that the flag is set even if the task is canceled before the
-    # coroutine starts.
+    # nack(), requeue() and dead_letter() flag the item as rejected, which stops `with item:` from
+    # acking it. They are not `async def`, so that the flag is set even if the task is canceled
+    # before the coroutine starts.
 
     def nack(
         self, item: Item[T], delay: float | None = None, *, reason: str | None = None

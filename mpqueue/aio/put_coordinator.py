@@ -70,9 +70,8 @@ class PutCoordinator:
         # take quadratic time.
         self._unreviewed: OrderedDict[Turn, None] = OrderedDict()
         self._overtaking: Turn | None = None  # The put that is trying to overtake the first one.
-        # The smallest put that has failed to write. It is reset to the first put in line whenever
-        # that put fails. _review() skips puts that are at least as large, because they would not
-        # fit either.
+        # The smallest put that has found no space since the first put in line last tried. _review()
+        # skips puts that are at least as large, because they would not fit either.
         self._smallest: Turn | None = None
         self._stalled = False  # Whether the first put has failed more than once.
         self._review_scheduled = False
@@ -125,7 +124,7 @@ class PutCoordinator:
                 self.first.ready.set_result(None)
 
     async def wait_for_writes(self) -> None:
-        """Wait until the puts that are now in line have written, or one of them is blocked."""
+        """Wait until the puts now in line have written, or one must wait for space or a lock."""
         # Join the line like a put that has a timeout of 0 and is too large to overtake another.
         turn = Turn(self.loop.time(), items=sys.maxsize, size=sys.maxsize, keyed=False, caller=0)
         self.join(turn)
@@ -188,9 +187,9 @@ class PutCoordinator:
     def _is_next_of_its_task(self, turn: Turn) -> bool:
         """Return whether no earlier put of the same task is waiting.
 
-        The rule is relaxed for a put inside `with item:`, where `item` belongs to this queue. That
-        put waits only for earlier puts from the same block. A put from outside the block may need
-        the space that acking `item` will free, so waiting for it would deadlock.
+        A put inside `with item:`, where `item` belongs to this queue, considers only the earlier
+        puts from the same block. Waiting for the task's other puts could deadlock, because they may
+        need the space that acking `item` will free.
         """
         own = self._by_caller[turn.caller]
         if (oldest := next(iter(own))).block == turn.block:
@@ -206,8 +205,9 @@ class PutCoordinator:
     def _refuse_deadlock(self) -> None:
         """Fail the puts inside `with item:` blocks if every running block is waiting for space.
 
-        No block can then free space by acking its item. Only puts without a timeout count. They
-        fail once this state has lasted DEADLOCK_SECONDS with no item entering or leaving the queue.
+        No block can then reach its ack, so no space will be freed. A block whose put has a timeout
+        does not count as waiting, because that put will end by itself. The puts fail once this
+        state has lasted DEADLOCK_SECONDS with no item entering or leaving the queue.
         """
         queue, handle, now = self._queue, self._consuming_handle(), self.loop.time()
         running, consumer = handle._running_blocks(), handle._own_consumer()

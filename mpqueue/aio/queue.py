@@ -263,10 +263,12 @@ class AsyncQueue(Generic[T]):
         return await self._claim_in_order(turn, put)
 
     def _check_keys(self, keys: list[bytes | str | None]) -> None:
-        """Refuse a retry with `key=item.key` before the put waits or moves to another thread.
+        """Raise if a put reuses the deduplication key of the item being processed.
 
-        The check compares each key with the `item.key` that the current thread read most recently,
-        so it must run before another task can read a different key.
+        Such a put is meant as a retry, but would be discarded as a duplicate. The check compares
+        each key with the `item.key` that the current thread read most recently. It must therefore
+        run before the put waits or moves to another thread, when another task could read a
+        different key.
         """
         for key in keys:
             if isinstance(key, bytes):  # Skip a str, which cannot have come from `Item.key`.
@@ -315,8 +317,9 @@ class AsyncQueue(Generic[T]):
                     if next_wait(turn.deadline) == 0:
                         if not yields:
                             raise
-                        # The timeout has expired. The earlier tries may have left free space to a
-                        # larger waiting put, so try once more and allow this put to use that space.
+                        # The timeout has expired. The earlier tries did not use any free space that
+                        # was set aside for a larger waiting put. Before giving up, try once more
+                        # and allow this put to use that space.
                         attempt = functools.partial(_native.repeat_put, claim, False)
                         wait, yields = 0.0, False
                         continue

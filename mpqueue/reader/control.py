@@ -127,7 +127,9 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
 
 
 def read_tail(directory: Path) -> tuple[int, int, int]:
-    """Return the tail position, the lifetime number of items put and the oldest live generation.
+    """Return where the queue ends, how many items were ever put, and the oldest segment in use.
+
+    The first value is a position (see `layout.position()`), and the third is a generation.
 
     Raises:
         ValueError: The tail record is corrupt.
@@ -214,9 +216,9 @@ def _files_changed(directory: Path, descriptor: int, recorded: int) -> bool:
     if not recorded or not changed or recorded == stamp:
         return False
     with descriptors.closing(open_file(directory / "meta")) as meta:
-        # Check for a live member. Each member locks one byte after BYTE_MEMBERS. A recovery locks
-        # the whole range, including the byte at BYTE_MEMBERS itself, and must not be mistaken for a
-        # member.
+        # Check whether a process has the queue open. Each open handle locks one byte above the
+        # offset BYTE_MEMBERS. A recovery also locks those bytes, but it can be told apart because
+        # it locks the byte at BYTE_MEMBERS too.
         first = layout.BYTE_MEMBERS
         if linux.is_locked(meta, first, 0) and not linux.is_locked(meta, first):
             return False

@@ -46,9 +46,9 @@ def due_times(
         sizes = words[at + 2].astype(numpy.int64)
         body = at * 8 + layout.FRAME_HEADER + (sizes >> 32 & 0xFFFF)
         ends = numpy.maximum.accumulate((body + (sizes & 0xFFFFFFFF) + 31) & ~31)
-        # Leave a frame for the next chunk if this chunk ends inside its metadata. Also ignore a
-        # header that lies inside an earlier frame. Such headers remain when discarded frames are
-        # turned into padding.
+        # If this chunk ends inside a frame's metadata, leave that frame for the next chunk. Also
+        # ignore a header that lies inside an earlier frame. When one padding frame replaces several
+        # discarded frames, their old headers remain inside it and still pass their checksums.
         usable = numpy.logical_and.accumulate(body <= len(data))
         usable[1:] &= at[1:] * 8 >= ends[:-1]
         if not usable.any():
@@ -93,7 +93,8 @@ def _payloads(states: Array, code: int) -> Array:
 def _is_unresolved(acks: Acks, states: Array, seqs: Array, flags: Array) -> Array:
     """Return a boolean array that is true for each frame that holds an unresolved item.
 
-    A frame that its producer has not finished writing is included, unless the put has a delay.
+    A frame that its producer is still writing counts as unresolved. If that put has a delay, the
+    frame is left out, because its due time may not have been written yet.
     """
     low = states.astype(numpy.uint8)
     marks, codes = _MARKS[low], _CODES[low]

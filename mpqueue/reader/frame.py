@@ -35,7 +35,8 @@ class Frame(NamedTuple):
     - LOST: items whose frames cannot be found.
     - LOST_HELD: unresolved items below the ack window whose frames cannot be found. Their sequence
       numbers are unknown, so `seq` is -1.
-    - TORN: corrupt or missing items not known to be flushed, and the rest of their batch.
+    - TORN: items that a power cut may have left corrupt or missing because they were not known to
+      be flushed, and the other items of the same batch.
     - SKIPPED: items that the scan did not check, because of `Scan.skip_below`. If they are held
       items, `seq` is -1.
     """
@@ -74,10 +75,13 @@ class Frame(NamedTuple):
     def still_unresolved(self, source: Source, after: Acks) -> int:
         """Count the unreadable items in this range that are still unresolved after the scan.
 
-        `source` is the queue's state before the scan, and `after` has the acks after it. The acks
-        show how many held items were resolved during the scan, but not which ones. For a range of
-        missing held items, that whole number is subtracted, so the result can be too low. For
-        example, if 3 held items are missing and any 2 were resolved, the result is 1.
+        A running consumer may have resolved some of the items during the scan. `source` is the
+        queue's state before the scan, and `after` has the acks after it.
+
+        For held items (unresolved items below the ack window), the acks show only how many were
+        resolved, and not which ones. All of those are assumed to be in this range, so the result
+        can be too low. For example, if 3 held items are missing and any 2 held items were resolved,
+        the result is 1.
         """
         before = source.acks
         if self.kind in (ITEM, CORRUPT) and self.seq < after.window_start:

@@ -120,7 +120,7 @@ class Counts(NamedTuple):
 
 @dataclass
 class UnfinishedPuts:
-    """A scan's time limit for puts that are in progress, and its record of skipping them."""
+    """How long a scan waits for puts that are in progress, and the first one that it skipped."""
 
     timeout: float = 0.0  # How many seconds the scan waits for such puts to finish.
     first_seq: int = layout.SEQ_MAX  # The lowest seq that the scan skipped, or SEQ_MAX if none.
@@ -288,8 +288,9 @@ class Inspection:
         scan = self.scan(resolved=not unacked_only)
         for record in self._records(scan, from_seq or 0, unacked_only, puts):
             if record.state == "ready":
-                # If the queue awaits recovery, the scan does not know where the queue ended. It
-                # can then meet an item twice if a consumer starts and moves it to the end.
+                # If the queue awaits recovery, the scan does not know where the queue ends. A
+                # consumer that starts during the scan may move an item to the end, where the scan
+                # would find it again. Skip such a copy, which belongs to a later epoch.
                 if record.epoch > self.meta.epoch and not self.trusted:
                     earlier = earlier or set(seen)
                     if hash(record.id) in earlier:
@@ -308,11 +309,13 @@ class Inspection:
     def _later_items(
         self, from_seq: int, seen: array[int], puts: UnfinishedPuts
     ) -> Iterator[QueueRecord]:
-        """Yield the items that were moved during the scan, and the new items that precede them.
+        """Yield the items that were moved to the end of the queue during the scan.
 
-        A caller that resumes after a moved item would otherwise miss those new items. They are read
-        after the search for moved items, because a search that waited for a slow caller would never
-        catch up with the consumer.
+        Items that were put during the scan are yielded too if they precede a moved item. Otherwise,
+        a caller that later resumes after the moved item would never see them.
+
+        The moved items are collected in a buffer before any is yielded. If the search for them had
+        to wait for a slow caller, it would never catch up with the consumer.
         """
         known: set[int] = set()
         control = self.source.control
@@ -345,9 +348,11 @@ class Inspection:
         before, generation = self, 0
         for number in range(_MOVE_PASSES):
             with Inspection(self.path) as later:
-                # Stop if the previous pass cannot have missed an item. A miss requires that an item
-                # was moved to the tail and its old segment was reclaimed. That pass began at
-                # segment `generation`, which is not reclaimed until the window start has passed it.
+                # A pass misses an item only if the consumer moves the item to the end of the queue
+                # and then deletes its old segment before the pass reads it. Stop if no item was
+                # moved, or if none of the segments of the previous pass can have been deleted. That
+                # pass began at segment `generation`, which stays until the ack window has moved
+                # beyond it.
                 if (
                     later.counters.get("moved_items", 0) == before.counters.get("moved_items", 0)
                     or layout.position_parts(later.acks.window_position)[0] <= generation
@@ -455,7 +460,8 @@ class Inspection:
             return stored
         inherited = extension.integer(entries, layout.EXT_ATTEMPTS)
         if not self.trusted and mark.decode(frame.state) is None:
-            # The count in a format 1 cursor omits the attempts made before the item was moved.
+            # `stored` comes from the cursor file, which has attempt counts only in format version
+            # 1. Those counts omit the attempts that were made before the item was moved.
             return stored + inherited
         return stored or inherited
 

@@ -2,12 +2,11 @@
 
 A scan that finds less data reports the difference as missing. There are two cases:
 
-The control file may date from this boot, and be unusable only because the directory was copied or
-one record is corrupt. No power cut has occurred, so every unresolved item for which a put allocated
-space must exist.
-
-If the file dates from an earlier boot, a power cut may have destroyed unflushed items, so only the
-flushed items must exist.
+- The control file dates from this boot, and is unusable only because the directory was copied or
+  one record is corrupt. No power cut has occurred, so every unresolved item must exist, even if it
+  was not flushed.
+- The control file dates from an earlier boot. A power cut may have destroyed unflushed items, so
+  only the flushed items must exist.
 """
 
 from __future__ import annotations
@@ -40,12 +39,12 @@ class LossBounds(NamedTuple):
     skipped: range = range(0)
 
     def items_from(self, seq: int, window: int) -> int:
-        """Count the accepted items from `seq` on, as mpq_loss_bounds_items_from() does.
+        """Count the items that were put with a sequence number of `seq` or higher.
 
-        The count is derived from sequence numbers. Every rebuild skips some numbers, but only those
-        of the last rebuild are known. If the range between `seq` and that rebuild is longer than
-        `window`, it may include numbers that an older rebuild skipped. Its number of items is then
-        unknown, and is counted as 1.
+        Every rebuild of the control file skips many sequence numbers, which must not be counted.
+        Only the range that the last rebuild skipped is known. If more than `window` numbers lie
+        between `seq` and that range, an older rebuild may have skipped some of them. They are then
+        counted as just one item. mpq_loss_bounds_items_from() applies the same rule.
         """
         seq = max(seq, self.seqs.start)
         earlier = max(0, min(self.skipped.start, self.seqs.stop) - seq)

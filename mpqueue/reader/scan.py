@@ -79,8 +79,9 @@ class Scan:
         self._deep = deep
         self._skip_below = 0
         self.put_deadline = 0.0  # The monotonic time until which to wait for puts in progress.
-        # How many sequence numbers in the lost ranges never belonged to an item, and must still be
-        # removed by _shorten(). None means that they have not been counted yet.
+        # A range of lost items can include sequence numbers that a rebuild skipped, which never
+        # belonged to an item. This is how many of those _shorten() has yet to remove, or None until
+        # they have been counted.
         self._unissued: int | None = None
         self._current: SegmentScan | None = None
         self.segments: list[SegmentFile] = []  # The segments scanned so far, already closed.
@@ -303,7 +304,8 @@ class Scan:
             last_seq = -1 if resolved else expected - 1
             scan = self._scan(segment, last_seq, window_at, segment.size)
             scan.epoch = self._epoch_of(segment)
-            # A segment that was never flushed is from the epoch that the crash ended.
+            # If a power cut destroyed the segment's roll record, the segment was started just
+            # before the power cut, so it belongs to the latest epoch.
             if roll is None and source.torn(layout.position(generation, layout.SEGMENT_FIRST)):
                 scan.epoch = epoch = source.meta.epoch
             frames = iter(scan)
@@ -415,18 +417,18 @@ class Scan:
             if cursor is not None:
                 self.next_seq = max(expected, cursor.next_seq)
                 accepted = max(cursor.durable_items, accepted)
-                # A backup's last segment is generation_high_water - 1. If that file is missing or
-                # invalid, count every claimed item as accepted, because a backup has no unflushed
-                # items.
+                # Unflushed items are normally not required, because a power cut may have destroyed
+                # them. A backup has no unflushed items, however. If its last segment, whose
+                # generation is `last`, is missing or invalid, require every item that was put.
                 last = source.meta.generation_high_water - 1
                 if source.meta.is_unopened_backup and not self._is_intact(last):
                     accepted = max(cursor.claimed_items, accepted)
                 resolved = cursor.totals["resolved_items"]
             missing = accepted - resolved - pending if resolved >= 0 else 0
             if cursor is None and resolved >= 0:
-                # If the cursor is lost, an acked item can be counted in both `pending` and
-                # `resolved`, which makes `missing` too low. Compute a second estimate from the
-                # sequence numbers.
+                # Without the cursor file, the scan cannot tell which items were acked. An acked
+                # item may then be subtracted twice above, as pending and as resolved, which makes
+                # `missing` too low. Compute a second estimate from the sequence numbers.
                 window = source.meta.window_items
                 missing = max(missing, source.loss_bounds.items_from(expected, window))
             if missing <= 0 and (self._all_segments_missing() or self._newest_segment_missing()):
@@ -439,8 +441,8 @@ class Scan:
     def _newest_segment_missing(self) -> bool:
         """Return whether the log continues in a segment that is missing or invalid.
 
-        The result is false if the old control file still has its item totals, because the caller
-        then computes the loss from those. The rules are those of newest_segment_missing() in
+        If the outdated control file still has valid item totals, the caller computes the loss from
+        those instead, and the result is False. This method mirrors newest_segment_missing() in
         count_end.c.
         """
         source = self._source
@@ -466,9 +468,10 @@ class Scan:
         return any(each.generation == generation and each.intact for each in self.segments)
 
     def _all_segments_missing(self) -> bool:
-        """Return whether all segments are gone, including one created after the last cursor write.
+        """Return whether no segment is left, although the queue may have had unacked items.
 
-        The number of items in that newer segment is unknown, so the caller reports one lost item.
+        The file `meta` shows whether a segment was created after the last write of the cursor file.
+        If so, it is unknown how many items that segment had, so the caller reports one lost item.
         """
         used = self._source.meta.generation_high_water - layout.GENERATION_BLOCK
         position = max(self._source.durable_position(), self._window_position)

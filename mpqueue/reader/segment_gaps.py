@@ -7,9 +7,10 @@ cut) or lost:
 - If their file exists, they are torn if they start at or above the durable watermark (the position
   up to which data is known to be flushed), and lost otherwise.
 - If their file is missing, they are normally lost, because a power cut does not remove a segment.
-- There is one exception. A rebuild that finds no items places the window start in a generation that
-  has no file. Any items that seem to be missing from that generation were really at the start of
-  the next segment. They are torn if that segment starts at or above the durable watermark.
+- A file can also be missing because it never existed. If a rebuild of the control file finds no
+  items, it starts the ack window in a generation N that has no file. Items that seem to be missing
+  from N were really at the start of segment N + 1. They are torn if that segment starts at or above
+  the durable watermark.
 """
 
 from __future__ import annotations
@@ -115,7 +116,9 @@ def missing_before(
 def _first_torn_seq(source: Source, segment: ScannedSegment, expected: int) -> int:
     """Return the sequence number at which the missing items of a segment start.
 
-    If the roll record is torn, use the cursor to exclude the numbers that the last rebuild skipped.
+    That is normally `expected`. However, the last rebuild may have skipped sequence numbers just
+    before this segment, which the segment's roll record would show. If a power cut destroyed that
+    record, use the cursor file to exclude those numbers.
     """
     cursor = source.cursor
     if cursor is None or not _has_torn_roll(source, segment):

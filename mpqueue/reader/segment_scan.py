@@ -88,8 +88,8 @@ class SegmentScan:
         self.epoch = 0
         self.end = layout.SEGMENT_FIRST
         self.first_gap = 0  # The number of unreadable bytes before the first frame.
-        # The sequence number of the first frame that shows the segment to be in use, such as a
-        # valid item or a gap. It is -1 until the scan finds such a frame.
+        # The sequence number of the first frame that proves that producers have written to this
+        # segment, such as an intact item or a gap. It is -1 until the scan finds such a frame.
         self.first_valid_seq = -1
         self.tail = self._start  # The end offset of the last frame at or after the window start.
         self.padded = False  # Whether a valid padding frame (FLAG_PAD) starts at `tail`.
@@ -97,7 +97,8 @@ class SegmentScan:
     def _unflushed_from(self) -> int:
         """Return the offset from which bodies may be unflushed and must always be verified.
 
-        If no body in the segment can be affected by a power cut, return the end offset of the scan.
+        If a power cut cannot have damaged any body in this segment, return the offset at which the
+        scan ends, so that no body has to be verified.
         """
         generation, offset = layout.position_parts(self._source.durable_position())
         if not self._recovering or self._segment.generation < generation:

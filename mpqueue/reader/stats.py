@@ -127,7 +127,7 @@ def read_floor(view: Inspection) -> int:
 
 
 def _skip_unused(control: Control | None, seq: int) -> int:
-    """Return `seq`, or the first sequence number of this epoch if recovery skipped `seq`."""
+    """Return `seq`, or the next assigned number if `seq` is in the range that recovery skipped."""
     if control is None or seq < control.values["epoch_previous_seq"]:
         return seq
     return max(seq, int(control.values["epoch_first_seq"]))
@@ -169,7 +169,8 @@ def _free_in_segments(control: Control, average: int) -> int:
     limit = min(values["max_segments"] + values["extra_segments"], layout.RING // 2)
     unused: int = limit - 1 - (tail + 1 - oldest) - values["held_segments"]
     if unused < 0 and values["spare_generation"] >= tail:
-        # The tail is in a spare segment, which only the consumer may fill.
+        # The queue ends in an extra segment beyond the producers' limit. Only the consumer may fill
+        # that segment, with the items that it moves to the end of the queue.
         return 0
     free = 0
     if offset >= layout.SEGMENT_FIRST:
@@ -177,7 +178,8 @@ def _free_in_segments(control: Control, average: int) -> int:
             free = max(0, (size & ~_CORRUPT) - offset)
     if unused <= 0:
         return free
-    # Resolved segments count as free, because the consumer reclaims them before they are needed.
+    # Count the segments whose items are all resolved as free. The consumer deletes or reuses them
+    # before producers need the space.
     unused += max(0, layout.position_parts(control.consumer["window_position"])[0] - oldest)
     unused = min(unused, values["max_segments"] - 1)
     per_segment: int = max(values["segment_size"] - layout.SEGMENT_FIRST, average)

@@ -110,9 +110,9 @@ def _dead_letters(path: Path, deep: bool, sample: bool) -> tuple[list[Finding], 
     except MpqueueError as error:
         return [Finding("error", "dead/meta", -1, -1, str(error))], 0
     findings = list(report.findings)
-    # Do not report a missing cursor file if there are no segments either. A full disk can interrupt
-    # the creation of the dead-letter queue, and the creation is completed when the next dead letter
-    # is stored.
+    # A full disk can interrupt the creation of the dead-letter queue, which then has neither a
+    # cursor file nor segments. Do not report the missing cursor in that case, because the creation
+    # is completed when the next dead letter is stored.
     if not (path / "cursor").exists() and not any(path.glob("segment-*")):
         findings = [finding for finding in findings if finding.file != "cursor"]
     return [finding._replace(file=f"dead/{finding.file}") for finding in findings], skipped
@@ -299,8 +299,8 @@ def _check_files(inspection: Inspection) -> Iterator[Finding]:
         if not (inspection.path / "control").exists():
             text = "does not exist yet, which is normal for a backup; the next open creates it"
         yield Finding("note", "control", -1, -1, text)
-    # Report a backup that has neither a cursor file nor segments. Any other queue may lack them
-    # merely because its creation was interrupted.
+    # A backup that has neither a cursor file nor segments was copied incompletely. Do not report
+    # this for other queues, which lack those files if their creation was interrupted.
     if meta.previous_uuids and not (
         (inspection.path / "cursor").exists() or list_segments(inspection.path)
     ):
