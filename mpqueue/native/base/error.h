@@ -17,9 +17,9 @@ mpq_status mpq_fail_errno(struct mpq_error *error, const char *format, ...)
 /* Reports a failed memory allocation for the queue at `path`, and returns MPQ_MEMORY. */
 mpq_status mpq_fail_alloc(struct mpq_error *error, const char *path);
 
-/* Classifies the errno of a failure to open or read a file. Returns false if it shows that the file
- * is missing, inaccessible or not a regular file. Returns true for any other value, such as EMFILE
- * or EIO, because the file itself may then be intact. */
+/* Examines the errno of a failure to open or read a file. Returns true if the file itself may still
+ * be intact, as with EMFILE or EIO. Returns false if the errno shows that the file is missing,
+ * inaccessible or not a regular file. */
 bool mpq_errno_is_inconclusive(int code);
 
 /* Like mpq_errno_is_inconclusive(), for the error from a failed attempt to map a segment. */

@@ -59,12 +59,13 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
     if (!inside_queue || fstatat(dirfd, "meta", &model, AT_SYMLINK_NOFOLLOW) != 0) {
         if (fstat(dirfd, &model) != 0)
             return;
-        /* Copy the directory's group only if the members of that group probably use the queue. Two
-         * kinds of directory suggest that they do not:
-         * - A world-writable directory, such as /tmp.
-         * - A parent directory of the queue that its group cannot write to.
+        /* There is no meta file to copy from, so use the directory's owner and group, but only if
+         * that group probably shares the queue. Assume that it does not in two cases:
+         * - The directory is world-writable, like /tmp.
+         * - The directory is the queue's parent, and the group cannot write to it.
          *
-         * However, root always copies the owner and group of another user's directory. */
+         * If root creates the file in another user's directory, copy the owner and group even in
+         * those cases. */
         const bool shared =
             (model.st_mode & S_IWOTH) == 0 && (inside_queue || (model.st_mode & S_IWGRP) != 0);
         if (!shared && !(root && model.st_uid != 0))
@@ -153,7 +154,8 @@ static int sys_unlink(MPQ_UNUSED mpq_io *io, int dirfd, const char *name)
 {
     const int rc = unlinkat(dirfd, name, 0);
     if (rc != 0 && errno == EISDIR && mpq_name_kind(name) == MPQ_NAME_NEW_META)
-        return unlinkat(dirfd, name, AT_REMOVEDIR); /* left by a process killed in sys_mkdir() */
+        /* A process that was killed in sys_mkdir() has left its temporary directory behind. */
+        return unlinkat(dirfd, name, AT_REMOVEDIR);
     return rc;
 }
 

@@ -52,8 +52,8 @@ struct mpq_io {
     int (*allocate)(mpq_io *io, int fd, uint64_t bytes); /* reserves disk blocks */
     ssize_t (*pread)(mpq_io *io, int fd, void *data, size_t bytes, uint64_t offset);
     ssize_t (*pwrite)(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset);
-    /* Returns the offset, at least `from`, after which the file contains only holes. Returns
-     * UINT64_MAX if the filesystem cannot tell. */
+    /* Returns the offset at which the file's data ends and only holes (unwritten ranges) follow.
+     * The result is at least `from`, and is UINT64_MAX if the filesystem cannot tell. */
     uint64_t (*data_end)(mpq_io *io, int fd, uint64_t from);
     /* Starts writing a range of the file to disk, and does not wait. This is only a hint, like the
      * kernel's own background writeback. A later sync reports any error. */

@@ -27,10 +27,10 @@
 /* Annotates a parameter that a callback must accept but does not need. */
 #define MPQ_UNUSED __attribute__((unused))
 
-/* Excludes a function from GCC's ThreadSanitizer. It is for functions that dirty pages by ORing
- * zero into words that other threads may be using. That changes no data, but would be reported as a
- * race. A suppression file cannot reliably hide the report, because it matches by stack trace, and
- * the sanitizer discards the stack traces of old accesses. */
+/* Excludes a function from GCC's ThreadSanitizer. Use it on functions that make a page dirty by
+ * ORing zero into one of its words. The operation changes no data, but the sanitizer reports a race
+ * if another thread is using that word. A suppression file cannot reliably hide the report, because
+ * suppressions match stack traces, and the sanitizer discards the stack traces of old accesses. */
 #ifdef __SANITIZE_THREAD__
 #define MPQ_ONLY_TOUCHES __attribute__((no_sanitize_thread, noinline))
 #else

@@ -146,11 +146,13 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
  * (u64 ns each), followed by the two reasons in UTF-8, separated by a NUL byte. */
 #define MPQ_EXT_HISTORY 9u
 #define MPQ_EXT_ENQUEUED 10u /* time of a dead letter's original put, as a u64 in ns since 1970 */
-/* Present if `mpqueue import` generated the item's deduplication key from its ID. Dead-lettering
- * the item does not release a generated key. The value is a single byte, always 1. */
+/* Present if `mpqueue import` generated the item's deduplication key from its ID. Dead-lettering an
+ * item normally releases its key, so that the key can be put again, but a generated key is not
+ * released. The value is a single byte, always 1. */
 #define MPQ_EXT_IMPORT_KEY 11u
-/* Present if the item has a deduplication key and was redriven. The item takes no part in
- * deduplication, because a newer item may have its key. The value is a single byte, always 1. */
+/* Present if the item has a deduplication key and was redriven (returned from the dead-letter
+ * queue). Deduplication ignores this item's key, because a newer item may have been put with the
+ * same key in the meantime. The value is a single byte, always 1. */
 #define MPQ_EXT_REDRIVEN 12u
 
 /* ---- segments -------------------------------------------------------------------------------- */
@@ -206,8 +208,9 @@ struct mpq_roll {
      * deleted. For example, segment 3 may remain after segments 4 and 5 were deleted. If the cursor
      * file is lost, this flag in segment 3 keeps recovery from reporting 4 and 5 as lost. */
     uint64_t detached;
-    /* The number of bytes of a trimmed segment that count toward max_segments, or 0 if the segment
-     * was never trimmed. Trimming frees the disk blocks of a segment's resolved frames. */
+    /* Trimming frees the disk blocks of a segment's resolved frames. Afterward, only this many
+     * bytes of the segment count toward max_segments. The value is 0 if the segment was never
+     * trimmed. */
     uint64_t trimmed_bytes;
     uint64_t reserved[5];
     /* Checksum of the preceding bytes. The seed is hash_seed + generation * MPQ_SEED_GENERATION. */
@@ -292,8 +295,10 @@ struct mpq_rebuild_intent {
     uint64_t active; /* 1 during such a rebuild; otherwise all fields are 0 */
     uint64_t torn_items; /* the number of torn items that the rebuild discards */
     uint64_t torn_before; /* the lifetime count of torn items before the rebuild */
-    uint64_t accepted; /* `resolved_before` plus the intact and lost items, or 0 if unknown */
-    uint64_t position; /* No write below this position can be torn. */
+    /* The lifetime count of accepted items, or 0 if unknown. It is `resolved_before` plus the items
+     * that the rebuild found intact or counted as lost. */
+    uint64_t accepted;
+    uint64_t position; /* A power cut cannot have torn the data before this position. */
     uint64_t resolved_before; /* the lifetime count of resolved items before the rebuild */
 };
 
@@ -322,9 +327,9 @@ struct mpq_meta_slot {
     uint8_t own_uuid[16];
     uint32_t previous_uuid_count; /* 0 if the queue is not a backup; own_uuid is then unused */
     uint32_t reserved3;
-    /* The UUIDs of the queues from which this backup descends, oldest first. Only the most recent
-     * ones are kept. If the last entry's epoch equals `epoch`, the backup has not been opened
-     * yet. */
+    /* The UUIDs of the queues from which this backup descends, oldest first. When the array is
+     * full, the oldest entry is dropped. The first open of a backup starts a new epoch, so if the
+     * last entry's epoch still equals `epoch`, the backup has not been opened yet. */
     struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS];
     struct mpq_rebuild_intent intent;
     uint8_t reserved[696];
@@ -421,7 +426,9 @@ struct mpq_cursor_slot {
     uint64_t dead_items; /* items acked because they were moved to the dead-letter queue */
     uint64_t moved_items; /* items acked because they were copied to the tail */
     uint64_t held_items;
-    /* A resolved mark with a higher number has not taken effect (see MPQ_MARK_RESOLVED). */
+    /* The consumer resolves a held item in two steps. It writes a numbered mark into the item's
+     * frame, and then saves the number here. An item whose mark has a higher number is still held
+     * (see MPQ_MARK_RESOLVED). */
     uint64_t committed_mark_number;
     uint64_t reserved[27];
     uint64_t hash; /* checksum of the slot with this field zeroed, seeded with the hash seed */
@@ -471,8 +478,8 @@ struct mpq_dedup_ring {
     _Atomic uint64_t saved; /* the `keys` file is up to date through this key number */
     _Atomic uint64_t corrupt; /* number of corrupt records that the last rebuild found */
     _Atomic uint64_t lost; /* how often the key of a lost item has been released */
-    /* The value that `lost` had when the keys of lost items were last written to the `keys`
-     * file. */
+    /* The value of `lost` when released keys were last saved. If the two differ, the `keys` file
+     * does not yet record that the keys of some lost items were released. */
     _Atomic uint64_t lost_saved;
     _Atomic uint64_t reserved[11];
 };
@@ -517,7 +524,9 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
     _Atomic uint64_t word_value;
     _Atomic uint64_t held_items;
     _Atomic uint64_t first_held; /* the lowest seq of a held item, or 0 */
-    /* A resolved mark with a higher number has not taken effect (see MPQ_MARK_RESOLVED). */
+    /* The consumer resolves a held item in two steps. It writes a numbered mark into the item's
+     * frame, and then saves the number here. An item whose mark has a higher number is still held
+     * (see MPQ_MARK_RESOLVED). */
     _Atomic uint64_t committed_mark_number;
     _Atomic uint64_t totals[8]; /* struct mpq_totals */
     _Atomic uint64_t check; /* checksum of the preceding words */
@@ -643,8 +652,9 @@ struct mpq_control {
      * are reclaimed. A trimmed segment contributes only its trimmed_bytes. The total is rounded up,
      * so it is 0 only if no segment is detached. */
     _Atomic uint64_t held_segments;
-    /* The space that the ring's files save by being shorter than segment_size, rounded down to
-     * whole segments. It is added to max_segments (see recovery/shorten_segment.c). */
+    /* Recovery can shorten a segment file that is mostly unused (see recovery/shorten_segment.c).
+     * This is the total space by which the files in the ring fall short of segment_size, rounded
+     * down to whole segments. The queue may use this many segments beyond max_segments. */
     _Atomic uint64_t extra_segments;
     /* Options that can change while the queue is open. During a change, a reader may see a mixture
      * of old and new values. */
@@ -676,8 +686,10 @@ struct mpq_control {
      * encoding is that of the attempts table. */
     _Atomic uint64_t held_attempts;
     _Atomic uint64_t unfinished_items; /* gauge: acked items that are still being processed */
-    /* A new consumer delivers the unread items below this sequence number before the demoted items
-     * (see ack/fairness.c). If the value is 0, the consumer chooses a new limit. */
+    /* An item that has failed repeatedly is demoted, which means that some unread items are
+     * delivered before it is retried (see ack/fairness.c). The unread items below this sequence
+     * number go first. The limit is stored here so that the next consumer can continue with it. If
+     * it is 0, the next consumer chooses a new limit. */
     _Atomic uint64_t retry_turn_seq;
     _Alignas(MPQ_LINE) struct mpq_consumer_record consumer_record[2];
     _Alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* written only by the consumer */
@@ -705,7 +717,8 @@ struct mpq_control {
     _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner;
     /* The incarnations of two members that recently waited for a flush. */
     _Atomic uint64_t flush_last_waiters[2];
-    /* Nonzero if more than two members have recently waited for flushes. */
+    /* Nonzero if more than two members have recently waited for flushes. Puts then share one flush
+     * instead of each running its own (see is_contended() in log/flush.c). */
     _Atomic uint64_t flush_contention;
     _Atomic uint64_t flush_started;
     _Atomic uint64_t flush_done;
@@ -738,20 +751,22 @@ struct mpq_control {
     _Atomic uint64_t priority_bytes;
     _Atomic uint64_t priority_since_ns;
     _Atomic uint64_t priority_renewed_ns;
-    _Atomic uint64_t priority_enforced; /* set if other puts may be waiting for the priority put */
+    /* Set if smaller puts may be waiting because they leave the free space to the priority put. */
+    _Atomic uint64_t priority_enforced;
     _Atomic uint64_t progress_items; /* the count of resolved items that a waiting put last saw */
     _Atomic uint64_t progress_ns; /* when progress_items last changed */
-    /* The number of bytes that a put could not allocate on disk. The consumer frees up to this many
-     * bytes of the segments that the `retain` option keeps, and then resets this field to 0. */
+    /* When a put finds the disk full, it stores here how many bytes it tried to allocate. To make
+     * room, the consumer frees up to that many bytes of the acked segments that the `retain` option
+     * would otherwise keep. It then resets this field to 0. */
     _Atomic uint64_t wanted_bytes;
     /* A thread that waits for flush number n sleeps on flush_event[n % 2]. */
     _Alignas(MPQ_LINE) _Atomic uint32_t flush_event[2];
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;
     _Atomic uint32_t segment_waiting;
-    /* An upper bound on the generations of the segments into which pwrite() has written a large
-     * body. Reclamation avoids reusing those files, because small items would be slow to flush in
-     * them (see producer/body.c). */
+    /* No segment with a higher generation than this has had a large body written to it with
+     * pwrite(). Flushing small items is slow in a file that was written that way, so reclamation
+     * avoids reusing the files up to this generation (see producer/body.c). */
     _Atomic uint64_t large_body_generation;
     /* Fields that change only on rare events, such as a member joining. */
     _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */
@@ -760,8 +775,8 @@ struct mpq_control {
     _Atomic uint64_t segments_reused;
     _Atomic uint64_t segments_removed;
     _Atomic uint64_t members_dead; /* member entries reused after their owner closed or died */
-    /* All frames that have a due time are before this position. Delaying an item, by a put or for a
-     * retry, advances the position past the item's frame if necessary. */
+    /* Every delayed item is stored before this position. When a put or a retry delays an item that
+     * is stored further on, the position is advanced past that item's frame. */
     _Atomic uint64_t delayed_end;
     struct mpq_member retired; /* accumulated counters of former members */
     struct mpq_member shared; /* counters of the members that did not fit in the table */

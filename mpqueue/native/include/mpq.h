@@ -84,7 +84,8 @@ struct mpq_error {
 /* A special deadline for a caller that must not block its thread, such as a greenlet. The caller
  * first passes a deadline of 0. If the call times out, the caller sleeps outside the core and
  * retries with this value. It acts like 0, with two differences:
- * - A put counts as waiting (see producer/starvation.c), and does not increment `full` again.
+ * - A put counts as one that has already waited for space (see producer/starvation.c), and does not
+ *   increment the `full` statistic again.
  * - mpq_reserve_wait() does its usual work after a sleep, such as flushing overdue items, before it
  *   returns MPQ_TIMEOUT. */
 #define MPQ_DEADLINE_REPEAT UINT64_C(1)
@@ -230,9 +231,9 @@ MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
                                               const uint8_t dedup_mask[MPQ_DEDUP_MASK],
                                               const struct mpq_call *call, struct mpq_error *error);
 
-/* Makes this handle's consumer keep every acked segment whose `retain` period ends after wall_ns, a
- * time in ns since 1970. Pass 0 to remove this restriction. Segments are still freed early if
- * producers need the space. This function may be called before the consumer is opened. */
+/* Stops the clock for the `retain` option at wall_ns, a time in ns since 1970, or restarts it if
+ * wall_ns is 0. This handle's consumer keeps every acked segment that would expire after that time,
+ * unless producers need the space. This may be called before the consumer is opened. */
 void mpq_limit_retention(struct mpq_queue *queue, uint64_t wall_ns);
 
 /* Durably seals the queue, so that puts return MPQ_SEALED in every process. `undo` unseals it. */
@@ -321,8 +322,8 @@ struct mpq_dedup_batch { /* the state of one mpq_put_dedup operation */
     struct mpq_item_in *new_items; /* the items that are not duplicates */
     uint32_t count;
     uint32_t new_count; /* length of new_items */
-    /* A put of a duplicate may have to wait until the original item is flushed. This is the highest
-     * position among the originals that may still need a flush, or 0 if there are none. */
+    /* The position of the newest original item that this batch duplicates and that may not be on
+     * disk yet, or 0 if there is none. The put may have to wait until that item is flushed. */
     uint64_t newest;
     /* The position of another put that uses one of this batch's keys and may not have finished.
      * This batch must wait for the outcome of that put. */
@@ -359,10 +360,10 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
  * necessary. A ticket of 0 needs no flush. The call may then prepare the next segment. After
  * MPQ_INTERRUPTED, MPQ_FLUSH_FAILED or MPQ_POISONED, the item is published but may not be durable.
  *
- * If another thread is closing the handle, this function waits for the final flush of that close
- * instead. The deadline applies only to that wait. If a signal handler calls this function while
- * its thread is inside another call on the same handle, it must pass a deadline of 0. Otherwise the
- * handler could wait for the close, while the close waits for the interrupted call to return. */
+ * If another thread is closing the handle, this function waits for the flush that mpq_close runs
+ * instead. The deadline limits only that wait. A signal handler that has interrupted another call
+ * on the same handle must pass a deadline of 0. Otherwise it could deadlock: the handler would wait
+ * for the close, and the close would wait for the interrupted call to return. */
 MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
                                      const struct mpq_call *call, struct mpq_error *error);
 /* Makes all published items and the acks of this handle's consumer durable, under any policy. */
@@ -450,14 +451,15 @@ MPQ_CHECKED mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mp
 /* Sets *seq to the sequence number that the next put will get. */
 MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
                                    struct mpq_error *error);
-/* Sets the statistic unfinished_items. Include an item in `count` before acking it. */
+/* Sets the statistic unfinished_items, the number of acked items that are still being processed.
+ * Add an item to `count` before acking it, or other processes may briefly see it as finished. */
 MPQ_CHECKED mpq_status mpq_set_unfinished(struct mpq_consumer *consumer, uint64_t count,
                                           struct mpq_error *error);
 /* Reserves up to `count` items whose bodies total at most max_bytes (0 means no limit), and sets
  * *taken to their number. Copies the items into `buffer` if they fit. Returns MPQ_OK if at least
- * one item was reserved. The first item of a batch may exceed max_bytes. Pass true for `continued`
- * to extend a batch. The result is then MPQ_TOO_LARGE if the next item cannot join the batch,
- * because of its size or its earlier failures (see ack/fairness.c). */
+ * one item was reserved. The first item of a batch may exceed max_bytes. Set `continued` to add to
+ * a batch that an earlier call began. The result is then MPQ_TOO_LARGE if the next item cannot join
+ * that batch, because of its size or its earlier failures (see ack/fairness.c). */
 MPQ_CHECKED mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer,
                                              struct mpq_buffer *buffer, struct mpq_item *items,
                                              uint32_t count, uint64_t max_bytes, bool continued,
@@ -487,13 +489,14 @@ bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t to
 bool mpq_grants_leases(const struct mpq_consumer *consumer);
 /* Returns the seq of an item whose lease has expired since the previous call, or 0. */
 uint64_t mpq_take_expiry(struct mpq_consumer *consumer);
-/* Returns the seq of the item that was last retried in isolation (see retry/isolation.c), so that
- * the caller can log a warning, or 0 if there is none. Each consumer reports at most one item, and
- * none after mpq_supervise or mpq_keep_order. */
+/* Returns the seq of the last item that was retried with no other item in flight (see
+ * retry/isolation.c), so that the caller can log a warning. Returns 0 if there is no such item, or
+ * if this function has already returned one for this consumer. Always returns 0 after mpq_supervise
+ * or mpq_keep_order. */
 uint64_t mpq_take_suspect(struct mpq_consumer *consumer);
-/* Returns true if the delivery has ended, possibly because its lease expired. The core does not
- * remember how a delivery ended, so it can mistake an ack or a nack for an expiry. Call this only
- * for a delivery that the application has not settled. */
+/* Returns true if the delivery has ended, which the caller takes to mean that its lease expired.
+ * Call this only for a delivery that the application has not settled. The core does not remember
+ * how a delivery ended, so the result can also be true after an ack or a nack. */
 bool mpq_lease_is_lost(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Makes the caller responsible for counting attempts. This is for a caller that knows when the
  * processing of each item starts and ends, such as a worker pool's supervisor.
@@ -552,9 +555,9 @@ MPQ_CHECKED bool mpq_copy_out(void *to, const void *from, size_t bytes);
  * meantime, which allows their segment to be trimmed or reused. If the result is false, the caller
  * must discard the data. The consumer must be open. */
 bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item, uint32_t count);
-/* Determines why mpq_item_intact returned false. MPQ_OK means that the item was resolved normally,
- * so the caller can go on to read another item. MPQ_INTERNAL means that the control file was
- * overwritten, so every further read would fail in the same way. */
+/* Call this after mpq_item_intact has returned false, to find out why. MPQ_OK means that another
+ * thread resolved the item, so the caller can go on to read another one. MPQ_INTERNAL means that
+ * the control file was overwritten, so reading another item would fail too. */
 MPQ_CHECKED mpq_status mpq_check_item_resolved(struct mpq_consumer *consumer,
                                                struct mpq_error *error);
 /* Creates a second mapping of the item's segment for a zero-copy view, and points *body into it.
@@ -601,10 +604,10 @@ enum mpq_nack_cause {
  * waits for the disk, so it can be called from a finalizer or for a whole batch. */
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    enum mpq_nack_cause cause, struct mpq_error *error);
-/* Call this after a nack. If the item has no attempts left, this dead-letters it at once. Errors
- * are ignored, because a later reserve retries the move. If `item` is not NULL, the exhausted
- * item's deduplication key is released before the call returns. The key is released even if the
- * move fails or is running in another thread. May block. */
+/* Dead-letters a nacked item at once if it has no attempts left. Errors are ignored, because a
+ * later reserve retries the move. If the caller passes the item's contents in `item`, which may be
+ * NULL, its deduplication key is released before the call returns. That happens even if the move
+ * fails or is still running in another thread. May block. */
 void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
                                   const struct mpq_item_in *item);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. If
@@ -665,8 +668,8 @@ MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t
                                    struct mpq_error *error);
 #define MPQ_BUSY_LOOP_ATTEMPTS 1000u /* must equal RELEASE_LOOP in mpqueue/_checks/blame.py */
 /* Nacks all items in flight that are not prefetched, and reports their number, total extent and
- * highest attempt count. The backoff applies only to items that have had more than
- * MPQ_BUSY_LOOP_ATTEMPTS attempts. */
+ * highest attempt count. The items are ready again at once. To stop a busy loop, however, an item
+ * that has had more than MPQ_BUSY_LOOP_ATTEMPTS attempts is delayed by the queue's backoff. */
 MPQ_CHECKED mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
                                   uint32_t *most_attempts, struct mpq_error *error);
 /* Discards all ready and delayed items below `seq`. An error does not undo earlier discards. */
@@ -729,17 +732,17 @@ void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats);
 /* Like mpq_stats_get(), but sets delays_unknown instead of reading a long backlog. */
 void mpq_stats_get_bounded(struct mpq_queue *queue, struct mpq_stats *stats);
 uint64_t mpq_depth(struct mpq_queue *queue);
-/* Counts the items that failed puts have left in the queue and that the consumer has not skipped
- * yet. Only sequence numbers below `end` count. The result can be too low, because only part of the
- * queue is searched. */
+/* A put that fails after claiming its frames leaves them in the queue. They count toward the depth
+ * until the consumer skips them. Returns the number of such frames with a seq below `end`. The
+ * result can be too low, because only part of the queue is searched. */
 uint64_t mpq_abandoned_items(struct mpq_queue *queue, uint64_t end);
 /* Returns MPQ_REMOVED if the directory, the meta file or the control file was deleted or replaced
  * since opening. Also fails if the control file was truncated or its identity was overwritten.
  * Segment files are not checked. */
 MPQ_CHECKED mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *error);
-/* Returns MPQ_REMOVED if the handle's path now leads to another queue. Later puts then fail too. A
- * flush does not check the path, because the consumer must still be able to flush while it finishes
- * the items of the original queue. */
+/* Returns MPQ_REMOVED if the handle's path now leads to another queue, and makes later puts on this
+ * handle fail too. Flushes keep working in that case, so that the consumer can finish the items of
+ * the original queue. */
 MPQ_CHECKED mpq_status mpq_check_path(struct mpq_queue *queue, struct mpq_error *error);
 /* Returns the descriptor of the queue's directory, which the handle owns, or a negative value. */
 int mpq_directory_fd(struct mpq_queue *queue);
@@ -771,7 +774,7 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 #define MPQ_EVENT_NO_SEMAPHORE (1u << 5) /* lock waits fall back to a futex */
 /* Dead-lettering an item failed and will be retried. mpq_event_info.dead_status is the cause. */
 #define MPQ_EVENT_DEAD_LETTER_FAILED (1u << 6)
-/* The unfinished put of process mpq_event_info.producer_pid has blocked delivery for 2 s. */
+/* An unfinished put has blocked delivery for 2 s. mpq_event_info.producer_pid is its process. */
 #define MPQ_EVENT_STALLED_PUT (1u << 7)
 #define MPQ_EVENT_RESTORED (1u << 8) /* This is the first open of a backup. */
 #define MPQ_EVENT_END_UNKNOWN (1u << 9) /* The newest segment is gone, and may have had items. */

@@ -18,9 +18,9 @@
  * I2. A flush holds flush_mutex from checking that the queue is not poisoned until it has recorded
  *     any failure. The kernel reports a write error only once per open file description, so a
  *     concurrent flush through the same handle could miss the error and report success.
- * I3. A new mapping is not notified of write errors that occurred before it was created. The first
- *     flush through a mapping therefore dirties the older unflushed pages, so that the kernel
- *     writes them again.
+ * I3. The kernel does not report to a new mapping any write errors that occurred before the mapping
+ *     was created. The first flush through a mapping therefore dirties the unflushed pages that
+ *     already had data, so that the kernel writes them again.
  *
  * Model: tests/models/spin/flush.pml. */
 #include "log/flush.h"
@@ -50,9 +50,9 @@
  * flush instead of running their own. */
 #define CONTENTION_PUTS 64
 #define WRITE_AHEAD_BYTES (1u << 20)
-/* write_ahead() does nothing for a flush that is larger than this. With such large flushes, writing
- * each disk block twice (first empty, then with data) would cost more than the filesystem journal
- * commits that it saves. */
+/* write_ahead() avoids filesystem journal commits by writing unused disk blocks early, so each
+ * block is written twice. If flushes are larger than this, the second write costs more than the
+ * commits that it saves, and write_ahead() does nothing. */
 #define SMALL_FLUSH_BYTES (64u << 10)
 /* write_ahead() flushes unused space in advance only once the data in a segment has reached this
  * offset. A queue with only a few small items thus avoids the extra writes. */
@@ -104,8 +104,9 @@ static bool is_reclaimed(struct mpq_queue *queue, uint64_t generation)
     return generation < mpq_load(queue->control->oldest_generation);
 }
 
-/* Turns an unpublished frame into a gap if its producer has died. Returns true if the producer is
- * dead, in which case the caller must read the frame's header again. */
+/* Turns an unpublished frame into a gap if its producer has died. Returns false if the producer is
+ * alive. After true, the frame's state may have changed, so the caller must read its header
+ * again. */
 static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segment,
                                uint64_t offset, uint64_t state)
 {
@@ -124,8 +125,9 @@ static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segm
  * that are claimed but not yet published to *unpublished and *unpublished_bytes.
  *
  * The durable watermark must not pass an unpublished frame, so the position of the first one is
- * stored in snap->complete. *contiguous is true until that frame is found. Up to that point, the
- * claims of dead producers are turned into gaps and not counted. */
+ * stored in snap->complete. *contiguous is true until that frame is found. An unpublished frame
+ * whose producer has died would hold back the watermark forever, so while *contiguous is true, such
+ * a frame is turned into a gap instead. */
 static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t *position,
                          const struct mpq_tail_snapshot *tail, struct snapshot *snap,
                          bool *contiguous, uint64_t *unpublished, uint64_t *unpublished_bytes)
@@ -175,8 +177,8 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     uint64_t watermark = atomic_load_explicit(&control->durable_position, memory_order_acquire);
-    /* Flush everything that is not on disk yet, even resolved items, because a power cut can make
-     * them unresolved again. */
+    /* Flush everything that is not on disk yet, even items that are already acked. A power cut can
+     * lose their acks, and the items must then be delivered again. */
     snap->from = watermark;
     snap->tail = tail.position;
     snap->complete = tail.position;
@@ -259,8 +261,9 @@ static mpq_status write_segment(struct mpq_queue *queue, struct mpq_segment *seg
     } else if (segment->is_new_file) {
         to = write_ahead(segment, from, to);
     }
-    /* If the flush reaches the end of the segment, start at offset 0. This also writes the header's
-     * successor flag, which tells recovery that a later segment is in use. */
+    /* If the flush reaches the end of the segment, the tail has probably moved on and set the
+     * successor flag in this segment's header. Flush from offset 0 to include that flag, which
+     * tells recovery that a later segment is in use. */
     uint64_t start = to == segment->bytes ? 0 : from & ~(host_page - 1);
     if (start >= to)
         return MPQ_OK;
@@ -459,9 +462,10 @@ static bool is_contended(struct mpq_queue *queue)
     if (mpq_load(control->flush_last_waiters[0]) != me &&
         mpq_load(control->flush_last_waiters[1]) != me) {
         mpq_store(control->flush_last_waiters[mpq_load(control->flush_started) & 1], me);
-        /* This handle was not one of the two in flush_last_waiters. If it has waited for a flush
-         * before, other producers must have displaced it, so at least three are probably active. If
-         * it has never waited, its absence proves nothing. */
+        /* flush_last_waiters lists two handles that recently waited for a flush, and this handle
+         * was not one of them. If it has waited before, other producers must have displaced it, so
+         * at least three are probably active. If this is its first wait, it could not have been
+         * listed, so draw no conclusion. */
         if (mpq_load(queue->fork->flushed)) {
             mpq_store(control->flush_contention, CONTENTION_PUTS);
             return true;
@@ -514,9 +518,10 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
         } else if (!contention) {
             status = flush_unless_done(queue, ticket, error);
         } else if (slept) {
-            /* Check for signals only when this thread is about to sleep again. The check has to
-             * acquire the GIL. Doing it right after waking would delay a thread that could lead the
-             * next flush, and with it every put that waits for that flush. */
+            /* This thread has woken up, but must keep waiting. Check for signals here rather than
+             * directly after waking, because the check has to acquire the GIL. That could delay a
+             * thread that is about to lead the next flush, and so delay every put that waits for
+             * that flush. */
             slept = false;
             status = mpq_call_check(queue, call, error);
         } else {
@@ -665,10 +670,11 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
         struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
         uint64_t next = MPQ_POSITION_GEN(tail.position) + 1;
         uint64_t now = queue->io->monotonic_ns(queue->io);
-        /* Prepare the next segment in advance once the current one is half full. Skip this if the
-         * current segment holds an item larger than segment_size, because the next item may be just
-         * as large. The prepared segment would be too small for that item, but would still count
-         * toward max_segments. */
+        /* Prepare the next segment in advance once the current one is half full.
+         *
+         * An item larger than segment_size gets an oversized segment. If the current segment is one
+         * of those, do not prepare the next, because the next item may be just as large. A segment
+         * of the normal size could not hold it, but would still count toward max_segments. */
         const uint64_t bytes = mpq_load(mpq_ring_at(queue, next - 1)->bytes);
         if (MPQ_POSITION_OFF(tail.position) > mpq_min64(bytes, queue->segment_size) / 2 &&
             MPQ_POSITION_OFF(tail.position) <= queue->segment_size &&

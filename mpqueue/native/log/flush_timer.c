@@ -139,9 +139,9 @@ uint64_t mpq_interval_check_ns(struct mpq_queue *queue)
 {
     if (mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL)
         return UINT64_MAX;
-    /* Check again when the current flush interval ends. If it has already ended, wait for one whole
-     * interval. That is soon enough, because the next put will flush at once and start a new
-     * interval.
+    /* Check again when the current flush interval ends. If it has already ended, the queue is idle,
+     * and the next put will flush its own items at once. No items can then become overdue for a
+     * whole interval, so wait that long.
      *
      * Never wait much longer than MPQ_WAIT_INTERVAL_NS, because another process may change the
      * options. */

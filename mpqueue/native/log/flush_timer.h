@@ -21,8 +21,8 @@ void mpq_flush_if_due(struct mpq_queue *queue);
  * if the policy is not interval. */
 uint64_t mpq_interval_check_ns(struct mpq_queue *queue);
 
-/* Under the policy `interval`, schedules a flush if a newly opened queue has unflushed items, whose
- * producer may have died. */
+/* Called when a queue is opened. Under the policy `interval`, schedules a flush if the queue has
+ * unflushed items, because their producer may have died before it could flush them. */
 void mpq_interval_open(struct mpq_queue *queue);
 
 /* Stops the timer permanently and waits for its thread. */

@@ -20,8 +20,8 @@
 #include "log/segment.h"
 
 #define ITER_READ_AHEAD (1024u * 1024u)
-/* A search for a valid frame prefetches the next 2 * SEARCH_STEP bytes at each multiple of this
- * offset. */
+/* A search for a valid frame prefetches pages in steps of this many bytes, one step ahead of its
+ * position. */
 #define SEARCH_STEP (128u * 1024u)
 
 unsigned mpq_state_decode(uint64_t state)
@@ -305,8 +305,9 @@ bool mpq_claim_to_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint
     while (count-- > 0) {
         _Atomic uint64_t *state = mpq_frame_state((void *)(segment->base + offsets[count]));
         uint64_t now = atomic_load(state);
-        /* Change the frame only while it still belongs to the dead producer. Unless the caller is
-         * the consumer, the segment may have been reclaimed and its file reused in the meantime. */
+        /* Change the frame only while it still belongs to the dead producer. If the caller is not
+         * the consumer, the consumer may meanwhile have reclaimed the segment, and another producer
+         * may be using its file. */
         while (MPQ_STATE_INC(now) == MPQ_STATE_INC(first->header.state) &&
                mpq_state_decode(now) != MPQ_GAP &&
                !atomic_compare_exchange_weak(state, &now, MPQ_STATE(MPQ_STATE_INC(now), MPQ_GAP)))

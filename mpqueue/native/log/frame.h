@@ -126,9 +126,10 @@ bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_s
 /* Finds consecutive padding frames that end exactly at `end`. Returns the offset of the first one
  * and stores its sequence number in *seq, or returns 0 if there are none.
  *
- * The consumer uses this when it skips corrupt data, to avoid counting a lost item twice. Recovery
- * writes padding over the items that it has already accounted for. If that padding follows the
- * corrupt data, only the items below *seq are newly lost. */
+ * Code that skips corrupt data uses this to avoid counting a lost item twice. Recovery writes
+ * padding over the items that it has already counted. For example, suppose that item 5 is corrupt,
+ * an earlier recovery has padded over item 6, and item 7 is intact. *seq is then 6, which shows
+ * that only item 5 is newly lost. */
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
 

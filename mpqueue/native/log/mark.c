@@ -3,9 +3,9 @@
  * A mark is one aligned word, so neither a crash nor a power cut can tear it. The frame's
  * checksums do not cover it, so it has its own check bits.
  *
- * I1. A single-bit error in a mark never turns a resolved item into a held one. It can turn a held
- *     item into a resolved one only while the consumer is resolving that item: after it has written
- *     the MPQ_MARK_RESOLVED mark, and before it has committed the mark's number.
+ * I1. A single-bit error in a mark never turns a resolved item into a held (unresolved) one. The
+ *     opposite can happen, but only while the consumer is resolving the item anyway: after it has
+ *     written the MPQ_MARK_RESOLVED mark, and before it has committed the mark's number.
  * I2. If the check bits do not match, the attempts and the due time are ignored. A held item is
  *     then delivered early instead of being delayed indefinitely or dead-lettered. */
 #include "log/mark.h"

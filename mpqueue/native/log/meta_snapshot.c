@@ -1,12 +1,14 @@
 /* meta_snapshot.c - Keep the copies of `meta` in the newest segments up to date.
  *
- * A segment gets two snapshots of `meta` when it is prepared. Repair restores a lost `meta` from
- * the newest segment, which a quiet queue can keep using for months.
+ * A segment gets two snapshots of `meta` when it is prepared, and a repair restores a lost `meta`
+ * from the newest segment. A quiet queue can use one segment for months, so the snapshots must be
+ * updated when an encryption key is added.
  *
  * I1. An update changes only the snapshots. Only a repair reads them, and a repair cannot run while
  *     the queue is open.
  * I2. An update syncs the first snapshot (A) before it writes the second (B). If B lists the
- *     current encryption keys, they are therefore durable in A, which a repair tries first. */
+ *     current encryption keys, A therefore lists them durably, and no update is needed. A repair
+ *     tries A first. */
 #include "log/meta_snapshot.h"
 
 #include <errno.h>
@@ -77,8 +79,8 @@ mpq_status mpq_meta_snapshot_refresh(struct mpq_queue *queue, struct mpq_error *
     struct mpq_meta_slot meta;
     struct mpq_error ignored;
     const bool listed = mpq_generations_list(queue, &found, &ignored) == MPQ_OK;
-    /* Repeat if another process added a key meanwhile, because this process may have overwritten
-     * the newer snapshots. */
+    /* Another process may add a key and write newer snapshots, which this loop could then overwrite
+     * with older ones. Read `meta` again after writing, and repeat if its keys have changed. */
     while (listed && status == MPQ_OK && mpq_meta_read(queue, &meta, &ignored) == MPQ_OK) {
         const struct mpq_meta_snapshot snapshot = mpq_meta_snapshot_of(&meta);
         if (same_keys(&snapshot, &written))

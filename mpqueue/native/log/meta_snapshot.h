@@ -11,9 +11,10 @@ struct mpq_meta_snapshot {
 
 struct mpq_meta_snapshot mpq_meta_snapshot_of(const struct mpq_meta_slot *meta);
 
-/* Writes the current `meta` into the newest segments, unless they have its encryption keys. The
- * keys are already durable in `meta`, so a failed write is left to the next call. A failed sync
- * is reported and poisons the queue, because the kernel may have discarded unwritten items. */
+/* Updates the copies of `meta` in the newest segments if they lack the current encryption keys. A
+ * failed write is not an error, because the keys are already durable in `meta` and the next call
+ * tries again. A failed sync is an error and poisons the queue, because the kernel may also have
+ * discarded unwritten items of that segment. */
 mpq_status mpq_meta_snapshot_refresh(struct mpq_queue *queue, struct mpq_error *error);
 
 #endif

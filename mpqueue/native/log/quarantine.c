@@ -122,8 +122,8 @@ bool mpq_segment_quarantine(struct mpq_queue *queue, uint64_t generation)
     if (dirfd < 0)
         return false;
     const bool moved = io->rename(io, mpq_dir_fd(queue), name, target) == 0;
-    /* The next sync of the queue's directory makes the removal of the old name durable, so the new
-     * name must be durable first. */
+    /* Sync corrupt/ now. The next sync of the queue's directory makes the removal of the old name
+     * durable, and a power cut would then lose the file if its new name were not yet on disk. */
     if (moved)
         (void)io->sync(io, dirfd);
     io->close(io, dirfd);

@@ -408,10 +408,11 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
         if (status != MPQ_OK)
             return status;
     }
-    /* Decide whether the pages of a reused mapping are still dirty. Once the kernel has written a
-     * page to disk, the next store to it causes a page fault, so the page should be prefaulted
-     * again. Assume that the pages were written if the file's previous contents were flushed or
-     * waited in a long backlog. */
+    /* If the file was used for an earlier segment, estimate whether its pages are still dirty in
+     * the page cache. Dirty pages are still writable. In contrast, the first store to a page that
+     * the kernel has written to disk causes a page fault, so such pages should be prefaulted again.
+     * Assume that they are on disk if the earlier segment was flushed, or is more than
+     * BACKLOG_SEGMENTS generations old. */
     const bool dirty =
         mapping_reused &&
         MPQ_POSITION_GEN(mpq_load(queue->control->durable_position)) < segment->generation &&
@@ -541,8 +542,9 @@ bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
     return mpq_ring_used(queue, generation) <= mpq_ring_limit(queue) - 1;
 }
 
-/* The error message counts preallocated empty segments separately, because they count toward the
- * limit but may be too small for the item. */
+/* The message lists the preallocated segments separately, to explain why the queue can be full
+ * while some segments are empty. They count toward the limit even if they are too small for the
+ * item. */
 mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                               struct mpq_error *error)
 {

@@ -84,8 +84,9 @@ bool mpq_segment_is_sparse(struct mpq_queue *queue, uint64_t generation);
 uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation);
 
 /* Returns how many bytes of a detached segment count toward max_segments. A detached segment is one
- * that stays on disk for its held items while later segments are reclaimed. `bytes` is its trimmed
- * size or the size of its file, or 0 for a whole segment. */
+ * that stays on disk for its held items while later segments are reclaimed. Pass the segment's
+ * trimmed size as `bytes` or, if it was never trimmed, the size of its file. Pass 0 to get the
+ * value for a full-sized segment. */
 uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t bytes);
 
 /* Tells producers how much of max_segments the detached segments take up. `bytes` is the sum of
@@ -109,8 +110,9 @@ mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint
 /* Returns true if max_segments allows producers to use segment `generation`. */
 bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation);
 
-/* Returns true if the segment is a spare, which only the consumer may fill, when it moves existing
- * items to the tail. Producers can use it once enough older segments have been reclaimed. */
+/* Returns true if the segment is a spare, which is a segment beyond the producers' limit. Only the
+ * consumer may fill a spare, with existing items that it moves to the tail. A segment stops being a
+ * spare once enough older segments have been reclaimed. */
 static inline bool mpq_ring_is_spare(const struct mpq_queue *queue, uint64_t generation)
 {
     return MPQ_UNLIKELY(mpq_load(queue->control->spare_generation) >= generation) &&

@@ -4,10 +4,11 @@
 
 #include "shm/handle.h"
 
-/* Unlinks a segment file, and frees its disk blocks unless a zero-copy view, backup or hard link
- * may need them. Unlinking alone would not free them while an idle handle has the file mapped. A
- * handle with a weak lock (see shm/file_lock.c) only unlinks the file. Returns 0, or -1 with errno
- * set if the unlink failed. */
+/* Unlinks a segment file. Returns 0, or -1 with errno set if the unlink failed.
+ *
+ * Unlinking does not free a file's disk blocks while an idle handle has it mapped, so this function
+ * also frees them explicitly. It skips that step if a zero-copy view, backup or hard link may need
+ * the contents, or if this handle has a weak lock (see shm/file_lock.c). */
 int mpq_segment_delete(struct mpq_queue *queue, const char *name);
 
 /* Deletes the files that are kept for reuse, so that their disk space can serve another purpose.

@@ -80,8 +80,8 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
             continue;
         char kept[MPQ_NAME_MAX];
         mpq_segment_name(generation, kept);
-        /* Do not reuse a file if some of its blocks were freed, because writing there could fail on
-         * a full disk. */
+        /* Do not reuse a file that was trimmed. Some of its disk blocks were freed, so writing to
+         * it could fail on a full disk. */
         const bool allocated = mpq_segment_trimmed_bytes(queue, generation) == 0;
         if (io->rename(io, mpq_dir_fd(queue), kept, name) != 0) {
             (void)mpq_segment_delete(queue, kept); /* No ring entry refers to the file any more. */
@@ -180,10 +180,11 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
 /* Writes the header, links the file to its final name, and sets *installed_bytes to the size of the
  * file with that name.
  *
- * If this process is slow, others may already have created, used and reclaimed the same segment. In
- * that case, *installed_bytes is 0, and the new file is obsolete. Either this function or
- * reclamation deletes it: this function checks oldest_generation after linking the file, and
- * reclamation looks for the file after advancing oldest_generation. */
+ * If this process is slow, others may already have created, used and reclaimed the same segment.
+ * The new file is then obsolete, and *installed_bytes is 0. The obsolete file cannot be left
+ * behind, whichever side acts first. This function links the file and then checks
+ * oldest_generation, whereas reclamation advances oldest_generation and then looks for the file. At
+ * least one of them therefore notices the file and deletes it. */
 static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generation, uint64_t bytes,
                                const char *name, uint64_t *installed_bytes, struct mpq_error *error)
 {
@@ -222,9 +223,9 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
         mpq_poison(queue, saved, MPQ_STAGE_DIRECTORY);
         return mpq_fail_flush(queue, "the directory", saved, error);
     }
-    /* A size of 0 would mean that no file was installed, and the put would try to create the
-     * segment forever. Report a nonzero size even for a truncated file, so that the put finds the
-     * corruption and skips the segment. */
+    /* Another program may have truncated the file to 0 bytes. Report a nonzero size anyway. To the
+     * caller, 0 means that no file was installed, so the put would try to create the segment
+     * forever. With a nonzero size, the put finds the corruption and skips the segment. */
     *installed_bytes = mpq_max64((uint64_t)now.st_size, MPQ_PAGE);
     return MPQ_OK;
 }

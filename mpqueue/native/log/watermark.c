@@ -1,8 +1,9 @@
 /* watermark.c - Record in the segments how far the queue has been flushed.
  *
- * After a reboot, a bad checksum below the durable watermark is corruption, and one item is lost.
- * Above the watermark it may be a torn write, which invalidates its whole batch. Recovery therefore
- * needs a recent watermark even if no consumer has written the cursor.
+ * The durable watermark is the position up to which the queue has been flushed. After a reboot,
+ * recovery uses it to interpret a bad checksum. Below the watermark, the cause is corruption, and
+ * only that item is lost. Above it, the cause may be a torn write, so the item's whole batch is
+ * discarded. The cursor file also stores the watermark, but only a consumer updates that copy.
  *
  * I1. A watermark record is stored only after the flush that it describes has completed, so it is
  *     correct no matter when it reaches the disk.

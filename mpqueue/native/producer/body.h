@@ -10,8 +10,8 @@
 #define MPQ_LARGE_BODY_BYTES (64u << 10)
 
 /* If a put will wait for a flush, a large body is written in pieces of this size, so that the disk
- * can write one piece while the next is copied. The crash tests use a smaller size, so that their
- * bodies are split too. */
+ * can write one piece while the next is copied. The crash tests define a smaller size, so that they
+ * can test this with small bodies. */
 #ifndef MPQ_BODY_PIECE_BYTES
 #define MPQ_BODY_PIECE_BYTES (1u << 20)
 #endif

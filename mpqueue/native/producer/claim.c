@@ -151,8 +151,8 @@ static MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue,
 /* Prefetches a range that is about to be overwritten. Before the first store to a page of a reused
  * file, the kernel must read the page's obsolete contents from disk, unless they are cached.
  *
- * The last page of the file is excluded. SEEK_DATA reports a cached page as data, so other handles
- * would no longer recognize a new file (see is_new_file). */
+ * The last page of the file is never prefetched. Handles recognize a new file by the fact that its
+ * last page has no data (see is_new_file), and SEEK_DATA would report a cached page as data. */
 static void prefetch_for_write(const struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
 {
     if (segment->io->monotonic_ns(segment->io) >= segment->cached_until_ns)
@@ -262,9 +262,9 @@ static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
  * size is normally segment_size, or more if the frames need it.
  *
  * A queue with few items should take little disk space. If the queue has no segment in use and the
- * frames fit in MPQ_SMALL_SEGMENT_BYTES, the size is therefore limited to that value. This is not
- * done if max_segments is below SMALL_SEGMENT_MIN_RING, because a lone small segment counts as a
- * whole one toward that limit. */
+ * frames fit, the new segment therefore has at most MPQ_SMALL_SEGMENT_BYTES. A small segment still
+ * takes up one of the max_segments, however, so a queue that allows fewer than
+ * SMALL_SEGMENT_MIN_RING always gets the full size. */
 static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t generation,
                                   uint64_t bytes)
 {
@@ -282,8 +282,8 @@ static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t genera
  *
  * If the result is MPQ_AGAIN, claim->need tells the caller what to do before it retries. With
  * MPQ_NEED_SEGMENT, it must prepare segment claim->need_generation. With MPQ_NEED_NOTHING, it only
- * has to map that segment. With MPQ_NEED_LOCK, it must wait briefly, because the next ROLL_MAX
- * segments are all too small. */
+ * has to map that segment. MPQ_NEED_LOCK means that the next ROLL_MAX segments are all too small,
+ * and the caller retries as if the header lock had been busy. */
 static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
                                            const struct mpq_tail_snapshot *tail, uint64_t bytes,
                                            struct mpq_claim *claim,
@@ -457,7 +457,8 @@ static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapsh
 
 /* Implements mpq_claim.
  *
- * The variable `stuck` is true if the tail must move although no frames are claimed:
+ * Normally the tail moves only when frames are claimed. In two cases it must move to a later
+ * segment without a claim, and the variable `stuck` is then true:
  * - The claim's kind is MPQ_CLAIM_ROLL, and its items would not fit in the current segment.
  * - The item is too large for every preallocated segment, and max_segments allows no further
  *   segment. Moving the tail through the empty segments lets the consumer reclaim them, which makes
@@ -476,7 +477,8 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
         return status;
     claim->need = MPQ_NEED_NOTHING;
     if (MPQ_UNLIKELY(mpq_load(queue->replaced)))
-        /* Check the path again, because the original queue may have been returned to it. */
+        /* An earlier check found another queue at this handle's path. Check again, because the
+         * original queue may have been moved back. */
         (void)mpq_detect_replacement(queue);
     const uint64_t now_ns = timestamp(queue);
     claim->enqueued_at = now_ns;
@@ -611,8 +613,9 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
         offset -= extent_of(&items[i]);
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
-        /* Publish a delayed item with a mark, which records in its frame that it is unresolved. The
-         * consumer can then move the ack window past the item without writing a mark itself. */
+        /* The consumer can move the ack window past a delayed item only if the item's frame has a
+         * mark that records it as unresolved. Publish a delayed item with that mark already set,
+         * which saves the consumer a write. */
         const unsigned code = MPQ_UNLIKELY(items[i].delayed) ? MPQ_MARK_DELAYED : MPQ_READY;
         /* Memory ordering (publish): this release pairs with the acquire in load_header and
          * mpq_frame_read_fast. The operation is sequentially consistent, so that it happens before

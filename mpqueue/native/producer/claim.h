@@ -63,8 +63,9 @@ mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items, u
                      const struct mpq_lock_wait *wait, struct mpq_guard *guard,
                      struct mpq_claim *claim, struct mpq_error *error);
 
-/* Prepares the pages after a claim for later puts, unless the claim holds a large body. The pages
- * are prefaulted, or under the policies `sync` and `group` only read into the page cache. The
+/* Prepares the pages that follow a claim, so that later puts do not have to wait for them. Under
+ * the policies `sync` and `group`, the pages are only read into the page cache. Under the others,
+ * they are also faulted in for writing. Does nothing if the claim starts with a large body. The
  * caller must not hold the header lock. */
 void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim);
 void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,

@@ -1,7 +1,7 @@
 /* dedup.c - Deduplicate puts against the last key_window deduplication keys.
  *
- * These keys form the deduplication window. "The window start" is unrelated: it is the first
- * sequence number in the consumer's ack window.
+ * These keys form the deduplication window. It has nothing to do with the term "window start" in
+ * this file, which means the first sequence number in the consumer's ack window.
  *
  * The control file stores the hashes of the keys in a circular array. Keys are numbered in the
  * order of their items' sequence numbers. Each hash bucket chains its keys from newest to oldest. A
@@ -195,10 +195,10 @@ static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t
         queue)[hash[0] & (mpq_dedup_bucket_count(queue->initial_options.key_window) - 1)];
 }
 
-/* The window start, the oldest generation and the durable watermark, read before a deduplication
- * key is looked up. The consumer invalidates the key of a failed put before it moves the window
- * start past that put. A key that is still valid, and whose item is below `window_start`, therefore
- * belongs to a put that succeeded. */
+/* A snapshot of the consumer's and the flusher's progress, taken before deduplication keys are
+ * looked up. It often shows that a key's put succeeded, so that the frame need not be read. The
+ * consumer invalidates the key of a failed put before it moves the window start past that put. If a
+ * key is still valid and its item is below `window_start`, the put therefore succeeded. */
 struct bounds {
     uint64_t window_start, oldest, durable;
 };
@@ -282,9 +282,9 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
         if (found != FOUND_ITEM) {
             /* Another put of this key may be unfinished, so this put must wait for it.
              *
-             * If this loop has found duplicates, leave the wait to the next call. The duplicates
-             * must be removed from new_items now, because the next call will not look them up
-             * again. */
+             * However, if this loop has already found duplicates, first return to remove them from
+             * new_items. Later calls do not look those keys up again, so they would never remove
+             * the items. The next call finds this key again and waits then. */
             if (claim->need == MPQ_NEED_SMALLER_BATCH)
                 break;
             keyed->wait_position = position;
@@ -488,8 +488,9 @@ void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost)
     /* The hash comes from a corrupt frame, so it could match another item's key. Release the key
      * only if it is listed under this item's original seq.
      *
-     * For an imported item, the original seq in this queue is unknown, and original_seq equals seq.
-     * In that case, accept a key that is listed under any earlier seq. */
+     * An item that `mpqueue import` added has an ID from another queue, so the seq that it first
+     * had in this queue is unknown. In that case original_seq equals seq, and a key that is listed
+     * under any earlier seq is released. */
     if (number != 0)
         release_if_within(queue, number, lost.original_seq == lost.seq ? 0 : lost.original_seq,
                           lost.seq);

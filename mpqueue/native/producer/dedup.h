@@ -29,8 +29,8 @@ mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed
 
 /* Finds the newest deduplication key that has this hash and whose item's seq is at most `max_seq`.
  * Returns the key's number and sets *position, or returns 0 if there is none. Only the last `depth`
- * keys are searched. A released key can match, but the key of a failed put cannot once it is
- * invalidated. No lock is needed. */
+ * keys are searched. Keys flagged MPQ_DEDUP_INVALID (failed puts) are skipped, but keys flagged
+ * MPQ_DEDUP_RELEASED can match. No lock is needed. */
 uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], uint64_t max_seq,
                         uint64_t depth, uint64_t *position);
 

@@ -10,8 +10,8 @@
  * I4. When dead-lettering releases a key, the key is written at once with the flag
  *     MPQ_DEDUP_SEQ_RELEASED, as an exception to I2. Otherwise recovery would find the key in the
  *     item's frame, and the next put of that key would be dropped as a duplicate.
- * I5. The released key of a lost or purged item is written before the cursor slot that resolves the
- *     item. */
+ * I5. When an item is lost or purged, its key is released. The file records the release before the
+ *     cursor file records that the item is resolved. */
 #include "producer/dedup_file.h"
 
 #include <errno.h>
@@ -254,8 +254,9 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
         return MPQ_OK;
     const uint64_t saved = mpq_load(keys->saved),
                    window_start = mpq_consumer_record_read(queue->control).window_start;
-    /* Only the newest key_window keys are valid, but start a little further back. The slots of
-     * those expired keys are written as zeros, which erases any older records from them. */
+    /* Deduplication uses only the newest key_window keys, but start the write a little further
+     * back. The expired keys in that range are written as zeros, which erases any outdated records
+     * in their slots of the file. */
     const uint64_t lookback = lookback_of(queue);
     uint64_t count, first, end;
     do { /* Retry if producers may have overwritten slots during the search. */

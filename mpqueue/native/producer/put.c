@@ -237,10 +237,10 @@ static bool is_empty(const struct mpq_queue *queue)
 
 /* Prepares the segment that a claim needs, and leaves the last size tried in claim->need_bytes.
  *
- * If the disk has no room for the requested size, other sizes are tried. Even a small segment is
- * useful, because the current segment can be reclaimed only after the tail has moved out of it. The
- * first fallback is segment_size, which needs no new space if a file was kept for reuse. Smaller
- * sizes follow, and must match those in _model/sizing.py.
+ * If the disk has no room for the requested size, other sizes are tried. The first is segment_size,
+ * because a file of that size may have been kept for reuse, and needs no new space. Smaller sizes
+ * follow, and must match those in _model/sizing.py. Even a small segment helps: once the tail has
+ * moved into it, the current segment can be reclaimed.
  *
  * The last fallback, SMALLEST_SEGMENT_BYTES, may use up the disk's last free blocks, so it is tried
  * in only two cases. One is a copy or move of existing items, which can free more space than it
@@ -368,8 +368,9 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             slept |= armed && status != MPQ_TIMEOUT;
             attempt.claim.waiting |= armed && status != MPQ_TIMEOUT;
             if (status == MPQ_TIMEOUT && attempt.claim.waiting && !repeated) {
-                /* This put may have been leaving free space to the priority put. Its deadline has
-                 * now passed, so try once more and take that space if it exists. */
+                /* This put may have left free space unused, so that a larger waiting put could have
+                 * it (see starvation.c). Now that its deadline has passed, try once more without
+                 * yielding to that put. */
                 attempt.claim.waiting = false;
                 status = MPQ_OK;
             } else if (status == MPQ_TIMEOUT) {

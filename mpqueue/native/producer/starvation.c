@@ -6,7 +6,8 @@
  * An asynchronous put retries through many separate calls to the core, so the core recognizes the
  * priority put by its numbers of items and bytes.
  *
- * I1. Only a put that has already found the queue full can be made to wait for the priority put.
+ * I1. A put's first attempt never yields to the priority put. Only puts that are already waiting
+ *     for space do.
  * I2. No put waits for the priority put if acks have stopped, or if only delayed and in-flight
  *     items remain. A put that may never fit thus does not block the others.
  * I3. The priority expires unless the put keeps retrying, so a dead producer needs no cleanup. */

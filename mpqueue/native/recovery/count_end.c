@@ -35,15 +35,17 @@ static bool is_intact(struct mpq_rebuild_state *r, uint64_t generation)
 static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
 {
     uint64_t newest = MPQ_POSITION_GEN(r->scanned);
-    /* The generation `newest` may never have had a file, as after a rebuild that found no items. In
-     * that case, check the next generation instead, but only if the high-water mark shows that its
-     * file was created. */
+    /* The scan may have ended at the start of a generation that never had a file, as happens after
+     * a rebuild that found no items. The absence of that file is no loss, so examine the next
+     * generation instead. If the high-water mark in meta does not show that a file was created for
+     * the next generation, nothing is known to be missing. */
     if (MPQ_POSITION_OFF(r->scanned) == 0 && !is_intact(r, newest) &&
         ++newest + MPQ_GENERATION_BLOCK != meta->generation_high_water)
         return false;
     while (mpq_segment_has_successor(r->queue, mpq_rebuild_borrow(r, newest)))
         newest++;
-    /* An earlier repair has accounted for a truncated file if it placed the tail at its end. */
+    /* If the file was truncated and an earlier repair has dealt with it, that repair placed the
+     * tail at the file's new end. Do not count the same loss again. */
     const struct mpq_segment *file = mpq_rebuild_borrow(r, newest);
     const uint64_t tail = ((const struct mpq_cursor_slot *)(void *)r->slots[0])->durable_position;
     if (file != NULL && MPQ_POSITION(newest, file->bytes) - tail < MPQ_FRAME_HEADER)
@@ -52,8 +54,9 @@ static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq
            !is_intact(r, newest);
 }
 
-/* Saves in corrupt/ the flushed but unreadable bytes after the last readable item, because padding
- * is about to replace them. Only the last flushed segment is examined. */
+/* The last readable item may be followed by data that was flushed but is now unreadable. Saves that
+ * data in corrupt/, because padding is about to replace it. Only the last flushed segment is
+ * examined. */
 static void quarantine_end(struct mpq_rebuild_state *r)
 {
     /* A real repair has already flushed the queue and saved the durable watermark in the cursor. A
@@ -71,11 +74,13 @@ static void quarantine_end(struct mpq_rebuild_state *r)
         mpq_rebuild_quarantine(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
 }
 
-/* Removes from the counts any sequence numbers that an earlier rebuild skipped, which the scan has
- * mistaken for missing items. They show up as an excess over the number of items ever put.
+/* Corrects an overcount of missing items. Every rebuild skips a range of sequence numbers, and the
+ * scan can mistake such a range for missing items. The counts then add up to more items than were
+ * ever put, and this function subtracts the excess.
  *
- * That number is the cursor's claimed_items plus the items put since the cursor was written. Every
- * rebuild rewrites the cursor, so those later items have consecutive sequence numbers. */
+ * The number of items ever put is the cursor's claimed_items plus the items put since the cursor
+ * was written. Those later items can be counted by their sequence numbers. None of their numbers
+ * was skipped, because every rebuild rewrites the cursor. */
 static void discount_unissued(struct mpq_rebuild_state *r, uint64_t resolved)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
@@ -116,8 +121,9 @@ void mpq_rebuild_count_end(struct mpq_rebuild_state *r, const struct mpq_meta_sl
     uint64_t count = 0;
     if ((r->valid != 0 || r->bounds.resolved_known) && accepted > resolved + r->accounted)
         count = accepted - resolved - r->accounted;
-    /* If the acks are lost, an acked item is counted in both r->accounted and `resolved`, which
-     * makes `count` too low. Compute a second estimate from the sequence numbers. */
+    /* If the cursor file is lost, the scan cannot tell which items were acked. It counts an acked
+     * item in r->accounted although `resolved` includes it too, which makes `count` too low.
+     * Compute a second estimate from the sequence numbers. */
     if (r->valid == 0 && r->bounds.resolved_known && r->bounds.window_start == 0) {
         const uint64_t window = r->queue->initial_options.window_items;
         count = mpq_max64(count, mpq_loss_bounds_items_from(&r->bounds, r->next, window));

@@ -15,8 +15,9 @@
 #include "log/segment.h"
 #include "recovery/rebuild_control.h"
 
-/* Saves a corrupt unresolved item in corrupt/ and durably removes it from the queue.
- * mpq_rebuild_held() then counts it as lost. Only the second scan removes it (see intent.c). */
+/* Saves a corrupt held item in corrupt/ and durably removes it from the queue. mpq_rebuild_held()
+ * then counts it as lost. A rebuild that discards items scans twice (see intent.c), so the item is
+ * saved during the first scan and removed during the second. */
 static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                           const struct mpq_frame_iter *iter, struct mpq_error *error)
 {

@@ -5,10 +5,12 @@
  *
  * I1. The record is durable before the first item is discarded, and is cleared only after the
  *     totals are durable.
- * I2. While the record is set, an open rebuilds the control file. The old one would still count the
- *     items that a repair has discarded as queued. The rebuild finds them missing instead.
- * I3. A discarded item looks like a failed put or like unused space, so it cannot be counted again.
- *     Items are therefore quarantined and counted in a first scan, and discarded in a second. */
+ * I2. If the record is set when the queue is opened, the control file is rebuilt. An interrupted
+ *     repair may have discarded items that the old control file still counts as queued, and the
+ *     rebuild detects that they are missing.
+ * I3. Once an item has been discarded, it looks like a failed put or like unused space, so a later
+ *     scan cannot count it. A first scan therefore only quarantines and counts the items, and a
+ *     second scan discards them. */
 #include "base/error.h"
 #include "shm/handle.h"
 #include "shm/meta.h"
@@ -21,7 +23,8 @@ static void resume(struct mpq_rebuild_state *r, const struct mpq_rebuild_intent 
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
     r->resumed = *intent;
     r->bounds.position = mpq_max64(r->bounds.position, intent->position);
-    /* If the cursor file was lost in the meantime, the lifetime totals have restarted at zero. */
+    /* If the cursor file was lost after the interrupted rebuild, the lifetime totals have restarted
+     * at zero. The saved count cannot be compared with them, so ignore it. */
     if (head->totals.resolved_items < intent->resolved_before)
         r->resumed.accepted = 0;
 }
@@ -31,7 +34,8 @@ static mpq_status scan(struct mpq_rebuild_state *r, const struct mpq_generations
 {
     const mpq_status status = mpq_rebuild_scan(r, found, meta, error);
     if (r->resumed.torn_items != 0) {
-        /* The interrupted rebuild may already have added its torn items to the total. */
+        /* The interrupted rebuild may or may not have added its torn items to the lifetime total.
+         * Restore the earlier total, so that they are added exactly once. */
         struct mpq_cursor_slot *head = (void *)r->slots[0];
         head->totals.torn_items = r->resumed.torn_before;
         r->torn = r->resumed.torn_items;
@@ -60,8 +64,9 @@ static mpq_status scan_and_discard(struct mpq_rebuild_state *r, const struct mpq
     r->report->items = r->report->gaps = 0;
     r->discarding = true;
     const mpq_status status = scan(r, found, meta, error);
-    /* Keep the first scan's count. That scan may have published unfinished frames of a torn batch,
-     * and the second scan would count those frames as additional torn items. */
+    /* Keep the first scan's count of torn items. Before it found that a batch was torn, the first
+     * scan may have published some frames that the producer had not. The second scan would wrongly
+     * count those frames as torn items too. */
     r->torn = meta->intent.torn_items;
     return status;
 }
@@ -94,9 +99,10 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
     }
     if (status == MPQ_OK && must_discard)
         status = scan_and_discard(r, found, meta, error);
-    /* mpq_rebuild_commit() writes a new epoch to meta, which invalidates the old control file. The
-     * item counts and r->bounds.position may depend on that file, so put them in the intent record,
-     * which the same write saves. mpq_rebuild_commit() syncs the segments before that write. */
+    /* The item counts and r->bounds.position may come from the old control file. That file becomes
+     * invalid when mpq_rebuild_commit() writes the new epoch to meta, so a crash after that write
+     * would lose them. Put them in the intent record, which the same write saves. The position is
+     * safe to save, because mpq_rebuild_commit() syncs the segments first. */
     if (status == MPQ_OK && (has_losses || r->bounds.position > r->durable)) {
         record_counts(r, &meta->intent);
         meta->intent.position = r->bounds.position;

@@ -256,8 +256,9 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
                        struct mpq_error *error)
 {
     MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
-    /* The queue's creator may have died before it synced the name of meta. If a power cut kept only
-     * the other files, the directory could be neither opened nor used for a new queue. */
+    /* The queue's creator may have died before it synced the directory entry of meta, so sync it
+     * before creating other files. Otherwise a power cut could keep those files but lose meta, and
+     * the directory could then be neither opened nor used for a new queue. */
     if (meta->epoch == 0 && !queue->created && queue->io->sync(queue->io, mpq_dir_fd(queue)) != 0)
         return mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
     mpq_status status = attempt_rebuild(queue, meta, boot_id, options, false, report, error);

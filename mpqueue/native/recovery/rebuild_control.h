@@ -35,8 +35,9 @@ struct mpq_rebuild_state {
     int cursor_fd;
     uint64_t cursor_missing_bytes; /* the disk space that the cursor file still needs */
     uint64_t window_start, window_position, durable;
-    /* The seq after the last frame that a repair has kept. The consumer expects this seq next, even
-     * if the repair has discarded later frames. */
+    /* The seq that follows the last frame that a repair has kept. If the repair discards items
+     * after that frame, `next` advances past them but this value does not. The consumer is told
+     * that the log ends here, so that it does not count those items as lost again. */
     uint64_t kept_end;
     uint64_t next; /* seq expected next */
     uint64_t last_epoch; /* the epoch that this rebuild ends */
@@ -54,14 +55,16 @@ struct mpq_rebuild_state {
     /* The number of unresolved sequence numbers that the scan has accounted for so far, either by
      * finding their frames or by counting them as missing. */
     uint64_t accounted;
-    /* The part of `accounted` that may consist of skipped sequence numbers instead of items. Every
-     * rebuild skips some numbers, and they look like missing items. If a missing range is longer
-     * than the ack window, all but one of its numbers are uncertain (see ack/corruption.c). */
+    /* How many of the numbers in `accounted` may never have belonged to an item. Every rebuild
+     * skips a range of sequence numbers, which can look like missing items. If a missing range is
+     * longer than the ack window, it may be such a range, so only one of its numbers is taken to be
+     * a certain loss (see ack/corruption.c). */
     uint64_t uncertain;
     /* The number of items that are missing after the last frame. The consumer reports them as
      * lost. */
     uint64_t missing_end;
-    bool end_unknown; /* The newest segment is missing or invalid, but no loss is known. */
+    /* The newest segment is missing or invalid, and it is unknown whether it contained items. */
+    bool end_unknown;
     bool missing_head; /* items are missing before the first frame */
     bool any_file; /* A segment at or above the window start has a valid header. */
     bool restored; /* This is the first open of a backup, which does not count as a recovery. */
@@ -104,8 +107,9 @@ struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t genera
  * mapped. An error that may be transient is saved for mpq_rebuild_check() to report. */
 struct mpq_segment *mpq_rebuild_borrow(struct mpq_rebuild_state *r, uint64_t generation);
 
-/* Returns any possibly transient error, such as running out of memory, that made
- * mpq_rebuild_borrow() return NULL. Call this before treating a segment as missing. */
+/* If mpq_rebuild_borrow() has returned NULL because of an error that may be transient, such as
+ * running out of memory, returns that error. Otherwise returns MPQ_OK. Call this before treating a
+ * segment as missing. */
 mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error *error);
 
 /* Turns the byte range [from, to) into padding by writing one frame header at `from`. Does nothing
@@ -144,7 +148,8 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
 mpq_status mpq_rebuild_shorten(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                struct mpq_error *error);
 
-/* Returns true if an item that is not held was resolved before this rebuild. */
+/* Returns true if item `seq` was resolved before this rebuild. Do not use this for a held item.
+ * Those are below the window start, so they would be reported as resolved. */
 static inline bool mpq_rebuild_is_resolved(const struct mpq_rebuild_state *r, uint64_t seq)
 {
     return seq < r->window_start || mpq_is_acked(r->queue, seq);

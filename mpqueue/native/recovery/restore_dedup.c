@@ -27,13 +27,13 @@
 struct key_entry {
     uint64_t hash[2], seq;
     bool released;
-    /* Set if the key was found only in a frame that may be the requeued copy of an imported item.
-     * That frame has an attempt count and an ID from another queue.
+    /* Set if the key was found only in a frame that has an attempt count and an ID from another
+     * queue. Such a frame may hold an item that was imported and later requeued.
      *
-     * The ID does not reveal the item's original seq in this queue, so the key can be listed twice.
-     * For example, an item that was imported as seq 5 and requeued as seq 9 is listed under both.
-     * restore_key() matches the two entries by key, and releases the later one if the earlier one
-     * is released. */
+     * A requeued item's key is normally listed under the seq in its ID, but an imported item's ID
+     * has no seq of this queue. The key can therefore be listed twice. For example, an item that
+     * was imported as seq 5 and requeued as seq 9 is listed under both. restore_key() matches the
+     * two entries by key, and releases the later one if the earlier one is released. */
     bool imported;
 };
 

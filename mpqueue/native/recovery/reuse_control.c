@@ -129,10 +129,13 @@ static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq, mpq_stat
 }
 
 /* Returns true if the control file is valid and up to date, which means that neither the segments
- * nor the cursor file show an item beyond its tail. Sets *active_gone if the tail's segment is
- * missing or truncated. The control file can still be used in that case, because it shows which
- * items were lost. Sets *status if an error prevents the check. The caller must then fail, because
- * a rebuild would discard the acks and attempts that only the control file records. */
+ * nor the cursor file show an item beyond its tail.
+ *
+ * Sets *active_gone if the tail's segment is missing or truncated. The result can still be true in
+ * that case, because the control file shows which items were lost.
+ *
+ * Sets *status if an error prevents the check. The caller must then fail instead of rebuilding,
+ * because a rebuild would discard the acks and attempts that only the control file records. */
 static bool control_is_current(struct mpq_queue *queue, const struct mpq_generations *found,
                                bool *active_gone, mpq_status *status, struct mpq_error *error)
 {
@@ -214,8 +217,9 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
     const uint64_t start = mpq_consumer_record_read(queue->control).window_position;
     const uint64_t current = MPQ_POSITION_GEN(start);
-    /* A rebuild that finds no items places the window start just before the ring, in a generation
-     * that never gets a file. */
+    /* If the last rebuild found no items, it placed the window start in a generation that never
+     * gets a file, and began the ring in the next one. If the consumer has not moved since, keep
+     * the ring's start where it is. */
     if (MPQ_POSITION_OFF(start) == 0 && previous_oldest == current + 1 &&
         !mpq_generations_contain(found, current))
         return previous_oldest;
@@ -292,9 +296,10 @@ static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *er
             return MPQ_OK; /* The queue still opens. It can be read, but refuses puts. */
         }
     }
-    /* Under the policies `none` and `interval`, the window start can be beyond the durable
-     * watermark. Advance the watermark to it only after the flush above, because the range between
-     * them can contain held items that were not on disk. */
+    /* If the policy was `none` or `interval` earlier, the consumer may have read items that were
+     * not flushed, so the window start can be beyond the durable watermark. Advance the watermark
+     * to the window start, but only after the flush above, because the range between them can
+     * contain held items that were not on disk. */
     mpq_atomic_max(&control->durable_position, window_start);
     return MPQ_OK;
 }
@@ -344,7 +349,9 @@ static void sync_interrupted_changes(struct mpq_queue *queue, const struct mpq_g
 {
     mpq_io *io = queue->io;
     const uint64_t active = MPQ_POSITION_GEN(mpq_tail_read(queue->control).position);
-    /* files_stamp is 0 until a rebuild or a write to meta has been synced. */
+    /* A rebuild or a write to meta sets files_stamp only after it has synced its changes, so 0
+     * suggests that one was interrupted. A segment file that is not yet flagged as ready shows that
+     * its creation was interrupted. */
     bool interrupted = mpq_load(queue->control->files_stamp) == 0;
     for (uint32_t i = 0; i < found->count; i++)
         interrupted |= found->list[i] > active && !mpq_ring_ready(queue, found->list[i]);

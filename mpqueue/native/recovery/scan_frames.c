@@ -113,8 +113,9 @@ static void drop_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment)
     r->batch_seq = 0;
 }
 
-/* Keeps the intact items of a batch whose items before `upto` were lost to corruption. A batch that
- * its producer had not published is still discarded. */
+/* Called when corruption has destroyed the items of a batch just before sequence number `upto`.
+ * Unlike a torn write, corruption does not invalidate the rest of the batch, so its intact items
+ * are kept. However, if the producer never published the batch, the whole batch is discarded. */
 static void keep_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t upto)
 {
     if (memchr(r->batch_ready, false, r->batch_count) != NULL) {
@@ -179,9 +180,12 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     }
 }
 
-/* Estimates the first unflushed sequence number from the cursor file, in order to exclude the
- * numbers that the last rebuild skipped. Use it only in place of an unreadable roll record: it is
- * too high if a put was still in progress when later items were flushed. */
+/* Estimates the sequence number of the first unflushed item from the counts in the cursor file.
+ * Torn items are counted from this number on, so that the numbers that the last rebuild skipped are
+ * not mistaken for items.
+ *
+ * Use the estimate only if the roll record, which has the exact value, is unreadable. The estimate
+ * is too high if a put was still in progress when later items were flushed. */
 static uint64_t first_unflushed_seq(const struct mpq_rebuild_state *r)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
@@ -242,7 +246,9 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
         keep_batch(r, segment, upto);
     else
         drop_batch(r, segment);
-    /* The next frame may belong to another batch, which may be unpublished or torn. */
+    /* Normally the frame after the corrupt bytes is taken to continue the batch that was just kept.
+     * If that frame is unpublished or may be torn, do not assume so, because it may belong to
+     * another batch that is incomplete. */
     struct mpq_frame_info after;
     if (mpq_frame_read(r->queue, segment, to, upto, &after) == MPQ_FRAME_VALID &&
         (after.code == MPQ_CLAIMED || !is_guaranteed(r, segment->generation, to)))
@@ -518,9 +524,11 @@ static void skip_to_base(struct mpq_rebuild_state *r, struct mpq_segment *segmen
 }
 
 /* Returns the sequence number at which the segment starts. That is normally `first_seq`, the seq of
- * its first readable item. If a power cut tore both the roll record and the first frame, and the
- * previous segment is complete, the items missing before `first_seq` were in this segment. The
- * result is then the seq of the first missing item. */
+ * its first readable item.
+ *
+ * A power cut may have torn both the segment's roll record and its first frame. If the previous
+ * segment is readable up to its end, any items that are missing before `first_seq` must have been
+ * in this segment. The result is then the seq of the first missing item. */
 static uint64_t infer_base_seq(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                                uint64_t first_seq)
 {
@@ -534,13 +542,18 @@ static uint64_t infer_base_seq(struct mpq_rebuild_state *r, struct mpq_segment *
     return complete ? first_torn_seq(r, segment, first_seq) : first_seq;
 }
 
-/* Builds a replacement for an unreadable roll record. A segment that was never flushed must be
- * from the epoch that the crash ended, because every rebuild flushes the segments that it keeps.
- * On failure, returns false, and mpq_rebuild_check() reports the error. */
+/* Builds a replacement for an unreadable roll record. On failure, returns false, and
+ * mpq_rebuild_check() reports the error.
+ *
+ * The record needs the epoch in which the segment was written. Every rebuild flushes the segments
+ * that it keeps, so an unflushed segment must be from the latest epoch. For an older segment, the
+ * epoch is inferred from the segments after it. */
 static bool infer_roll(struct mpq_rebuild_state *r, uint64_t generation, uint64_t first_seq,
                        struct mpq_roll *roll)
 {
-    /* The previous control file, if there is one, has the first sequence number of that epoch. */
+    /* The segment is also from the latest epoch if its items are at or above that epoch's first
+     * sequence number. The previous control file, if there is one, supplies that number as
+     * skipped_to. */
     const bool recent = !is_guaranteed(r, generation, MPQ_SEGMENT_FIRST) ||
                         (r->bounds.skipped_to != 0 && first_seq >= r->bounds.skipped_to);
     *roll = (struct mpq_roll){.base_seq = first_seq,
@@ -578,9 +591,10 @@ static void resolve_before(struct mpq_rebuild_state *r, struct mpq_segment *to, 
     mpq_roll_write(r->queue, to, &roll);
 }
 
-/* Calls close_segment() for the segments found->list[from] to found->list[to - 1]. The segment at
- * index `to` contains an item, so its record of where the previous segment ended is reliable. The
- * caller counts the items of any segment files that are missing directly before it. */
+/* Calls close_segment() for the segments found->list[from] to found->list[to - 1], to count the
+ * items that are missing at their ends. The segment at index `to` contains an item, so its roll
+ * record reliably states where the previous segment ended. If segment files are missing directly
+ * before that segment, the caller counts their items. */
 static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                               uint32_t from, uint32_t to, uint64_t first_seq,
                               struct mpq_error *error)
@@ -637,7 +651,8 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
     uint64_t ended = previous_end_seq(r, segment);
     if (ended == 0 || ended > first_seq)
         ended = first_seq;
-    /* No item precedes the first frame of the first segment, even if the roll record is lost. */
+    /* Segment 1 is the first that the queue ever had. If its first frame is readable, no earlier
+     * item can be missing, even if its roll record is lost. */
     struct mpq_frame_info info;
     if (found->list[i] == 1 &&
         mpq_frame_read(r->queue, segment, MPQ_SEGMENT_FIRST, r->next, &info) == MPQ_FRAME_VALID)
@@ -646,9 +661,10 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
         /* The items from r->next up to `ended` are missing. Normally their segment file has
          * disappeared. A power cut cannot cause that, so they count as lost rather than torn.
          *
-         * `here` is the exception. A rebuild that finds no items places the window start in a
-         * generation that has no file. If this segment directly follows that generation, the
-         * missing items were at the start of this segment, and a power cut may have torn them. */
+         * The exception is a rebuild that follows one that found no items. The earlier rebuild
+         * placed the window start in a generation that has no file. If this segment directly
+         * follows that generation, `here` is true: the missing items were at the start of this
+         * segment, and a power cut may have torn them. */
         const bool here = r->last == 0 && r->window_position == MPQ_POSITION(found->list[i] - 1, 0);
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
         const uint64_t first = here ? first_torn_seq(r, segment, ended) : r->next;
@@ -677,10 +693,11 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
 }
 
 /* Returns true if the segment contains an item at or after `offset`, and describes the first one in
- * *info. A frame whose header has a single flipped bit counts as an item. A published frame at
- * `offset` counts even if its body is corrupt, because its loss must be reported. An unfinished put
- * at `offset` also counts if is_guaranteed() is true there. The scan then records that put as a gap
- * instead of reporting a lost item. */
+ * *info. Besides an intact item, the following frames count if they are exactly at `offset`:
+ * - A frame whose header has a single flipped bit, which can be corrected.
+ * - A published frame with a corrupt body, because its loss must be reported.
+ * - An unfinished put, if is_guaranteed() is true at `offset`. The scan then records the put as a
+ *   gap. If the segment were skipped instead, the put would be reported as a lost item. */
 static bool has_item(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                      struct mpq_frame_info *info)
 {

@@ -3,8 +3,8 @@
  * Every epoch starts a new segment. A backlog that grows by a few items in each boot would
  * therefore use one whole segment per boot, and soon reach max_segments. To prevent that, a rebuild
  * replaces the last segment with a shorter copy, and the saved space is added to the limit (see
- * mpq_ring_limit()). Truncating the file in place would be unsafe, because its header could not
- * change at the same instant, and because a reader may have it mapped.
+ * mpq_ring_limit()). Truncating the file in place would be unsafe. The header records the file's
+ * size, so a crash could leave the two in conflict, and a reader may have the file mapped.
  *
  * I1. The copy has the same items at the same offsets, and is durable before it replaces the file.
  * I2. No position that is stored on disk lies beyond the end of the copy.
@@ -62,7 +62,8 @@ mpq_status mpq_rebuild_shorten(struct mpq_rebuild_state *r, const struct mpq_gen
                                struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
-    /* A backlog within one segment is the normal case, and is not worth the cost of a copy. */
+    /* Copy the segment only if the unresolved items span more than one segment. A smaller backlog
+     * is the normal case, and is far from reaching max_segments. */
     if (r->last <= MPQ_POSITION_GEN(r->window_position) ||
         !mpq_generations_contain(found, r->last - 1))
         return MPQ_OK;
@@ -72,7 +73,8 @@ mpq_status mpq_rebuild_shorten(struct mpq_rebuild_state *r, const struct mpq_gen
         mpq_max64(r->durable, r->bounds.position) <= MPQ_POSITION(r->last, bytes) &&
         mpq_segment_matches_header(queue, segment->base, segment->bytes, r->last))
         replace_with_copy(r, segment, bytes);
-    /* Sync even if nothing was replaced, because a killed rebuild may have replaced the file. */
+    /* Sync the directory even if this call replaced nothing. An earlier rebuild may have replaced
+     * the file, and then been killed before it synced the directory. */
     if (queue->io->sync(queue->io, mpq_dir_fd(queue)) != 0)
         return mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
     return MPQ_OK;

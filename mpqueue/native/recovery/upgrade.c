@@ -6,11 +6,12 @@
  * The upgrade uses the control file if it was written since the last boot, and stores each count as
  * a mark in the item's frame.
  *
- * I1. The marks are written after meta, so a release that reads only format 1 never sees them.
+ * I1. The marks are written only after meta has been upgraded. An older mpqueue refuses to open the
+ *     queue from then on, so it never sees a mark.
  * I2. The marks are durable before the cursor and the control file are overwritten, and a repeated
  *     upgrade keeps them.
- * I3. A resolved item gets no mark, because the mark would make it count as held, and therefore
- *     unresolved, again. */
+ * I3. A resolved item gets no mark. The mark would flag the item as held, so it would be delivered
+ *     again. */
 #include <string.h>
 
 #include "base/error.h"

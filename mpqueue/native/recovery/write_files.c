@@ -24,8 +24,9 @@
  * unused: one segment for the tail, one preallocated segment and one for compaction. */
 #define RETAIN_MARGIN 3u
 
-/* Makes the next sync write the segment's unflushed pages. The kernel skips them if an earlier
- * flush failed, and a lost control file may have been the only record of that failure. */
+/* Dirties the segment's unflushed pages, so that the next sync writes them. This is needed if the
+ * control file is lost, because it may have been the only record of a failed flush. After such a
+ * failure, the kernel treats the unwritten pages as clean, and a sync would skip them. */
 static void redirty_unflushed(const struct mpq_rebuild_state *r, struct mpq_segment *segment)
 {
     const uint64_t generation = segment->generation;
@@ -214,12 +215,13 @@ static bool is_blank(const struct mpq_rebuild_state *r, const struct mpq_segment
     return true;
 }
 
-/* Removes the unused segment files after the last item, except for those in r->held. A file is
- * quarantined instead of deleted if it may contain lost data: its header is invalid, or items are
- * missing at the end of the log and the file is not blank. An empty file is always deleted.
+/* Removes the unused segment files after the last item, except for those in r->held. Such a file is
+ * quarantined instead of deleted if it may contain lost data, which is so in two cases:
+ * - Its header is invalid.
+ * - Items are missing at the end of the log, and is_blank() is false for the file.
  *
- * Also quarantines the files between the window start and the last item that cannot be mapped,
- * unless they are empty. A dry run only counts the files that it would quarantine. */
+ * Also quarantines the files between the window start and the last item that cannot be mapped. A
+ * file of size 0 is never quarantined. A dry run only counts the files that it would quarantine. */
 static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                    uint64_t window_generation)
 {
@@ -446,9 +448,9 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     /* If the segment file at the window start is missing, include it in the ring anyway, so that
      * the consumer reports the loss.
      *
-     * `no_file` means that the file may never have existed, because the queue was new or an earlier
-     * rebuild found no items. In that case, include it only if the scan found that items are
-     * missing before the first frame. */
+     * If the queue was new or an earlier rebuild found no items, that file may never have existed
+     * (`no_file`). Its absence is then no loss in itself, so include it only if the scan found that
+     * items are missing before the first frame. */
     const bool no_file =
         window_generation == 0 || r->window_position == MPQ_POSITION(oldest - 1, 0);
     if (r->last != 0 && window_generation < oldest && (!no_file || r->missing_head))

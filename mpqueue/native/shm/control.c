@@ -435,9 +435,11 @@ void mpq_tail_write(struct mpq_queue *queue, const struct mpq_tail_snapshot *now
 
 bool mpq_tail_is_valid(const struct mpq_control *control)
 {
-    /* oldest_generation and durable_position have no checksum. If either were beyond the tail,
-     * flushes would skip data that is not on disk. Read both before the tail, so that a concurrent
-     * put and flush cannot make valid values appear to be beyond it. */
+    /* oldest_generation and durable_position have no checksum, so check them against the tail. If
+     * corruption moved either beyond the tail, flushes would skip data that is not on disk.
+     *
+     * Read the tail last. If it were read first, a concurrent put and flush could advance
+     * durable_position past that old tail, which would look like corruption. */
     const uint64_t oldest = atomic_load(&control->oldest_generation);
     const uint64_t durable = atomic_load(&control->durable_position);
     struct mpq_tail_snapshot tail;

@@ -40,10 +40,10 @@ mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slo
  * built in memory can then be installed even if the disk is full. */
 bool mpq_control_can_overwrite(struct mpq_queue *queue);
 
-/* Opens the previous control file and durably erases its header, so that the rest of the file can
- * be overwritten. The meta file must already have the new epoch. Sets *fd to -1 if the file cannot
- * be overwritten in place, which is not an error. Otherwise the caller closes *fd, even on
- * failure. */
+/* Prepares to overwrite the previous control file in place, by opening it and durably erasing its
+ * header. The meta file must already have the new epoch. If the file cannot be overwritten in
+ * place, returns MPQ_OK and sets *fd to -1. The caller must close any other value of *fd, even
+ * after an error. */
 mpq_status mpq_control_erase(struct mpq_queue *queue, int *fd, struct mpq_error *error);
 
 /* Makes the new control block the queue's control file. This can change queue->control. The meta

@@ -7,9 +7,9 @@
  * I1. A member whose file lock is released has closed or died, and will not write to shared memory
  *     again. The exception is a member with a weak lock, which an accidental close() can release.
  *     Such a member counts as dead only after a check in /proc (see weak_but_alive()).
- * I2. A member never acquires another member's lock, but only tests whether it is held. A process
- *     that needs exclusive access locks the bytes of all members at once, which succeeds only if no
- *     member holds its lock.
+ * I2. A member never acquires another member's lock, but only tests whether it is held. The one
+ *     exception is a process that needs exclusive access. It tries to lock the bytes of all members
+ *     at once, which succeeds only if no member holds its lock.
  * I3. A member is assumed to be alive if its lock cannot be tested, or if the check in /proc fails
  *     with an inconclusive error such as EMFILE. */
 #include "shm/dead_process.h"

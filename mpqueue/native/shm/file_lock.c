@@ -7,8 +7,9 @@
  *
  * I1. A lock is reported as acquired only after a test through a second open file description has
  *     confirmed that the lock is held.
- * I2. fork() waits while another thread is in mpq_file_lock_try(). A child that inherited the
- *     descriptor would keep the lock in place until it exits. */
+ * I2. fork() waits while another thread is in mpq_file_lock_try(), which briefly holds the lock
+ *     through an open descriptor. Otherwise the child could inherit that descriptor, and the lock
+ *     would stay in place until the child exits. */
 #include "shm/file_lock.h"
 
 #include <errno.h>
@@ -125,8 +126,9 @@ void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_l
     /* A forked child may share the descriptor that holds the lock, and close() would then leave the
      * lock in place. Unlock it explicitly instead.
      *
-     * Membership and consumer locks (kind 0) are the exception. A forked child can call this
-     * function for the ones that it inherited, and must not release its parent's locks. */
+     * Do not explicitly unlock a membership lock or the consumer lock, which have kind 0. A forked
+     * child calls this function on its inherited copies of those locks, and unlocking them would
+     * take them away from its parent. */
     const int fd = file_lock->kind != 0 ? mpq_descriptor_get(queue->io, &file_lock->file) : -1;
     if (fd >= 0)
         (void)queue->io->lock(queue->io, fd, F_UNLCK, 0, 0);

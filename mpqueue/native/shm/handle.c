@@ -88,9 +88,9 @@ int mpq_dir_fd(struct mpq_queue *queue)
 
 int mpq_stat_own_file(struct mpq_queue *queue, const char *name, uint64_t inode, struct stat *out)
 {
-    /* Other code may have closed the directory's descriptor, and mpq_dir_fd() needs two system
-     * calls to check for that. Try the unchecked descriptor first. If it leads to the expected
-     * file, it must still refer to the queue directory. */
+    /* Other code may have closed the directory's descriptor. mpq_dir_fd() detects that, but costs
+     * two system calls, so first use the stored descriptor without checking it. If `name` then has
+     * the expected inode, the descriptor must still refer to the queue directory. */
     mpq_io *io = queue->io;
     const int result = io->stat(io, atomic_load(&queue->directory.number), name, out);
     if (result == 0 && out->st_ino == inode && out->st_dev == queue->meta_device)

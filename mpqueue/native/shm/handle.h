@@ -42,8 +42,8 @@ struct mpq_fork_page {
     _Atomic uint64_t joining; /* 1 while a thread is performing the join */
     _Atomic uint32_t joiners; /* threads that are joining the queue or waiting for that */
     _Atomic bool joins_stopped; /* set when mpq_close begins */
-    /* Set once this process has run or waited for a flush. Closing the handle then syncs the
-     * durable watermark record. */
+    /* Set once this process has run or waited for a flush. If it is set, closing the handle also
+     * syncs the record of how far the queue was flushed (see log/watermark.c). */
     _Atomic bool flushed;
     struct mpq_flush_timer timer;
 };
@@ -72,8 +72,9 @@ struct mpq_queue {
     struct mpq_descriptor meta_file;
     uint64_t meta_inode, meta_device;
     /* The process's root directory when the queue was opened. After a chroot(), `path` may lead to
-     * another queue although this one was not replaced, so mpq_detect_replacement() compares the
-     * root too. If root_inode is 0, that function never reports a replacement. */
+     * another queue even though this queue was not replaced. mpq_detect_replacement() therefore
+     * reports a replacement only if the root directory is still the same. It never reports one if
+     * root_inode is 0. */
     uint64_t root_inode, root_device;
     uint8_t uuid[16]; /* the UUID in the file headers, which a backup shares with its source */
     uint8_t own_uuid[16];
@@ -184,7 +185,8 @@ static inline bool mpq_forked(const struct mpq_queue *queue)
  * system call that receives the result fails with EBADF. */
 int mpq_dir_fd(struct mpq_queue *queue);
 int mpq_meta_fd(struct mpq_queue *queue);
-/* Stats the file `name` in the queue directory. This is fastest if the file has the given inode. */
+/* Stats the file `name` in the queue directory. `inode` is the inode number that the caller
+ * expects. It is only a hint, which saves two system calls if it is correct. */
 int mpq_stat_own_file(struct mpq_queue *queue, const char *name, uint64_t inode, struct stat *out);
 /* Like mpq_meta_fd, for the file `name` whose descriptor is stored in `file`. */
 int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char *name);

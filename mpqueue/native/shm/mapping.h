@@ -15,15 +15,16 @@ struct mpq_segment {
     uint64_t bytes;
     uint64_t inode, device; /* identify the file, so that a reused file can keep its mapping */
     _Atomic uint32_t references;
-    /* Set after the first flush through this mapping. That flush dirties the pages again, in
-     * case an earlier attempt to write them to disk failed. */
+    /* Set once a flush through this mapping has succeeded. The first flush dirties the unflushed
+     * pages again, because a new mapping is not told if an earlier attempt to write them to disk
+     * failed. */
     bool flushed_before;
     /* True if the file appeared to be newly created when it was mapped: its last page had never
      * been written, and producers had not moved on to a later segment. */
     bool is_new_file;
     uint64_t mapped_at_ns; /* monotonic time at which the mapping got its current generation */
-    /* Until this time, the pages of a reused file are probably still cached from its previous
-     * generation. The value is 0 for any other file. */
+    /* If this file was recently used for an earlier segment, its pages are probably still in the
+     * page cache until this monotonic time. Otherwise the value is 0. */
     uint64_t cached_until_ns;
     /* The frames that already existed when this handle mapped the file end at or before this
      * offset. The first flush writes them again if they are not yet durable. */

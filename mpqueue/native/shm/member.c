@@ -210,10 +210,10 @@ static mpq_status check_same_control(struct mpq_queue *queue, struct mpq_error *
     return mpq_check_control_identity(queue, error);
 }
 
-/* thread_calls counts this thread's calls in progress on each queue. A forked child uses it to
- * correct active_calls, which includes the calls of parent threads that do not exist in the child.
- * A thread's count can exceed 1, because a signal handler can call the queue during another
- * call. */
+/* thread_calls counts this thread's calls in progress on each queue. After a fork, active_calls
+ * still includes the calls of the parent's other threads, which do not exist in the child. The
+ * child therefore resets active_calls to the count stored here. The count can exceed 1, because a
+ * signal handler can call the queue during another call. */
 #define MAX_NESTED_QUEUES 16
 static _Thread_local struct {
     const struct mpq_queue *queue;
@@ -251,9 +251,10 @@ static bool claim_join(struct join_attempt *attempt)
 }
 
 /* Runs the call->check callback while a forked child waits to join the queue. The callback can run
- * a signal handler that uses the handle and therefore needs to join too. fork->joining is cleared
- * during the callback, because the handler would otherwise wait for it forever. Returns nonzero if
- * the callback asks to stop, another call has taken over the join, or a close has begun. */
+ * a signal handler that uses the handle, and the handler's call then tries to join too. The lock
+ * fork->joining is released during the callback, because the handler would otherwise wait forever
+ * for its own thread to release it. Returns nonzero if the callback asks to stop, another call has
+ * taken over the join, or a close has begun. */
 static int check_during_join(void *arg)
 {
     struct join_attempt *attempt = arg;

@@ -32,8 +32,9 @@ mpq_status mpq_enter(struct mpq_queue *queue, const struct mpq_call *call, struc
 mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *call,
                                struct mpq_error *error);
 
-/* Prevents a forked child from joining the queue, and waits for the calls that are trying to join.
- * Afterward, only mpq_leave changes whether the handle has joined. */
+/* A handle that was inherited through fork() joins the queue on its first use. Closing a handle
+ * calls this function to prevent any further attempts to join, and to wait for those in progress.
+ * Afterward, the handle cannot join, although it can still leave through mpq_leave. */
 void mpq_stop_joins(struct mpq_queue *queue);
 
 /* Runs the call->check callback during a wait, and returns MPQ_INTERRUPTED if the callback asks to

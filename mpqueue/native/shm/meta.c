@@ -27,8 +27,8 @@ static bool is_readable(const struct mpq_meta_slot *slot)
 }
 
 /* Returns false if a field is out of range, which counts as corruption even if the checksum
- * matches. A slot of an unknown format version is accepted, so that the caller can report the
- * unsupported version instead. */
+ * matches. Returns true for a slot of an unknown format version, so that the caller reports an
+ * unsupported version instead of a corrupt file. */
 static bool is_plausible(const struct mpq_meta_slot *slot)
 {
     struct mpq_error ignored;
@@ -95,8 +95,9 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
     return MPQ_OK;
 }
 
-/* Writes and syncs both slots in turn. The slot that the previous update wrote last is overwritten
- * first, because only the other slot is known to be durable. */
+/* Writes and syncs both slots in turn, in the opposite order from the previous update. That update
+ * may have been interrupted before it synced its second slot. Only its first slot is known to be
+ * durable, so that one is overwritten last. */
 static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *meta)
 {
     meta->number++;
@@ -121,13 +122,15 @@ static int sync_interrupted_write(mpq_io *io, int fd)
     return equal ? 0 : io->datasync(io, fd);
 }
 
-/* If only one slot is valid, durably copies it to the other, so that either can be overwritten
- * (I2). */
+/* If only one slot is valid, durably copies it to the other. Otherwise an update could begin with
+ * the only valid slot, and a power cut during that write would leave none (I2). */
 static int restore_invalid_slot(mpq_io *io, int fd)
 {
     struct mpq_meta_slot slots[2];
     if (read_slots(io, fd, slots) != 0)
-        return 0; /* Ignore the read error, because reporting it would poison the queue. */
+        /* Skip the repair if the slots cannot be read. An error here would count as a failed write,
+         * which poisons the queue. */
+        return 0;
     const uint64_t invalid = slot_is_valid(&slots[0]) ? 1 : 0;
     if (slot_is_valid(&slots[invalid]) || !slot_is_valid(&slots[1 - invalid]))
         return 0;

@@ -14,8 +14,8 @@ mpq_status mpq_fail_version(const struct mpq_queue *queue, const char *name, uin
 mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                          struct mpq_error *error);
 
-/* Like mpq_meta_read, but also syncs the file if a killed or slow writer has not done so. A failed
- * sync poisons the open queue. */
+/* Like mpq_meta_read, but also ensures that the result is durable. If another process has written
+ * the file but not yet synced it, this function syncs it. A failed sync poisons the open queue. */
 mpq_status mpq_meta_read_durable(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                                  struct mpq_error *error);
 

@@ -11,8 +11,9 @@
  * the lock is taken over from a dead process.
  *
  * I1. At most one live member holds the lock.
- * I2. A thread that has slept sets the waiters bit when it acquires the lock. Otherwise its release
- *     would not wake the remaining waiters.
+ * I2. Releasing the lock clears the waiters bit and wakes only one waiter. A thread that has slept
+ *     therefore sets the bit again when it acquires the lock, so that its own release wakes the
+ *     next waiter.
  * I3. The lock is taken over only after the kernel has released the owner's file lock. A timeout
  *     is never evidence that the owner died.
  *

@@ -8,7 +8,9 @@
 #define MPQ_LOCK_WARN_NS 10000000000ULL
 
 struct mpq_lock_wait {
-    bool contended; /* the caller has waited, so locking must set the owner word's waiters bit */
+    /* Set once the caller has waited. Acquiring the lock must then set the waiters bit, because
+     * other threads may still be waiting (see I2 in robust_lock.c). */
+    bool contended;
     uint64_t last_owner;
     uint64_t interval_ns;
     uint64_t since_ns;

@@ -12,10 +12,12 @@
  *   handler.
  * - For a signal that another process sent, it calls the previous handler.
  *
- * Other libraries can install handlers at any time, so ours is reinstalled on open and on slow
- * paths. Each installation uses a separate handler function, which forwards signals only to the
- * handler that it replaced. Each earlier handler thus runs exactly once. This holds even if one of
- * them restores its predecessor and raises the signal again, as Python's faulthandler module does.
+ * Other libraries can install SIGBUS handlers at any time, so ours is installed again on open and
+ * on slow paths. The chain of handlers can then contain ours twice, for example ours, faulthandler,
+ * ours, default. To keep a signal from circling in that chain, each installation uses a separate
+ * function, which forwards the signal only to the handler that it replaced. Every earlier handler
+ * thus runs exactly once, even one that restores its predecessor and raises the signal again, as
+ * Python's faulthandler module does.
  *
  * I1. The handler takes no locks and does not call malloc. It dereferences a handle only if the
  *     fault is in that handle's control mapping, which shows that the handle is in use.
@@ -105,8 +107,8 @@ static void init_replacement(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     mpq_config_store(control, &queue->initial_options);
-    /* mpq_member_is_dead reports a member as dead if its incarnation is too high to have been
-     * assigned. Use the maximum here, so that this does not happen to live members. */
+    /* mpq_member_is_dead reports a member as dead if its incarnation is above next_incarnation. If
+     * that counter stayed 0, all live members would appear dead, so set it to the maximum. */
     mpq_store(control->next_incarnation, MPQ_INCARNATION_MAX);
     mpq_store(control->oldest_generation, 1);
 }
@@ -187,9 +189,10 @@ static void on_bus(const struct entry *entry, int signal_number, siginfo_t *info
 {
     struct mpq_guard *guard = mpq_guard_top;
     const bool fault = mpq_signal_is_fault(info);
-    /* A handler installed after ours may have caught the fault and raised the signal again. The
-     * second signal has no fault address, so it is unknown which pages were truncated. They are
-     * replaced later, when a fault reaches our handler directly. */
+    /* Another library's handler may have caught the fault first, and passed it on by calling
+     * raise(). Such a signal has no fault address, so the truncated pages cannot be replaced now.
+     * Only jump to the guard, and replace the pages when a later fault reaches our handler
+     * directly. */
     const bool reraised = guard != NULL && mpq_signal_is_from_raise(info);
     const bool replaced = fault && replace_truncated_pages((uintptr_t)info->si_addr);
     if (guard != NULL && (fault || reraised)) {

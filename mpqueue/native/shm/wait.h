@@ -24,7 +24,8 @@ struct mpq_waiter {
  * cleanup is needed if the caller decides not to sleep. */
 struct mpq_waiter mpq_wait_arm(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* Like mpq_wait_arm, but makes mpq_wake_some wake only one waiter instead of all of them. */
+/* Like mpq_wait_arm, for an event that several threads wait on together. mpq_wake_some then wakes
+ * only one waiter instead of all of them. */
 struct mpq_waiter mpq_wait_arm_shared(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 
 /* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Returns MPQ_OK
