@@ -109,8 +109,6 @@ class UnfinishedTasks(MpqueueError, RuntimeError):
 
     - The unacked items have blocked the call for 30 seconds, or for less if waiting cannot help.
       This does not apply while another thread is known to be working on the items.
-    - `get()` finds that an item's lease expired while acks were deferred. An ack is deferred if
-      `task_done()` does not say which of several items is finished.
     - `join()` would wait forever, because the process holds the consumer role and has no other
       thread that could finish the items.
     """

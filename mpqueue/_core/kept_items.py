@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any
 
 from mpqueue._checks import blame, unwinding
+from mpqueue._core.task_leases import lease_timeout, set_leases
 from mpqueue._native import is_exiting_after_ctrl_c, process_key
 from mpqueue._util import log
 from mpqueue._util.deadlines import deadline_after
@@ -42,12 +43,13 @@ class KeptItems:
     """The items that stay in flight although task_done() was called for them.
 
     Args:
-        path: The path of the queue, for messages.
+        consumer: The consumer that delivered the items.
         lock: The reentrant lock of the `Tasks` object that owns this one.
     """
 
-    def __init__(self, path: str, lock: threading.RLock) -> None:
-        self._path = path
+    def __init__(self, consumer: Any, lock: threading.RLock) -> None:
+        self._consumer = consumer
+        self._path = consumer.queue.path
         self._lock = lock
         self._process = process_key()
         self.by_seq: dict[int, Any] = {}
@@ -66,6 +68,7 @@ class KeptItems:
     def keep(self, items: list[Any]) -> None:
         """Keep the items in flight, unless they are already settled."""
         self.by_seq.update((item.seq, item) for item in items if not item.settled)
+        set_leases(items, lease_timeout(self._consumer))  # Their leases may be suspended.
 
     def interrupt(self, item: Any) -> None:
         """Handle an item whose work was interrupted before task_done().

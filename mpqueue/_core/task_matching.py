@@ -110,6 +110,15 @@ def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str
     return failed
 
 
+def explain(path: str, problem: str, unfinished: int, deferred: int) -> str:
+    """Return the message for a problem that missing task_done() calls may have caused."""
+    return (
+        f"{path}: {problem} (items from get() without task_done(): {unfinished}, deferred acks: "
+        f"{deferred}). Call task_done() once for every get(), as task_done(value) if several items "
+        "are in progress, or open the queue with auto_ack=True to ack in get()"
+    )
+
+
 def reason_for(failure: str) -> str:
     """Return the dead-letter reason for the name of an exception type."""
     return f"{failure} was raised before task_done()"

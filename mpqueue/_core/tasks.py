@@ -7,6 +7,7 @@ threads.
 Invariants:
     An item is acked only if it is passed to task_done() or every tracked item is finished.
     Until all are finished, each task_done() call without an argument is counted as a deferred ack.
+    No lease of a tracked item expires while an ack is deferred; see task_leases.py.
     If get() raises, and the same function then calls task_done() without an argument, that call
         cannot finish another thread's item. This rule is not enforced in a thread that runs an
         event loop.
@@ -38,6 +39,7 @@ from mpqueue._checks.task_flow import TaskFlow, Verdict
 from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.kept_items import KeptItems, release_all
 from mpqueue._core.stall import item_due_soon
+from mpqueue._core.task_leases import SUSPENDED, lease_timeout, set_leases
 from mpqueue._core.task_matching import (
     NOT_ITS_OWN,
     Call,
@@ -45,6 +47,7 @@ from mpqueue._core.task_matching import (
     PerThread,
     ThreadState,
     choose,
+    explain,
     failed_items,
     reason_for,
 )
@@ -67,7 +70,7 @@ SLOW_WARN_SECONDS = 30.0
 # An ack is deferred if task_done() does not say which item is finished. Deferred acks are applied
 # only when no item is in progress, so get() sometimes pauses to let all items finish. It pauses
 # once PAUSE_AFTER_ITEMS acks are deferred, or the oldest is PAUSE_AFTER_SECONDS old. The first
-# limit is capped at half the queue's capacity, and the second at a quarter of its lease timeout.
+# limit is capped at half the queue's capacity.
 PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
@@ -112,23 +115,21 @@ class Tasks(FastTasks):
         self._deferred_calls: list[Call] = []
         self._path = consumer.queue.path
         self._process = process_key()
-        self._lease = options.lease_timeout or math.inf
         self._capacity = options.capacity or math.inf
         self._lock = threading.RLock()  # Reentrant for signal handlers.
         self._balanced = threading.Condition(self._lock)
         # The unfinished deliveries, keyed by the id() of their value. Each item keeps its value
         # alive, so Python cannot reuse an id() while it is a key here.
         self._by_value: dict[int, list[Delivery]] = {}
-        self._latest: dict[int, Any] = {}  # The most recent delivery of each seq.
         # While only one item is unfinished, its delivery is stored here as (item, thread, number)
-        # instead of in `_by_value` and `_latest`, which are much slower to update.
+        # instead of in `_by_value`, which is much slower to update.
         self._sole: tuple[Any, ThreadState, int] | None = None
         self._count = 0
         # For each thread, how many of its deliveries in `_by_value` still lack a task_done() call.
         self._owed: dict[ThreadState, int] = {}
         self._local = PerThread(ref(self), WeakValueDictionary())
         self._fast_thread = self._local.state  # The thread that last enabled the fast path.
-        self.kept = KeptItems(self._path, self._lock)
+        self.kept = KeptItems(consumer, self._lock)
         # The threads that are presumably working on an item, because they got one and have not
         # called get() again. Each maps to the serial number of its get() call.
         self._workers: dict[ThreadState, int] = {}
@@ -147,7 +148,7 @@ class Tasks(FastTasks):
         # None, unless unacked items are blocking a get() or put(). It is then a pair: the total
         # number of get() and task_done() calls so far, and the time when that total last changed.
         self._stall: tuple[int, float] | None = None
-        self._warned = False
+        self._warned = self._warned_of_leases = False
         self.ended_by_ctrl_c = False  # Whether an uncaught KeyboardInterrupt is ending the process.
         _instances.add(self)
 
@@ -292,18 +293,10 @@ class Tasks(FastTasks):
         return found[0] if len(found) == 1 else None
 
     def _track(self, item: Any) -> None:
-        """Record that get() is returning an item to this thread. fast_tasks.c also calls this.
-
-        If acks are deferred and an earlier delivery of the same item is still tracked, the lease of
-        that delivery has expired. In that case, release `item` and raise UnfinishedTasks.
-        """
+        """Record that get() is returning an item to this thread. fast_tasks.c also calls this."""
         with self._lock:
-            if self._deferred_calls and item.seq in self._latest:
-                # Raise instead of delivering the item again. As long as the acks stay deferred,
-                # finished items would otherwise expire and be redelivered over and over.
-                item.release()
-                problem = f"the lease of item {item.seq} expired while acks were deferred"
-                raise UnfinishedTasks(self._explain(problem))
+            if self._deferred_calls:
+                set_leases([item], math.inf)
             # Increase `_count` first. A signal handler may call get() or task_done() at any point
             # below, and a nonzero count keeps that call from re-enabling the fast path.
             self._count += 1
@@ -404,12 +397,13 @@ class Tasks(FastTasks):
     def _index(self, delivery: Delivery) -> None:
         self._owed[delivery.thread] = self._owed.get(delivery.thread, 0) + 1
         try:
-            self._latest[delivery.item.seq] = delivery.item
             self._by_value.setdefault(id(delivery.item.value), []).append(delivery)
         except MemoryError:
-            self._latest.pop(delivery.item.seq, None)
             self._reduce_owed(delivery.thread)
             raise
+
+    def _indexed_items(self) -> list[Any]:
+        return [each.item for same in self._by_value.values() for each in same]
 
     def _index_sole(self) -> None:
         sole, self._sole = self._sole, None
@@ -429,6 +423,8 @@ class Tasks(FastTasks):
         deadline = deadline_after(timeout)
         if self._deferred_calls:
             self._pause_to_balance(queue, deadline)
+            if self._pause_scale > 1:
+                self._report_suspended_leases()
         elif self._count >= WARN_ITEMS and not self.finished:
             self._warn("task_done() has never been called")
         if len(self.kept.by_seq) >= UNACKED_MAX:
@@ -562,8 +558,9 @@ class Tasks(FastTasks):
             call = Call(found.thread, self.delivered, None, interrupted=True)
         items, failed, calls = [], {}, self._deferred_calls
         if value is ...:
-            if not calls:
+            if not calls and self._count > 1:
                 self._deferred_at = monotonic()
+                set_leases(self._indexed_items(), math.inf)
             calls.append(call)
             self._reduce_owed(thread)
         elif call.interrupted:
@@ -586,12 +583,11 @@ class Tasks(FastTasks):
                 items += [each.item for each in rest if each.item not in failed]
         except BaseException:
             self.finished += 1
-            release_all([*items, *failed, *self._latest.values()])
+            release_all([*items, *failed, *self._indexed_items()])
             raise
         finally:
             calls.clear()
             self._by_value.clear()
-            self._latest.clear()
             self._owed.clear()
             self._count = 0
             self._pause_scale = 1
@@ -614,8 +610,6 @@ class Tasks(FastTasks):
         delivery = choose(same, self._local.state) if expired else same[0]
         same.remove(delivery)
         self._reduce_owed(delivery.thread)
-        if self._latest.get(seq := delivery.item.seq) is delivery.item:
-            del self._latest[seq]
         if not same:
             del self._by_value[id(value)]
         self._count -= 1
@@ -634,8 +628,7 @@ class Tasks(FastTasks):
         with self._lock:
             now, scale = monotonic(), self._pause_scale
             if not self._pause_until:
-                age = min(PAUSE_AFTER_SECONDS, self._lease / 4) * scale
-                overdue = self.deferred and now - self._deferred_at >= age
+                overdue = self.deferred and now - self._deferred_at >= PAUSE_AFTER_SECONDS * scale
                 limit = min(PAUSE_AFTER_ITEMS, self._capacity / 2) * scale
                 if not overdue and self.deferred < limit:
                     return
@@ -684,6 +677,7 @@ class Tasks(FastTasks):
             left = time_left(deadline)
             self._leave_fast_path()
             self.kept.retry_dead_letters()
+            self._report_suspended_leases()
             if self._count or self.kept.by_seq or queue.is_shutdown:
                 stats = queue._quick_stats()
                 if queue.is_shutdown or stats.sealed:
@@ -728,8 +722,7 @@ class Tasks(FastTasks):
         """
         withheld = stats.ready_items and self._at_limit()
         full = not expects_item and _out_of_space(queue)
-        owes_acks = self._may_owe_acks()
-        if not (self._count and (withheld or full)) or (self._lease < math.inf and not owes_acks):
+        if not (self._count and (withheld or full)) or self._relies_on_leases():
             self._stall = None
             return
         now, progress, stall = monotonic(), self.delivered + self.finished, self._stall
@@ -742,7 +735,7 @@ class Tasks(FastTasks):
             if prolonged and (withheld or self.deferred):
                 self._warn(problem)
             return
-        if prolonged or (noticeable and owes_acks):
+        if prolonged or (noticeable and self._may_owe_acks()):
             self._warn(problem)
         deadlocked = noticeable and left == math.inf and threads.is_only_thread()
         # No other thread is working on an item. Unless the application passes items between
@@ -758,10 +751,12 @@ class Tasks(FastTasks):
         """
         return bool(self.deferred or not self.finished)
 
+    def _relies_on_leases(self) -> bool:
+        """Return whether task_done() may be omitted on purpose, so that a failed item expires."""
+        return not self._may_owe_acks() and lease_timeout(self.consumer) < math.inf
+
     def _at_limit(self) -> bool:
-        # With leases, an application may omit task_done() on purpose so that a failed item expires.
-        # Ignore UNACKED_MAX then, unless acks are deferred or task_done() was never called.
-        if self._count < UNACKED_MAX or (self._lease < math.inf and not self._may_owe_acks()):
+        if self._count < UNACKED_MAX or self._relies_on_leases():
             return False
         return self._count - self.deferred >= UNACKED_MAX or not self._may_have_slow_job()
 
@@ -786,15 +781,18 @@ class Tasks(FastTasks):
         }
         return bool(others and others & threads.live_ids())
 
+    def _report_suspended_leases(self) -> None:
+        """Warn once if a lease would have expired by now, had it not been suspended."""
+        if self._warned_of_leases or not self._deferred_calls:
+            return
+        if (lease := lease_timeout(self.consumer)) <= monotonic() - self._deferred_at:
+            self._warned_of_leases = True
+            log.warn("%s", self._explain(SUSPENDED.format(lease)))
+
     def _warn(self, problem: str) -> None:
         if not self._warned:
             self._warned = True
             log.warn_caller(self._explain(problem))
 
     def _explain(self, problem: str) -> str:
-        return (
-            f"{self._path}: {problem} (items from get() without task_done(): "
-            f"{self._count - self.deferred}, deferred acks: {self.deferred}). Call task_done() "
-            "once for every get(), as task_done(value) if several items are in progress, or open "
-            "the queue with auto_ack=True to ack in get()"
-        )
+        return explain(self._path, problem, self._count - self.deferred, self.deferred)

@@ -440,8 +440,10 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                     fresh = self._dedup.fresh(hashes)
                     values = [given[at] for at in fresh]
                 if len(given) > layout.BATCH_MAX or len(values) > capacity:
+                    limit = "capacity" if len(values) > capacity else "the limit for a batch"
                     raise TooLarge(
-                        f"{self.path}: a batch of size {len(given)} can never fit; split it"
+                        f"{self.path}: a batch of size {len(given)} can never fit: {limit} is "
+                        f"{capacity if len(values) > capacity else layout.BATCH_MAX}; split it"
                     )
                 self._check(writes=True)
                 if not bounded:

@@ -402,12 +402,16 @@ static MPQ_INLINE mpq_status check_sizes(struct mpq_queue *queue, const struct m
                         "%s: %llu bytes (including frame headers) can never fit: max_bytes is "
                         "%llu; split the data or raise max_bytes",
                         queue->path, (unsigned long long)*bytes, (unsigned long long)max_bytes);
-    if (count > 1 && (count > MPQ_BATCH_MAX || *bytes > queue->segment_size / 2 ||
-                      (capacity != 0 && count > capacity)))
+    if (capacity != 0 && count > capacity)
+        return mpq_fail(error, MPQ_TOO_LARGE,
+                        "%s: a batch of %u items can never fit: capacity is %llu; raise capacity, "
+                        "or pass atomic=False to put_many() or put_array() to split the batch",
+                        queue->path, count, (unsigned long long)capacity);
+    if (count > 1 && (count > MPQ_BATCH_MAX || *bytes > queue->segment_size / 2))
         return mpq_fail(error, MPQ_TOO_LARGE,
                         "%s: a batch of %u items and %llu bytes (including frame headers) is too "
-                        "large. It must not exceed %u items, half a segment (%llu bytes) or the "
-                        "capacity; pass atomic=False to put_many() or put_array() to split it",
+                        "large. It must not exceed %u items or half a segment (%llu bytes); "
+                        "pass atomic=False to put_many() or put_array() to split it",
                         queue->path, count, (unsigned long long)*bytes, MPQ_BATCH_MAX,
                         (unsigned long long)queue->segment_size / 2);
     return MPQ_OK;

@@ -294,14 +294,61 @@ def test_a_slow_worker_is_not_an_error(opener: Open) -> None:
             q.get(timeout=0.01)
 
 
-def test_deferred_acks_do_not_cause_endless_redelivery(opener: Open) -> None:
+def test_deferred_acks_do_not_cause_endless_redelivery(
+    opener: Open, caplog: pytest.LogCaptureFixture
+) -> None:
     with opener(lease_timeout=0.05) as q:
         q.put(b"fails once")
         assert q.get() == q.get()
         q.task_done()
-        with pytest.raises(mpqueue.UnfinishedTasks, match="lease"):
-            q.get()
+        with pytest.raises(mpqueue.Empty):
+            q.get(timeout=0.15)
         assert len(q) == 1
+        assert "without task_done(): 1, deferred acks: 1" in caplog.text
+        q.task_done()
+        assert len(q) == 0
+
+
+def _shorten_leases(q: Any) -> None:
+    if isinstance(q, StoreQueue):
+        q.lease_timeout = 0.05
+    else:
+        q.set_options(lease_timeout=0.05)
+
+
+def test_finished_items_do_not_expire_behind_a_slow_job(
+    opener: Open, caplog: pytest.LogCaptureFixture
+) -> None:
+    with opener(max_attempts=1) as q, ThreadPoolExecutor(1) as slow:
+        q.put_many(jobs(4))
+        slow.submit(q.get).result()
+        for number in range(1, 4):
+            assert q.get() == b"job %d" % number
+            q.task_done()
+            _shorten_leases(q)
+        for _ in range(2):
+            with pytest.raises(mpqueue.Empty):
+                q.get(timeout=0.1)
+        slow.submit(q.task_done).result()
+        assert (len(q), len(q.dead)) == (0, 0)
+    [warning] = caplog.messages
+    assert "lease_timeout (0.05 s)" in warning
+    assert "task_done(value)" in warning
+
+
+def test_an_interrupted_item_gets_its_lease_back(opener: Open) -> None:
+    with opener(lease_timeout=600) as q:
+        q.put_many(jobs(2))
+        first, _ = q.get(), q.get()
+        q.task_done()
+        _shorten_leases(q)
+        with suppress(KeyboardInterrupt):
+            try:
+                raise KeyboardInterrupt
+            finally:
+                q.task_done(first)
+        assert q.get(timeout=30) == first
+        q.task_done()
 
 
 @pytest.mark.parametrize("end", ["shutdown", "seal"])
@@ -728,3 +775,8 @@ def test_a_long_delay_does_not_hide_a_blocked_put(opener: Open) -> None:
         with pytest.warns(RuntimeWarning), pytest.raises(mpqueue.UnfinishedTasks):
             q.put(b"second")
         q.task_done()
+
+
+def test_a_batch_above_the_capacity_names_the_capacity(opener: Open) -> None:
+    with opener(capacity=5) as q, pytest.raises(mpqueue.TooLarge, match="capacity is 5"):
+        q.put_many(jobs(10))

@@ -1,0 +1,35 @@
+"""Suspend the leases of the items from get() while acks are deferred.
+
+While an ack is deferred, any unacked item may already be finished. If leases expired then, finished
+items would be delivered again and again, and would use up their attempts. A redelivery could not
+replace a job that hangs either, because no deferred ack is applied until that job has ended.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from mpqueue.exceptions import MpqueueError
+
+SUSPENDED = (
+    "an item has been in progress for longer than lease_timeout ({:g} s), but it is not "
+    "redelivered, because task_done() was called without saying which item is finished"
+)
+
+
+def lease_timeout(consumer: Any) -> float:
+    """Return the current `lease_timeout`, or infinity. Another process may have changed it."""
+    queue = consumer.queue
+    options = getattr(queue, "options", queue)  # A StoreQueue has its options as attributes.
+    return options.lease_timeout or math.inf
+
+
+def set_leases(items: Iterable[Any], seconds: float) -> None:
+    """Make the leases of the items expire `seconds` from now. Skip deliveries that have ended."""
+    for item in items:
+        with suppress(MpqueueError, MemoryError):  # At worst, the item is delivered again.
+            if not item.settled:
+                item.extend_lease(seconds)
