@@ -59,6 +59,7 @@ _LOCKED_ROWS_MAX = 10_000
 # The disk space to reserve for the list of rows that await deletion: the bytes for each row, and
 # the limit on the total.
 _STATE_ROW_BYTES, _STATE_BYTES_MAX = 64, 4 << 20
+_IS_OUTBOX = "cannot watch {}, which is the outbox or shares its rows; name a table of your own"
 _WATCH_CHECK_S = 10.0
 _MIGRATION_S = 60.0  # How long a running relay waits for watch() after a table is recreated.
 
@@ -168,8 +169,6 @@ class Outbox:
             ValueError: The name is invalid, or the SQLite table is missing or cannot be watched.
                 Also raised if SQLite is older than 3.26.
         """
-        if table.lower() == self._name.lower():  # Relaying each row would add another one.
-            raise ValueError(f"cannot watch {table}, which is the outbox; name a table of your own")
         watched = self._database.table(table, max_length=63)  # PostgreSQL truncates longer names.
         with self._database.transaction():
             for statement in self._triggers(table, watched):
@@ -179,6 +178,8 @@ class Outbox:
         prefix = f"{self._name}_{table}".replace(".", "_")
         if self._database.kind == "postgres":
             return self._postgres_triggers(watched, prefix)
+        if table.lower() == self._name.lower():  # SQLite ignores the case of names.
+            raise ValueError(_IS_OUTBOX.format(table))
         return self._sqlite_triggers(table, prefix)
 
     def _postgres_triggers(self, watched: str, prefix: str) -> list[str]:
@@ -199,6 +200,10 @@ class Outbox:
             "WITH RECURSIVE tree (relid, root) AS (SELECT ?::text::regclass::oid, true UNION "
             "SELECT inhrelid, false FROM pg_inherits JOIN tree ON inhparent = relid) "
         )
+        # A trigger on the outbox, or on a parent or partition of it, would fire itself forever.
+        query = f"{tree} SELECT 1 FROM tree WHERE relid = ?::text::regclass"
+        if any(self._database.read(query, pair) for pair in ([watched, outbox], [outbox, watched])):
+            raise ValueError(_IS_OUTBOX.format(watched))
         # Remove the triggers of earlier calls, which may have used another name of the table.
         query = (
             f"{tree} SELECT format('DROP TRIGGER %I ON %s', tgname, tgrelid::regclass) FROM "

@@ -183,6 +183,19 @@ def test_virtual_columns_are_not_reported_as_null(postgres: Backend) -> None:
     ]
 
 
-def test_an_outbox_cannot_watch_itself(sqlite: Backend) -> None:
+@pytest.mark.parametrize("name", ["mpqueue_outbox", "MPQUEUE_Outbox", "main.mpqueue_outbox"])
+def test_an_outbox_cannot_watch_itself(sqlite: Backend, name: str) -> None:
+    with pytest.raises(ValueError, match="letters" if "." in name else "which is the outbox"):
+        Outbox(sqlite.connect()).watch(name)
+
+
+def test_a_postgres_outbox_cannot_watch_itself(postgres: Backend) -> None:
+    connection = postgres.connect(autocommit=True)
+    outbox = Outbox(connection)
+    [(schema,)] = connection.execute("SELECT current_schema()")
+    connection.execute("CREATE TABLE parent (); ALTER TABLE mpqueue_outbox INHERIT parent")
+    for name in ("mpqueue_outbox", f"{schema}.mpqueue_outbox", "parent"):
+        with pytest.raises(ValueError, match="which is the outbox"):
+            outbox.watch(name)
     with pytest.raises(ValueError, match="which is the outbox"):
-        Outbox(sqlite.connect()).watch("mpqueue_outbox")
+        Outbox(connection, table=f"{schema}.mpqueue_outbox").watch("mpqueue_outbox")
