@@ -57,7 +57,9 @@ class Summary:
             f"{count(self.dead_lettered, 'dead letter')}"
         )
         if self.dead_lettered > self.failed:
-            text += " (not every dead letter comes from a failed attempt in this run)"
+            text += (
+                " (a rejection or a failure in an earlier run is not counted as a failed attempt)"
+            )
         if self.unclean_exits:
             text += f", {count(self.unclean_exits, 'unclean worker exit')}"
         return text

@@ -23,6 +23,7 @@ from mpqueue._pool.channel import END, JOB, QUIT, Channel
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import linux
 from mpqueue._util.paths import working_directory
+from mpqueue.codecs.encrypted import SUFFIX
 
 _processes: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -89,7 +90,7 @@ class Worker(Child):
         try:
             if capture:
                 end.delimiter = os.urandom(16)
-                secret = str(application.queue.options.codec).endswith("+aes")
+                secret = str(application.queue.options.codec).endswith(SUFFIX)
                 self.stdout = Capture(secret, end.delimiter)
                 end.stdout = Connection(self.stdout.writing, readable=False)
             method = context.get_start_method()

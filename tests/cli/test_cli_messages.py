@@ -316,3 +316,36 @@ def test_a_lack_of_descriptors_is_not_attributed_to_stdout() -> None:
 def test_no_file_is_read_with_the_default_encoding(open_queue: OpenQueue) -> None:
     strict = [sys.executable, "-Xwarn_default_encoding", "-Werror"]
     subprocess.run([*strict, "-m", "mpqueue", "verify", open_queue().path], check=True)
+
+
+@pytest.mark.parametrize(
+    ("change", "undo"),
+    [
+        ("durability=interval", "durability=group"),
+        ("max_item=1K", f"max_item={64 << 20}"),
+        ("durability=sync", None),
+        ("capacity=5", None),
+    ],
+)
+def test_set_warns_if_programs_may_be_refused(
+    open_queue: OpenQueue, capsys: pytest.CaptureFixture[str], change: str, undo: str | None
+) -> None:
+    q = open_queue()
+    assert main(["set", q.path, change]) == 0
+    text = capsys.readouterr().err
+    assert f"`mpqueue set {q.path} {undo}`" in text if undo else not text
+
+
+@pytest.mark.parametrize("bodies", [[], [b"no newline"], [b"one\ntwo"]])
+def test_import_recognizes_a_full_export(
+    open_queue: OpenQueue, tmp_path: Path, bodies: list[bytes]
+) -> None:
+    (q := open_queue()).put_many(bodies)
+    exported = run_cli("export", q.path, "--frame", "full").stdout
+    done = run_cli("import", tmp_path / "copy", stdin=exported)
+    assert done.returncode == exit_codes.USAGE
+    assert b"read it with `mpqueue import --frame full`" in done.stderr
+
+
+def test_too_many_open_files_has_a_remedy() -> None:
+    assert "`ulimit -n`" in describe_error(OSError(errno.EMFILE, "cat: Too many open files"))

@@ -6,6 +6,8 @@ import argparse
 import contextlib
 import socket
 import sys
+from collections.abc import Iterator
+from typing import Any
 
 from mpqueue import metrics
 from mpqueue._util.extras import library
@@ -58,7 +60,7 @@ def run(args: argparse.Namespace) -> int:
             raise exit_codes.UsageError(
                 "--openmetrics cannot be used with --listen, because the scraper selects the format"
             )
-        _serve(args.listen, args.paths, report)
+        _serve(args.listen, args.paths, report, last_errors)
         return exit_codes.OK
     text = metrics.render(args.paths, openmetrics=args.openmetrics, report=report)
     if args.textfile is None:
@@ -68,12 +70,25 @@ def run(args: argparse.Namespace) -> int:
     return exit_codes.OK
 
 
-def _serve(address: tuple[str, int], paths: list[str], report: metrics.Report) -> None:
+def _serve(
+    address: tuple[str, int], paths: list[str], report: metrics.Report, last_errors: dict[str, str]
+) -> None:
     """Print the server's URL and serve requests until SIGINT or SIGTERM."""
+
+    class Collector(metrics.Collector):
+        """Forgets the error of a queue that is readable again, so that the next one is logged."""
+
+        def collect(self) -> Iterator[Any]:
+            for metric in super().collect():
+                for sample in metric.samples:
+                    if sample.name == "mpqueue_up" and sample.value:
+                        last_errors.pop(sample.labels["queue"], None)
+                yield metric
+
     with exit_codes.as_usage_error(ImportError):
         prometheus = library("prometheus_client", "prometheus", "--listen")
     registry = prometheus.CollectorRegistry()
-    registry.register(metrics.Collector(*paths, report=report))
+    registry.register(Collector(*paths, report=report))
     host, port = address
     try:
         server, thread = prometheus.start_http_server(port, host, registry)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 from typing import Any
 
-from mpqueue._model.options import FIXED
-from mpqueue.cli.support import arguments, exit_codes, queues
+from mpqueue._model.options import DURABILITIES, FIXED, Options
+from mpqueue.cli.support import arguments, exit_codes, output, queues
 
 EXAMPLES = """
 mpqueue set jobs max_attempts=5 backoff=1s,30s,5m
@@ -46,8 +47,27 @@ def run(args: argparse.Namespace) -> int:
         with exit_codes.as_usage_error(argparse.ArgumentTypeError, prefix=f"{name}: "):
             given[name] = arguments.OPTIONS[name].parse(value)
     with queues.open_raw(path) as queue, exit_codes.as_usage_error(TypeError, ValueError):
+        old = queue.options
         queue.set_options(**arguments.option_values(given))
+        _warn_of_refusals(queue.path, old, queue.options)
     return exit_codes.OK
+
+
+def _warn_of_refusals(path: str, old: Options, new: Options) -> None:
+    """Warn if the change can make opens or puts fail that have succeeded so far."""
+    if DURABILITIES.index(new.durability) < DURABILITIES.index(old.durability):
+        undo = shlex.join(["mpqueue", "set", path, f"durability={old.durability}"])
+        output.report(
+            f"warning: programs that request a durability stronger than {new.durability} can no "
+            f"longer open {path}; change their durability option before they restart, or run "
+            f"`{undo}`"
+        )
+    if new.max_item < old.max_item:
+        undo = shlex.join(["mpqueue", "set", path, f"max_item={old.max_item}"])
+        output.report(
+            f"warning: {path} now refuses items larger than {new.max_item} bytes, even from "
+            f"running programs; if they put such items, run `{undo}`"
+        )
 
 
 def _name(text: str) -> str:

@@ -235,6 +235,11 @@ def put_before(number: int, unit: str = "item") -> str:
     return f"; the {unit}s before it were put" if number > 1 else ""
 
 
+def _starts_full_export(data: bytes) -> bool:
+    """Return whether `data` starts with a frame in the format "full", including its length."""
+    return data.startswith(TRAILER, 4) or data.startswith(_FULL_START, 8)
+
+
 def _read_split(
     descriptor: int, form: str, max_length: int, max_size: int
 ) -> Iterator[list[bytes]]:
@@ -242,6 +247,11 @@ def _read_split(
     pending: list[bytes] = []
     size = 0
     for chunk in stdin_pipe.chunks(descriptor, form, lambda: size):  # noqa: B023
+        if form == "jsonl" and not pending and _starts_full_export(chunk):
+            raise InvalidInput(
+                "the input comes from `export --frame full`, so it is not JSON Lines; read it with "
+                "`mpqueue import --frame full`"
+            )
         first, *parts = chunk.split(separator)
         pending.append(first)
         size += len(first)

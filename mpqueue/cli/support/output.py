@@ -8,6 +8,7 @@ import fcntl
 import json
 import os
 import re
+import resource
 import stat
 import sys
 import time
@@ -66,6 +67,9 @@ def describe_error(error: BaseException) -> str:
         unrelated = errno.EMFILE, errno.ENFILE, errno.ENOENT
         if error.strerror == bare and error.errno not in unrelated:
             return f"stdout: {bare}"
+    if isinstance(error, OSError) and error.errno == errno.EMFILE and "ulimit" not in str(error):
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return f"{error}; the limit is {limit}, so raise it with `ulimit -n`"
     return str(error) or type(error).__name__
 
 

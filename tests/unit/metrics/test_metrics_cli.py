@@ -218,6 +218,18 @@ def test_server_negotiates_the_format(open_queue: OpenQueue, spool: Path, listen
     assert server.end() == ""
 
 
+def test_server_logs_each_outage_once(spool: Path, listen: Listen) -> None:
+    server = listen(spool, "--listen", "0")
+    for _ in range(2):
+        for _ in range(2):
+            assert values(server.get(), "mpqueue_up") == {str(spool): 0}
+        mpqueue.Queue(spool).close()
+        assert values(server.get(), "mpqueue_up") == {str(spool): 1}
+        mpqueue.destroy(spool)
+    first, second = server.end().splitlines()
+    assert first == second
+
+
 def test_server_survives_malformed_requests(
     open_queue: OpenQueue, spool: Path, listen: Listen
 ) -> None:
