@@ -15,6 +15,7 @@ from weakref import WeakSet
 
 from mpqueue._checks import task_groups
 from mpqueue._checks.call_stack import running_loop
+from mpqueue._checks.interrupts import was_signaled
 from mpqueue._native import interrupts, is_shutdown, signals_handled
 from mpqueue._util import log
 
@@ -126,6 +127,21 @@ def report_reentry(path: str, seq: int) -> None:
         path,
         seq,
     )
+
+
+def report_closed(path: str) -> None:
+    """Log that an item was entered or acked, or its block ended, after its consumer was closed.
+
+    As with report_reentry(), a future may hide the exception. Nothing is logged after Ctrl-C or
+    SIGTERM, because a program that was asked to stop need not wait for its workers.
+    """
+    if not was_signaled():
+        log.warn(
+            "%s: the consumer was closed before work on its items had finished, so they cannot be "
+            "acked and will be delivered again. Wait for the workers before closing the consumer "
+            "or the queue, as in `with q.consumer() as consumer, ThreadPoolExecutor() as pool:`",
+            path,
+        )
 
 
 def throttle_retry(path: str, seq: int, acked: bool, refusals: int) -> None:

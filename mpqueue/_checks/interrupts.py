@@ -27,7 +27,7 @@ from types import FrameType
 from typing import Any, TypeVar, cast
 
 from mpqueue._checks import executors, unawaited
-from mpqueue._native import interrupts, note_signal
+from mpqueue._native import interrupts, note_signal, signals_handled
 
 _set_handler, _get_handler = _signal.signal, _signal.getsignal
 _COUNTED = (_signal.SIGINT, _signal.SIGTERM)
@@ -42,6 +42,12 @@ class _Deferral(threading.local):
 
 
 _deferral = _Deferral()
+_has_raised = False  # Whether the handler of a counted signal has raised an exception.
+
+
+def was_signaled() -> bool:
+    """Return whether a signal has asked the process to stop. Any thread can call this function."""
+    return _has_raised or signals_handled() != 0
 
 
 class _Wrapper:
@@ -50,6 +56,7 @@ class _Wrapper:
         self.returned = False
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
+        global _has_raised
         if _deferral.depth > 0:
             _deferral.pending[number] = self, frame
             return
@@ -57,6 +64,7 @@ class _Wrapper:
             self.handler(number, frame)
         except BaseException as error:
             if number in _COUNTED or number in _COUNTED_IF_RAISED:
+                _has_raised = True
                 note_signal(True)
             if isinstance(error, Exception):
                 # Flag the exception, so that error_ignore() in the C extension raises it again

@@ -77,7 +77,6 @@ class AsyncConsumer(Generic[T]):
         self._stall_timer: asyncio.TimerHandle | None = None
         self._throttle = Throttle()
         self._unreported: deque[Corrupt] = deque()
-        self._acks_wait = False
 
     # ---- opening and closing
 
@@ -107,7 +106,6 @@ class AsyncConsumer(Generic[T]):
         if self._closing:  # close() ran while the consumer was still being opened.
             await self.close()
             raise self._closed_error()
-        self._acks_wait = self._queue.options.durability == "sync"
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -340,6 +338,10 @@ class AsyncConsumer(Generic[T]):
 
     # ---- settling
 
+    def _acks_wait(self) -> bool:
+        """Return whether every ack waits for the disk. The durability can change at any time."""
+        return self._consumer is not None and self._consumer._acks_wait()
+
     async def ack(self, item: Item[T], *, durable: bool = False) -> None:
         """Ack an item, using a thread if the ack has to wait for the disk.
 
@@ -353,7 +355,7 @@ class AsyncConsumer(Generic[T]):
             StaleItem: The item was already nacked, released or moved.
         """
         self._threads.check_process()
-        if durable or self._acks_wait:
+        if durable or self._acks_wait():
             await self._threads.start(partial(item.ack, durable=durable))
         else:
             item.ack()
@@ -370,10 +372,12 @@ class AsyncConsumer(Generic[T]):
         """
         self._threads.check_process()
         items = list(items)
-        if durable or self._acks_wait:
-            await self._threads.start(partial(self.consumer.ack_many, items, durable=durable))
+        # Let the underlying consumer refuse an ack after the close, because it also logs a warning.
+        consumer = self._consumer or self.consumer
+        if durable or self._acks_wait():
+            await self._threads.start(partial(consumer.ack_many, items, durable=durable))
         else:
-            self.consumer.ack_many(items)
+            consumer.ack_many(items)
 
     # nack(), requeue() and dead_letter() flag the item as rejected, which stops `with item:` from
     # acking it. They are not `async def`, so that the flag is set even if the task is canceled

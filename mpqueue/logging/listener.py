@@ -202,7 +202,6 @@ class QueueListener(logging.handlers.QueueListener):
         self._dropped = queue.stats().items_dropped
         methods = [getattr(each, "__func__", None) for each in (self.handle, self.prepare)]
         self._is_customized = methods != _STANDARD_METHODS
-        self._acks_wait = queue.options.durability == "sync"
         self._load_progress()
         with contextlib.suppress(OSError):
             state_file.reserve(self._progress_path, _PROGRESS_BYTES)
@@ -404,7 +403,7 @@ class QueueListener(logging.handlers.QueueListener):
                 self._commit()
             # Ack after each record, so that a crash repeats fewer records. Do not do so under
             # durability="sync", where each ack would wait for the disk.
-            if not self._acks_wait:
+            if not self._consumer._acks_wait():
                 self._settle()
             if time.monotonic() >= deadline:
                 break

@@ -61,6 +61,7 @@ class InFlight(Generic[T]):
         self._lowest_skipped = 1 << 64  # See Role.skip_to().
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._reported_reentry = False  # See StoreItem._report_reentry().
+        self._reported_closed = False  # See SettleMixin._report_closed().
         self._returned = ReadyItems(queue._retry_turn)
         # An earlier consumer may have left items that failed at least twice, or that were released
         # with a delay (their count is 0). Read all of these items before retrying any of them, so

@@ -286,6 +286,8 @@ class StoreItem(Generic[T]):
     def __enter__(self) -> Self:
         if not self._role._holds(self):
             self._report_reentry()
+            if not self._settled:
+                self._role._report_closed()
             if self._refusals:
                 blame.throttle_retry(self._role.queue.path, self.seq, self._acked, self._refusals)
             self._refusals += 1
@@ -321,6 +323,7 @@ class StoreItem(Generic[T]):
         self._role._raised_blocks += kind is not None
         if self._settled:
             return
+        self._role._report_closed()
         if kind is None and not self._rejected:
             if self._blocks:
                 return

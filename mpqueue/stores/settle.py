@@ -18,7 +18,7 @@ from mpqueue._core.dead_letters import PARKED
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
 from mpqueue._util.log import warn
-from mpqueue.exceptions import ConsumerGone, NoSpace, StaleItem
+from mpqueue.exceptions import Closed, ConsumerGone, NoSpace, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
@@ -40,7 +40,19 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     def ack_many(self, items: Iterable[StoreItem[T]], durable: bool = False) -> None:
         """Implement `StoreConsumer.ack_many`."""
-        self._ack_list([_checked(item) for item in items], durable)
+        items = [_checked(item) for item in items]
+        try:
+            self._ack_list(items, durable)
+        except Closed:
+            if not all(item._settled for item in items):
+                self._report_closed()
+            raise
+
+    def _report_closed(self) -> None:
+        """Warn once if the consumer is closed. Call this when an unsettled item is used."""
+        if self.closed and not (self._auto_closed or self._reported_closed):
+            self._reported_closed = True
+            blame.report_closed(self.queue.path)
 
     @defer_signals()
     def _ack_list(self, items: list[StoreItem[T]], durable: bool) -> None:

@@ -9,7 +9,8 @@ import pytest
 
 import mpqueue
 from mpqueue import pipeline
-from mpqueue._checks import uncommitted
+from mpqueue._checks import blame, uncommitted
+from mpqueue.aio import AsyncQueue
 from mpqueue.stores import SqliteStore, StoreQueue
 
 
@@ -119,3 +120,79 @@ def test_changed_headers_are_forwarded_and_keep_the_identity(tmp_path):
         assert pipeline.identity(item) == identity
         pipeline.forward(item, q, b"z")
         assert consumer.take().headers["stage"] == "b"
+
+
+def _fail_block(item, _):
+    item.__exit__(ValueError, ValueError(), None)
+
+
+@pytest.mark.parametrize("closed", ["consumer", "queue"])
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda item, _: item.__enter__(),
+        lambda item, _: item.__exit__(None, None, None),
+        _fail_block,
+        lambda item, _: item.ack(),
+        lambda item, consumer: consumer.ack(item),
+        lambda item, consumer: consumer.ack_many([item]),
+    ],
+    ids=["enter", "exit", "fail", "ack", "consumer.ack", "ack_many"],
+)
+def test_using_items_after_the_close_warns_once(opener, use, closed, caplog, monkeypatch):
+    monkeypatch.setattr(blame, "was_signaled", lambda: False, raising=False)
+    with opener() as q, q.consumer() as consumer:
+        q.put_many([b"a", b"b"])
+        items = consumer.reserve_many(2)
+        (consumer if closed == "consumer" else q).close()
+    for item in items:
+        with contextlib.suppress(mpqueue.Closed):
+            use(item, consumer)
+    [warning] = caplog.messages
+    assert "Wait for the workers before closing the consumer" in warning
+
+
+@pytest.mark.parametrize("method", ["__enter__", "ack"])
+def test_using_a_buffer_after_the_close_warns(open_queue, method, caplog, monkeypatch):
+    monkeypatch.setattr(blame, "was_signaled", lambda: False, raising=False)
+    (q := open_queue()).put(b"a")
+    with q.consumer() as consumer:
+        batch = consumer.reserve_buffer(1)
+    with pytest.raises(mpqueue.ConsumerGone):
+        getattr(batch, method)()
+    assert "Wait for the workers" in caplog.text
+
+
+@pytest.mark.parametrize("stop", ["", "SIGINT", "SIGTERM"])
+def test_a_late_worker_is_not_reported_after_a_signal(run_python, tmp_path, stop):
+    script = """
+        import contextlib, logging, signal, sys, mpqueue
+        from concurrent.futures import ThreadPoolExecutor
+        logging.basicConfig(stream=sys.stdout)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        with contextlib.suppress(KeyboardInterrupt), mpqueue.Queue(sys.argv[1]) as q:
+            q.put(b"a")
+            with q.consumer() as consumer:
+                item = consumer.reserve()
+                if sys.argv[2]:
+                    signal.raise_signal(getattr(signal, sys.argv[2]))
+        with ThreadPoolExecutor() as pool:
+            assert isinstance(pool.submit(item.ack).exception(), mpqueue.ConsumerGone)
+    """
+    assert ("Wait for the workers" in run_python(script, tmp_path / "q", stop)) == (not stop)
+
+
+def test_an_async_ack_after_the_close_warns(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(blame, "was_signaled", lambda: False, raising=False)
+
+    async def main():
+        async with AsyncQueue(mpqueue.Queue(tmp_path / "q")) as q:
+            await q.put(b"a")
+            async with q.consumer() as consumer:
+                item = await consumer.reserve()
+            with pytest.raises(mpqueue.Closed):
+                await consumer.ack_many([item])
+
+    asyncio.run(main())
+    assert "Wait for the workers" in caplog.text

@@ -52,6 +52,13 @@ static PyObject *consumer_set_unfinished(PyObject *object, PyObject *argument)
     return status == MPQ_OK ? Py_NewRef(Py_None) : error_raise(role->state, status, &error);
 }
 
+static PyObject *consumer_acks_wait(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    const struct role *role = ((struct consumer_object *)object)->role;
+    return PyBool_FromLong(role && role_check(role, NULL) == MPQ_OK &&
+                           mpq_ack_needs_sync(role->consumer));
+}
+
 static PyObject *consumer_at_end(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct role *role = role_of((struct consumer_object *)object);
@@ -443,6 +450,8 @@ static PyMethodDef consumer_methods[] = {
     {"_set_unfinished", consumer_set_unfinished, METH_O,
      "_set_unfinished($self, count, /)\n--\n\n"
      "Tell all handles how many acked items are still being processed."},
+    {"_acks_wait", consumer_acks_wait, METH_NOARGS,
+     "_acks_wait($self, /)\n--\n\nReturn whether every ack currently waits for the disk."},
     {"_at_end", consumer_at_end, METH_NOARGS,
      "_at_end($self, /)\n--\n\n"
      "Return whether the queue is sealed or shut down and every remaining item is in flight."},

@@ -30,6 +30,7 @@ PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs
             return NULL;
         one = given[0];
     }
+    role_report_closed(self->role);
     struct item_object *item = item_check_owner(self, one);
     if (!item || item_ack(item, durable) < 0)
         return NULL;
@@ -101,6 +102,7 @@ PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_ssize_t 
     struct consumer_object *self = (struct consumer_object *)object;
     PyObject *given[ARGUMENTS_MAX];
     bool durable = false;
+    role_report_closed(self->role);
     if (!role_of(self) ||
         arguments_parse(self->state, SIGNATURE_ACK_MANY, args, nargs, kwnames, given) < 0 ||
         flag_parse(given[1], &durable) < 0)

@@ -48,6 +48,7 @@ struct role {
     size_t users; /* the number of objects and calls that keep the consumer open; see role.c */
     bool auto_closed; /* role_auto_close() has made the acks durable and started the close */
     bool reported_reentry; /* item_report_reentry() has logged its warning */
+    bool reported_closed; /* role_report_closed() has run its report */
     uint64_t loop_seq; /* the last item reported for being released over and over, or 0 */
 };
 

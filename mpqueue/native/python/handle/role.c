@@ -10,6 +10,7 @@
 #include "python/handle/role.h"
 
 #include "python/support/error.h"
+#include "python/support/free_threading.h"
 #include "python/handle/handle.h"
 
 void role_destroy(struct role *role)
@@ -59,6 +60,16 @@ mpq_status role_check(const struct role *role, struct mpq_error *error)
                        mpq_path(role->handle->queue), text);
     }
     return status;
+}
+
+void role_report_closed(struct role *role)
+{
+    if (LIKELY(!role || role_check(role, NULL) != MPQ_CLOSED) || role->reported_closed)
+        return;
+    role->reported_closed = true;
+    PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
+    Py_XDECREF(UNLOCKED(function_call("mpqueue._checks.blame", "report_closed", "(N)", path)));
+    error_ignore();
 }
 
 struct role *role_of(struct consumer_object *consumer)

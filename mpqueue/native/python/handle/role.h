@@ -12,6 +12,9 @@ void role_auto_close(struct role *role);
 /* Returns MPQ_OK if the consumer is open, MPQ_STALE after role_auto_close() has closed it, or
  * MPQ_CLOSED once any other close has started. `error` may be NULL. */
 mpq_status role_check(const struct role *role, struct mpq_error *error);
+/* Called when an unsettled item or batch is entered or acked, or its block ends. Logs a warning,
+ * once per consumer, if the consumer is closed. `role` may be NULL. Never raises. */
+void role_report_closed(struct role *role);
 /* Returns the consumer's role, or raises Closed if the consumer is not open. */
 struct role *role_of(struct consumer_object *consumer);
 /* Waits until acks are on disk if `durable` or the durability policy requires it. */

@@ -45,6 +45,8 @@ int item_ack(struct item_object *item, bool durable)
         return 0;
     if (UNLIKELY(status == MPQ_STALE && item->acked))
         status = MPQ_OK;
+    if (UNLIKELY(status == MPQ_CLOSED && !item->settled))
+        role_report_closed(item->role);
     if (UNLIKELY(status != MPQ_OK))
         return item_settle_failed(item, status, &error);
     item->settled = item->acked = 1;

@@ -7,6 +7,7 @@
 
 #include "python/support/error.h"
 #include "python/support/free_threading.h"
+#include "python/handle/role.h"
 #include "python/checks/block_events.h"
 #include "python/checks/interrupts.h"
 #include "python/checks/shutdown.h"
@@ -51,6 +52,7 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
         PyObject *kind = PyTuple_GetItem(args, 0);
         PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
+        role_report_closed(self->role);
         const bool failed = !is_shutdown_since(value, self->signals);
         /* Every exception other than an orderly shutdown counts as a failure. That includes
          * GeneratorExit and cancellation, because they can result from an error or a timeout while

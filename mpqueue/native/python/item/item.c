@@ -291,6 +291,8 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
         return block_fail(object, item_exit);
     }
     item_report_reentry(self);
+    if (!self->settled)
+        role_report_closed(self->role);
     if (block_throttle_retry(self->role, self->seq, self->acked, &self->refusals) < 0)
         return NULL;
     struct mpq_error error = {.pid = -1};

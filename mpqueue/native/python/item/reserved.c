@@ -301,6 +301,8 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
     mpq_status status = role_check(self->role, &error);
     if (status == MPQ_CLOSED) {
         PyMem_Free(positions);
+        if (outcome == OUTCOME_ACK && !self->settled)
+            role_report_closed(self->role);
         error_raise_item(self->role->state, status, &error);
         return -1;
     }
@@ -449,6 +451,8 @@ static PyObject *reserved_nack(PyObject *object, PyObject *args, PyObject *kwarg
 static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct reserved_object *self = (struct reserved_object *)object;
+    if (!self->settled)
+        role_report_closed(self->role);
     if (is_stale(self) &&
         block_throttle_retry(self->role, seq_of(self, 0), false, &self->refusals) < 0)
         return NULL;
@@ -496,8 +500,10 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
     struct reserved_object *self = (struct reserved_object *)object;
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
         PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
-        if (!self->settled)
+        if (!self->settled) {
             exit_report(self->role, value);
+            role_report_closed(self->role);
+        }
         const bool failed = !is_shutdown_since(value, self->signals);
         PyObject *text = failed ? failure_text(self->role, PyTuple_GetItem(args, 0), value) : NULL;
         for (size_t i = 0; text && !self->settled && i < self->count; i++)
