@@ -37,7 +37,7 @@ from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.forward.jsonl import line
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.shell import checks, syntax
-from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import BaseSink, RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
 
 _PERMANENT_FAILURES = (os.EX_DATAERR, 100)
 _SIGNALS = {each.value: each.name for each in signal.Signals}
@@ -67,7 +67,7 @@ _PIPEFAIL_SHELLS = (
 )
 
 
-class Command:
+class Command(BaseSink):
     """A `Sink` that runs a command for each batch."""
 
     unverified = ("whether the command works and stores its input, because it was not run",)
@@ -79,7 +79,7 @@ class Command:
         # Show only a plain program name, because the rest of the command may contain secrets.
         program = self._command.split()[0]
         self.name = "exec " + (program if re.fullmatch(r"[\w./+-]+", program) else "sh")
-        self.address = url
+        self.address: str = url
         self.write_timeout = options.timeout_s
         self._queue = self._decrypted_from = ""
         self._confirmed: Offset | None = None

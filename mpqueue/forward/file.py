@@ -30,19 +30,18 @@ from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 from mpqueue.forward.jsonl import line, offset_in
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import SinkChanged, SinkOptions, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import BaseSink, SinkChanged, SinkOptions, SinkRefused, SinkUnavailable
 
 _NOT_LOCAL = "the URL does not name a local file; use file:/PATH"
 _IDENTITIES = 1 << 31
 
 
-class LinesFile:
+class LinesFile(BaseSink):
     """A `Sink` that appends to a rotating file."""
 
     _problem = "the sink may have lost items that were not read"
-    _resends_everything = True  # With --acked resend, this sink resets its offset immediately.
-    _shared_with_backups = True  # A restored queue appends to the file of the original queue.
-    _checking = False  # True while Forwarder.check() runs.
+    _resends_everything = _shared_with_backups = True
+    receipt = 0
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         try:
@@ -72,7 +71,6 @@ class LinesFile:
         self._queue = self._decrypted_from = self._unsaved_omissions = ""
         self._is_backup = False
         self._acked: Callable[[], str | None]
-        self.receipt = 0
         # If `forward --check` cannot find the output file, the offset of the last item written.
         self._vanished_at: Offset | None = None
 

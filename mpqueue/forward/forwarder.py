@@ -51,6 +51,7 @@ from mpqueue.forward.pacer import Pacer
 from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.record import DecryptedRecords, Record, Records, Undecryptable, batches
 from mpqueue.forward.sink import (
+    BaseSink,
     LoginFailed,
     RecordRefused,
     Sink,
@@ -60,6 +61,7 @@ from mpqueue.forward.sink import (
     SinkRefused,
     SinkUnavailable,
     WriteConflict,
+    adapt,
 )
 
 # Lost records can be resent only while the queue keeps them, so a loss must be detected soon.
@@ -196,8 +198,8 @@ class Forwarder:
                 f"{queue.path}: only bytes can be forwarded; open the queue with raw=True"
             )
         self._queue = queue
-        self._sink = sink
-        self._pacer = Pacer(sink)
+        self._sink = adapt(sink)
+        self._pacer = Pacer(self._sink)
         self._heartbeat: Callable[[], object] = lambda: None
         self._name = name
         self._batch = batch
@@ -218,9 +220,7 @@ class Forwarder:
         self._backoff = Backoff()
         self._reached = False
         self._connected = False  # Whether the current run has connected at least once.
-        # The sink's `_check_progress` at the last failure. It changes while a long check is making
-        # progress, and each change restarts `retry_timeout`.
-        self._check_progress = 0
+        self._check_progress = 0  # The sink's `_check_progress` at the last failure.
         self._failing_since: float | None = None
         self._last_error = ""
         self._writes_failing = False  # The sink accepts connections, but writes fail.
@@ -266,8 +266,7 @@ class Forwarder:
             )
             sequencer.rejected_up_to = file.state.rejected
             feed = Feed(consumer, sequencer, self._records, self._batch, self._batch_bytes)
-            if hasattr(self._sink, "prefetch"):
-                self._sink.prefetch = feed.prefetch
+            self._sink.prefetch = feed.prefetch
             dead_before = self._queue.stats().dead_items - self.dead
             reported = self._connected = False
             try:
@@ -398,11 +397,11 @@ class Forwarder:
 
     def _await_replicas(self, limit: _Limit) -> str:
         """Wait for the replicas to catch up. Return "", or the reason why one may be behind."""
-        if not hasattr(self._sink, "_await_replicas"):
+        if not self._sink._rollback_risk:
             return ""
         try:
             with limit():
-                return str(self._sink._await_replicas(_REPLICA_WAIT_S))
+                return self._sink._await_replicas(_REPLICA_WAIT_S)
         except SinkError as error:
             return f"the replicas could not be checked ({error})"
 
@@ -498,7 +497,7 @@ class Forwarder:
                         reconciler.save_missing(position_of(error._kept) or None)
                 feed.release()
                 self._sink.close()
-                if impatient and getattr(self._sink, "_never_works", False):
+                if impatient and self._sink._never_works:
                     raise
                 self._pause(error, interval)
                 self._heartbeat()
@@ -548,7 +547,7 @@ class Forwarder:
 
     def _pause(self, error: SinkUnavailable, interval: float) -> None:
         now = time.monotonic()
-        progress = getattr(self._sink, "_check_progress", 0)
+        progress = self._sink._check_progress
         if self._failing_since is None or progress != self._check_progress:
             self._failing_since, self._check_progress = now, progress
         if (timeout := self._retry_timeout) is None:
@@ -699,12 +698,10 @@ class Forwarder:
 
 
 @contextmanager
-def _checking(sink: Any) -> Iterator[None]:
+def _checking(sink: BaseSink) -> Iterator[None]:
     """During the block, tell the sink that it is opened for a check and not for sending."""
-    if supported := hasattr(sink, "_checking"):
-        sink._checking = True
+    sink._checking = True
     try:
         yield
     finally:
-        if supported:
-            sink._checking = False
+        sink._checking = False

@@ -69,7 +69,7 @@ from mpqueue.forward.forwarder import Forwarder
 from mpqueue.forward.probe import address_of
 from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.record import Record, Records, Source
-from mpqueue.forward.sink import RecordRefused, SinkChanged, SinkRefused
+from mpqueue.forward.sink import BaseSink, RecordRefused, SinkChanged, SinkRefused
 from mpqueue.pipeline import ONCE_ID
 
 _COMPARED_RECORDS = 8  # This many consecutive records are compared with the end of a log.
@@ -88,7 +88,7 @@ _EMPTIED_TWICE = (
 )
 
 
-class LogFile:
+class LogFile(BaseSink):
     """A `Sink` that appends the bodies of records to a file. It stays open until `release()`."""
 
     # Lines have no IDs, so the offset of a log that has lost lines can be too low.
@@ -98,7 +98,7 @@ class LogFile:
         """Prepare to open the file. `options` are passed to `RotatingFile`."""
         self.name = path
         # Identify the log by its real path, because a symbolic link's target can change.
-        self.address = os.path.realpath(path)
+        self.address: str = os.path.realpath(path)
         self._uuid = uuid
         self._options = options
         self._file: RotatingFile | None = None

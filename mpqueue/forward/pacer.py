@@ -19,7 +19,7 @@ from time import monotonic
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record
-from mpqueue.forward.sink import Sink, SinkUnavailable
+from mpqueue.forward.sink import BaseSink, SinkUnavailable
 
 _SLOW_S = 1.0  # A write that fails after this long may have reached another program's timeout.
 _ASSUMED_TIMEOUT_S = 10.0  # Used in place of the duration of a write that failed quickly.
@@ -34,9 +34,9 @@ _RECORD_OVERHEAD = 100
 class Pacer:
     """Write to a sink. Batches are passed on unchanged until writes time out or keep failing."""
 
-    def __init__(self, sink: Sink) -> None:
+    def __init__(self, sink: BaseSink) -> None:
         self._sink = sink
-        self._timeout_s: float = getattr(sink, "write_timeout", math.inf)
+        self._timeout_s = sink.write_timeout
         self._limit = math.inf  # The maximum size of a write, in bytes.
         # The size of the largest failed write. `_limit` is removed once it has grown to this size.
         self._failed_size = 0
@@ -60,7 +60,7 @@ class Pacer:
             records = records[: bisect_right(sizes, self._limit) or 1]
             if len(records) == 1:
                 timeout_s = max(timeout_s, min(self._extended_s, sizes[0] / _MIN_BYTES_PER_S))
-        self._set_timeout(timeout_s)
+        self._sink.write_timeout = timeout_s
         began = monotonic()
         try:
             accepted = self._sink.write(records)
@@ -86,7 +86,7 @@ class Pacer:
                 error.args = (f"{cause}; if the link or the sink is slow, {remedy}",)
             raise
         finally:
-            self._set_timeout(self._timeout_s)
+            self._sink.write_timeout = self._timeout_s
         took = monotonic() - began
         if self._failed_alone == (records[0].offset, timeout_s):
             # The record failed and then succeeded with the same timeout, so the cause was an outage
@@ -97,10 +97,6 @@ class Pacer:
         if self.is_limiting:
             self._grow(sum(map(_size, records[:accepted])), took)
         return accepted
-
-    def _set_timeout(self, seconds: float) -> None:
-        if hasattr(self._sink, "write_timeout"):
-            self._sink.write_timeout = seconds
 
     def _shrink(self, size: int, took: float) -> None:
         self._limit = min(self._limit, size / _STEP)

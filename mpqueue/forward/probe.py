@@ -71,7 +71,7 @@ from mpqueue._util import descriptors
 from mpqueue._util.plural import count
 from mpqueue.forward import history
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import Sink, SinkError, SinkRefused
+from mpqueue.forward.sink import BaseSink, SinkError, SinkRefused
 
 _UNKNOWN_OFFSET = (
     "Either another writer has moved the sink offset (a copy of this queue, an XADD to the Redis "
@@ -110,9 +110,9 @@ _UNRECORDED = (
 NO_END: Position = 1 << 128
 
 
-def address_of(sink: Sink) -> str:
+def address_of(sink: BaseSink) -> str:
     """Return the value that identifies a sink in the state file."""
-    destination = getattr(sink, "address", sink.name)
+    destination = sink.name if sink.address is None else sink.address
     return f"{_native.xxh64(destination.encode(errors='surrogateescape')):016x}"
 
 
@@ -157,7 +157,7 @@ class Prober:
         self,
         queue: Queue[Any],
         offsets: Offsets,
-        sink: Sink,
+        sink: BaseSink,
         file: StateFile,
         name: str | None,
         acked: Callable[[], str | None],
@@ -315,7 +315,7 @@ class Prober:
 
         def offset_under(base: Base) -> Position:
             epoch, seq = offset_of(base.position)
-            if getattr(self._sink, "_shared_with_backups", False) and not base.name:
+            if self._sink._shared_with_backups and not base.name:
                 # The original queue and this restored one write to the same file. Make the sink
                 # look for the newest confirmed record, and not only for the original's last one. If
                 # the newest is missing, the original's records may be missing too.
@@ -339,10 +339,10 @@ class Prober:
                     raise
                 abandoned.append(base)
                 return 0
-            receipt = getattr(self._sink, "receipt", base.receipt)
+            receipt = base.receipt if self._sink.receipt is None else self._sink.receipt
             if position >= base.position:
                 verified[base] = base._replace(receipt=receipt)
-            elif self._sink_problem and hasattr(self._sink, "_limit_resend"):
+            elif self._sink_problem and self._sink._limits_resend:
                 # The PostgreSQL table was replaced or rewritten, and the operator has answered with
                 # --acked. Save the new table's receipt with the records that the table still has.
                 # With the old receipt, the next connection would report the same change again.
@@ -491,7 +491,7 @@ class Prober:
         If the sink has set `_problem`, the report covers every UUID and name of the queue.
         Otherwise, it covers only the given ones.
         """
-        own = getattr(self._sink, "_problem", "")
+        own = self._sink._problem
         self._sink_problem = own or _SINK_IS_UNSURE.format(name, uuid)
         self._sink_asked = join_scopes(self._sink_asked, ALL_NAMES if own else scope_of(uuid, name))
         if self._renaming and self._acked() == "skip":
@@ -503,12 +503,10 @@ class Prober:
             self._skippable = self._skippable or {self._question(_NO_LEDGER)}
         # The file and PostgreSQL sinks forget their progress as soon as they are told to resend. If
         # --strict forbids the resend because some items are gone, raise before that happens.
-        if self._acked() == "resend" and getattr(self._sink, "_resends_everything", False):
-            if hasattr(self._sink, "_limit_resend"):
-                verify = partial(history.verified_until, self._queue, self.ledger)
-                records = self._records_between(0, self.ledger.confirmed)
-                after = max(after, self._sink._limit_resend(verify, records))
-            self._require_resendable(after)
+        if self._acked() == "resend" and self._sink._resends_everything:
+            verify = partial(history.verified_until, self._queue, self.ledger)
+            records = self._records_between(0, self.ledger.confirmed)
+            self._require_resendable(max(after, self._sink._limit_resend(verify, records)))
         return self._choice(self._sink_problem)
 
     def _require_resendable(self, after: Position) -> None:
@@ -602,7 +600,7 @@ class Prober:
             self._opened_at = position_of(error._kept) if error._kept else None
             raise
         self._opened_at = position_of(last)
-        self.unverified.update(dict.fromkeys(getattr(self._sink, "unverified", ())))
+        self.unverified.update(dict.fromkeys(self._sink.unverified))
         self._stores_omissions, self._omissions = omissions is not None, omissions or Omissions()
         self._omitted.update(self._omissions.between(share[0], min(share[1], position_of(last))))
         return last
@@ -631,7 +629,7 @@ class Prober:
 
     def _load_omissions(self) -> Omissions | None:
         """Return the sink's list of lost and dead-lettered items, or None if it keeps none."""
-        if (text := getattr(self._sink, "_load_omissions", lambda: None)()) is None:
+        if (text := self._sink._load_omissions()) is None:
             return None
         try:
             return Omissions.parse(text) if text else Omissions()

@@ -54,7 +54,7 @@ from mpqueue.exceptions import CodecError, KeyMismatch, MpqueueError
 from mpqueue.forward import history
 from mpqueue.forward.probe import NO_END, Probe, Prober
 from mpqueue.forward.record import Record
-from mpqueue.forward.sink import Sink, SinkError, SinkLost, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import BaseSink, SinkError, SinkLost, SinkRefused, SinkUnavailable
 
 _LOOKAHEAD = 1 << 16
 """The maximum number of items after the current batch that can be sent without another sync.
@@ -106,7 +106,7 @@ class Reconciler(Prober):
         self,
         queue: Queue[Any],
         offsets: Offsets,
-        sink: Sink,
+        sink: BaseSink,
         file: StateFile,
         *,
         name: str | None,
@@ -173,7 +173,7 @@ class Reconciler(Prober):
             receipt = invalidated(saved.receipt) if behind else saved.receipt
             if renew and found.last and found.last == saved.offset and not missing:
                 # Save the new receipt, so that the next run detects changes since this check.
-                receipt = getattr(self._sink, "receipt", 0) or receipt
+                receipt = self._sink.receipt or receipt
                 self._copy_notes()
             self._file.save(saved._replace(missing=missing, receipt=receipt))
         return found, missing
@@ -235,8 +235,8 @@ class Reconciler(Prober):
                     raise self._never_sent(offset_of(position))
         # The sink offset normally proves that the record at that offset was stored. It does not if
         # `_offset_is_exact` is false, because the sink may be repeating the forwarder's own value.
-        stored = {found.position} if getattr(self._sink, "_offset_is_exact", True) else set()
-        for offset in getattr(self._sink, "_read_back", lambda first: ())(offset_of(end + 1)):
+        stored = {found.position} if self._sink._offset_is_exact else set()
+        for offset in self._sink._read_back(offset_of(end + 1)):
             stored.add(position_of(offset))
             self._heartbeat()
         for position in sorted({*stored, until + 1}):
@@ -317,7 +317,7 @@ class Reconciler(Prober):
                 self._set_presumed(after, until)
         file.state, self._failures = state._replace(in_doubt=0), _NO_FAILURES
         self._copy_notes()
-        self._advance(position, getattr(self._sink, "receipt", 0))
+        self._advance(position)
         if overtaken.lost:
             self._apply(overtaken)
         file.save(file.state)
@@ -366,7 +366,7 @@ class Reconciler(Prober):
         if position != self.ledger.sink:
             self.save_missing(position)
             raise SinkUnavailable(_MOVED)
-        receipt = getattr(self._sink, "receipt", 0)
+        receipt = self._sink.receipt
         if receipt and (self._copy_notes() or receipt != file.state.receipt):
             file.save(file.state._replace(receipt=receipt))
 
@@ -377,7 +377,8 @@ class Reconciler(Prober):
         finds them again. Return whether anything has changed.
         """
         file, before = self._file, self._file.notes
-        file.annotate(getattr(self._sink, "_notes", before))
+        if (notes := self._sink._notes) is not None:
+            file.annotate(notes)
         if removed := sum(self._removed_unread.values()):
             lost, unreported = file.state.lost + removed, file.state.unreported + removed
             file.state = file.state._replace(lost=lost, unreported=unreported)
@@ -580,11 +581,11 @@ class Reconciler(Prober):
 
     def _save_omissions(self, omissions: Omissions) -> None:
         self._omissions = omissions
-        self._sink._save_omissions(json.dumps(omissions))  # type: ignore[attr-defined]
+        self._sink._save_omissions(json.dumps(omissions))
 
     def confirm(self, last: Offset) -> None:
         """Record that the sink has stored the offered records up to `last`."""
-        self._advance(position_of(last), getattr(self._sink, "receipt", 0))
+        self._advance(position_of(last))
         self._file.save(self._file.state)
 
     def confirm_interrupted(self, found: Probe) -> None:
@@ -629,8 +630,8 @@ class Reconciler(Prober):
         self._file.save(self._file.state._replace(rejected=max(self._file.state.rejected, seq)))
         self._file.sync()
 
-    def _advance(self, position: Position, receipt: int) -> None:
-        ledger, state = self.ledger, self._file.state
+    def _advance(self, position: Position) -> None:
+        ledger, state, receipt = self.ledger, self._file.state, self._sink.receipt or 0
         # If the sink has lost confirmed records, save that fact by invalidating the receipt.
         # The sink might not detect the loss again after other clients write to it.
         receipt = invalidated(receipt) if position < ledger.confirmed else receipt
@@ -706,7 +707,7 @@ class Reconciler(Prober):
     @property
     def offset_is_exact(self) -> bool:
         """False if the sink may have stored records after the offset that it last reported."""
-        return getattr(self._sink, "_offset_is_exact", True) and not self._resends_by_choice
+        return self._sink._offset_is_exact and not self._resends_by_choice
 
     def report_resent(self, resent: int) -> None:
         """Warn that `resent` records were sent again."""

@@ -11,33 +11,27 @@ For example, a sink with offset 10 loses records 1 to 5 and receives them again.
 to a replica that missed the resend. The offset is still 10, but the records are gone again. A sink
 that makes repairs must detect this case.
 
-A built-in sink can store its *omissions*: the list of items below its offset that were lost or
-dead-lettered (see `mpqueue._model.ledger.Omissions`). `_save_omissions(text)` saves the list as a
-string. `_load_omissions()` returns that string, or "" if none was saved. If a later write survives
-a crash or failover, the saved list must survive too.
-
-A sink that cannot store the list either defines neither method or returns None from
-`_load_omissions()`. It may instead define `_read_back(first)`, which yields the offsets of the
-records that the sink still has, starting at `first`.
-
 If a sink may have lost confirmed records, it calls `Source.acked()`. The call reports the possible
 loss and returns the operator's `--acked` choice, or None if no choice applies. The report normally
-covers only the records sent under the queue UUID and name with which the sink was opened. If the
-loss can affect every UUID and name that the queue has used, a built-in sink first sets its
-`_problem` attribute to a description of the loss.
+covers only the records sent under the queue UUID and name with which the sink was opened.
 
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.
+
+`Sink` is the public interface. The forwarder itself uses `BaseSink`, which the built-in sinks
+extend, and `adapt()` presents any other sink as one.
 """
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from importlib import import_module
-from typing import NamedTuple, Protocol, Self
+from typing import Any, NamedTuple, Protocol, Self, cast
 
+from mpqueue._model.ledger import Position
 from mpqueue._model.offset import Offset
 from mpqueue._util import log
 from mpqueue._util.extras import library, load_plugin
@@ -190,6 +184,101 @@ class Sink(Protocol):
 
     def close(self) -> None:
         """Close the connection. This method must not raise."""
+
+
+class BaseSink(Sink):
+    """Everything that the forwarder uses of a sink, with a default for each optional part.
+
+    `Sink` documents the public attributes. The private ones are for the built-in sinks.
+    """
+
+    address: str | None = None
+    prefetch: Callable[[], Sequence[Record]] = list
+    write_timeout = math.inf
+
+    _is_base_sink = True
+    _checking = False  # Set by the forwarder while the sink is open for a check, not for sending.
+    _offset_is_exact = True  # False if records after the reported offset may have been stored.
+    _shared_with_backups = False  # Whether a restored queue appends to the original's records.
+    _rollback_risk = ""  # The event in which the newest confirmed records can be lost, if any.
+    # The forwarder reads the next three attributes when the sink calls `Source.acked()`.
+    _problem = ""  # Describes the loss if it can affect every UUID and name of the queue.
+    _resends_everything = False  # Whether the answer "resend" resets the offset immediately.
+    _limits_resend = False  # Whether `_limit_resend()` can keep some records despite that reset.
+
+    @property
+    def receipt(self) -> int | None:
+        return None
+
+    @property
+    def unverified(self) -> Sequence[str]:
+        return ()
+
+    @property
+    def _notes(self) -> str | None:
+        """The text to save for `Source.notes`, or None to keep the saved text."""
+        return None
+
+    @property
+    def _check_progress(self) -> int:
+        """A value that changes while a long check advances. A change restarts `retry_timeout`."""
+        return 0
+
+    @property
+    def _never_works(self) -> bool:
+        """Whether so many writes have failed, and none succeeded, that `once` should give up."""
+        return False
+
+    def _load_omissions(self) -> str | None:
+        """Return the saved `Omissions`, "" if none were saved, or None if the sink keeps none."""
+        return None
+
+    def _save_omissions(self, text: str) -> None:
+        """Save the `Omissions`. If a later write survives a crash or failover, they must too."""
+
+    def _read_back(self, first: Offset) -> Iterator[Offset]:
+        """For a sink that keeps no `Omissions`, yield the stored offsets, starting at `first`."""
+        return iter(())
+
+    def _limit_resend(
+        self, verify: Callable[[Iterator[Offset]], Position], records: Iterator[Record]
+    ) -> Position:
+        """Return the position up to which the stored records are intact and need no resend."""
+        return 0
+
+    def _await_replicas(self, seconds: float) -> str:
+        """Wait for the replicas of a sink with a `_rollback_risk`. Return why one lags, or ""."""
+        return ""
+
+
+def _delegated(name: str, default: object = None) -> Any:
+    """Return a property for an attribute that the adapted sink may lack."""
+
+    def assign(adapter: _Adapter, value: object) -> None:
+        if hasattr(adapter.sink, name):
+            setattr(adapter.sink, name, value)
+
+    return property(lambda adapter: getattr(adapter.sink, name, default), assign)
+
+
+class _Adapter(BaseSink):
+    """A third-party sink, of which only the attributes that `Sink` documents are used."""
+
+    name, address, receipt = _delegated("name"), _delegated("address"), _delegated("receipt")
+    open, close = _delegated("open"), _delegated("close")
+    last_offset, write = _delegated("last_offset"), _delegated("write")
+    prefetch, unverified = _delegated("prefetch"), _delegated("unverified", ())
+    write_timeout = _delegated("write_timeout", math.inf)
+
+    def __init__(self, sink: Sink) -> None:
+        self.sink = sink
+
+
+def adapt(sink: Sink) -> BaseSink:
+    """Return the sink itself if it has the interface of `BaseSink`, or else an adapter."""
+    # A proxy that passes every attribute on to a built-in sink must keep that sink's loss checks,
+    # so do not use isinstance().
+    return cast(BaseSink, sink) if hasattr(sink, "_is_base_sink") else _Adapter(sink)
 
 
 class SinkOptions(NamedTuple):

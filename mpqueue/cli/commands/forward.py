@@ -155,7 +155,7 @@ def _check(forwarder: Forwarder, sink: Sink, queue: mpqueue.Queue, allow_weak: b
         offset += f" (an earlier run lost up to {count(forwarder.lost, 'item')})"
     incomplete = forwarder.missing or forwarder.lost
     unverified = list(forwarder._unverified)
-    if (risk := getattr(sink, "_rollback_risk", "")) and not queue.options.retain:
+    if (risk := forwarder._sink._rollback_risk) and not queue.options.retain:
         unverified.append(
             f"whether the newest items survive {risk}; to let the forwarder resend them, run "
             f"mpqueue set {shlex.quote(str(queue.path))} retain=10m"
@@ -186,7 +186,7 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     forwarder._interrupt_at = _interrupt_at
     # Keep notifying systemd's watchdog during a connection attempt only if the sink has a timeout
     # of its own. For any other sink, only the watchdog can end a stalled attempt.
-    if notifier.interval < math.inf and hasattr(forwarder._sink, "write_timeout"):
+    if notifier.interval < math.inf and forwarder._sink.write_timeout < math.inf:
         forwarder._connecting = lambda: _notifying(notifier)
     try:
         forwarder.run(

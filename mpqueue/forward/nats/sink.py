@@ -56,6 +56,7 @@ from mpqueue.forward.nats.servers import Client, Servers, connect, disconnect, l
 from mpqueue.forward.nats.timeout import unless_server_gone, unless_stalled
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
+    BaseSink,
     RecordRefused,
     SinkChanged,
     SinkError,
@@ -69,17 +70,16 @@ T = TypeVar("T")
 _HEARTBEAT_S = 0.25
 
 
-class NatsSubject:
+class NatsSubject(BaseSink):
     """A `Sink` that publishes to a JetStream subject."""
 
     unverified: tuple[str, ...] = evidence.UNVERIFIED
     _slow_link = False  # True after a disconnect in the middle of a response. See `nats.reads`.
-    _checking = False  # True while Forwarder.check() runs.
-    _offset_is_exact = True  # False if messages after the reported offset may have been delivered.
+    receipt = 0
+    _notes: str | None = None
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         self.name, self._urls, self._login = parse_url(url)
-        self.receipt = 0
         self._options = options
         self.write_timeout = options.timeout_s
         self._loop: asyncio.AbstractEventLoop

@@ -80,6 +80,7 @@ from mpqueue.forward.postgres.receipt import (
 from mpqueue.forward.record import Record, Source, batches
 from mpqueue.forward.sink import (
     IN_DOUBT,
+    BaseSink,
     LoginFailed,
     RecordRefused,
     SinkOptions,
@@ -218,11 +219,11 @@ _NO_GREETING = (
 _READ_ONLY = ("session is read-only", "server is in hot standby mode", "make a writable connection")
 
 
-class PostgresTables:
+class PostgresTables(BaseSink):
     """A `Sink` that copies records into a PostgreSQL table."""
 
-    _checking = False  # True while Forwarder.check() runs.
-    _rollback_risk = ""
+    receipt = 0
+    _limits_resend = True
     _may_prepare = True  # False once a session has lost a prepared statement.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
@@ -234,7 +235,6 @@ class PostgresTables:
         keys = ("user", "host", "port", "dbname", "options", "hostaddr", "service")
         self.address = "postgresql " + " ".join(f"{k}={given[k]}" for k in keys if k in given)
         self._server_options = str(given.get("options", ""))
-        self.prefetch: Callable[[], Sequence[Record]] = list
         self._url = url
         # Refuse values such as "any", with which libpq could choose the same read-only standby on
         # every connection.
@@ -250,7 +250,6 @@ class PostgresTables:
         self._watchdog: Watchdog
         self._queue, self._source_name = uuid.UUID(int=0), ""
         self._warned = self._decrypted = self._in_doubt = False
-        self.receipt = 0
         self._unverified: list[str] = []
         self._server: Server
         # `_table` holds the latest result of the SQL expression _IDENTITY. The result changes if
@@ -553,8 +552,6 @@ class PostgresTables:
             self._session = None
 
     def _await_replicas(self, seconds: float) -> str:
-        if not self._rollback_risk:
-            return ""
         with self._errors(), self._watchdog.limit(self._options.timeout_s + seconds):
             return await_standbys(self._session, seconds, self._hosts.standbys)
 

@@ -49,6 +49,7 @@ from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Pri
 from mpqueue.forward.redis.receipt import MODULUS, OUTGROWN, Receipt
 from mpqueue.forward.sink import (
     IN_DOUBT,
+    BaseSink,
     RecordRefused,
     SinkChanged,
     SinkOptions,
@@ -76,23 +77,24 @@ _RECOVERY = (
 )
 
 
-class RedisStream:
+class RedisStream(BaseSink):
     """A `Sink` that appends to a Redis stream."""
+
+    unverified: list[str] = []
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         self._primary = Primary(url, options.timeout_s)
         self.name, self.address = self._primary.name, self._primary.address
-        self.prefetch: Callable[[], object] = lambda: None
         self._options = options
         self.write_timeout = self._primary.timeout_s
         self._client: Any = None
         self._script = b""  # The SHA-1 digest of the Lua script that adds a batch.
-        self.unverified: list[str] = []
+        self.unverified = []
         self._warned = self._warned_of_groups = self._in_doubt = False
         self._receipt = Receipt()
         self._acked: Callable[[], str | None]
         self._sent: Sent
-        self._key = self._rollback_risk = ""
+        self._key = ""
         self._last_id = NO_ID
         self._server = 0  # A hash of the server's run ID, which changes at every restart.
         self._hides_skips = False  # Whether the server counts trimmed entries as read.

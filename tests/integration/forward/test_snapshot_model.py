@@ -21,6 +21,7 @@ from forward_rig import snapshot_before_an_ack
 from instruments import size
 from mpqueue._model.ledger import MAX_OMISSIONS
 from mpqueue.forward import Forwarder, SinkLost, SinkRefused
+from mpqueue.forward.sink import BaseSink
 from test_forward_model import (
     BATCHES,
     OPTIONS,
@@ -36,7 +37,7 @@ from test_forward_model import (
 from test_logd_model import LogWorld
 
 
-class RecordingBroker(Broker):
+class RecordingBroker(Broker, BaseSink):
     """A broker whose omissions are rolled back together with its records."""
 
     def __init__(self, world: World) -> None:

@@ -21,14 +21,16 @@ import mpqueue
 from instruments import size
 from mpqueue.forward import Forwarder, Record, SinkRefused, Source
 from mpqueue.forward.postgres.receipt import after_write, renew
+from mpqueue.forward.sink import BaseSink
 from test_forward_model import Broker, Killed, World, simulation
 
 GONE = b""  # The body of a record whose row was removed.
 
 
-class Tables(Broker):
+class Tables(Broker, BaseSink):
     """A sink whose servers each store all of their streams in one table."""
 
+    receipt = 0
     _problem = "the table was replaced"
 
     def __init__(self, world: World) -> None:
