@@ -140,6 +140,15 @@ class State(NamedTuple):
             fields["receipt"] = ("~" if self.receipt < 0 else "=") + digits.decode()
         return sector_record.pack(fields)
 
+    def losing(self, records: int) -> State:
+        """Return the state with more records counted as lost, and not yet reported."""
+        return self._replace(lost=self.lost + records, unreported=self.unreported + records)
+
+    @property
+    def target(self) -> tuple[str, str]:
+        """The destination, which consists of the sink's address and the queue's name."""
+        return self.sink, self.name
+
     @property
     def offered(self) -> Offset:
         """The epoch and sequence number of the newest item that may have been sent."""
@@ -222,8 +231,7 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
     if progress is None or progress.queue != state.queue:
         return state
     if writer and writer not in lineage:  # Earlier versions did not record the writer.
-        added = max(0, progress.unreported - state.unreported)
-        return state._replace(lost=state.lost + added, unreported=state.unreported + added)
+        return state.losing(max(0, progress.unreported - state.unreported))
     if (progress.sent, progress.lost) < (state.sent, state.lost):
         return state
     same_bases = all(

@@ -25,6 +25,8 @@ Rolling the queue's disk back to a snapshot breaks the invariant. The older ledg
 records that were removed from it later, when they were lost or dead-lettered, and the sink does not
 have those records. The queue cannot distinguish such a rollback from a power cut, so the forwarder
 also stores a list of the removed records in the sink. See `Omissions`.
+
+`mpqueue._model.reconciliation` decides how the ledger changes when the forwarder connects.
 """
 
 from __future__ import annotations
@@ -432,6 +434,19 @@ class Ledger:
         """Return an upper bound on the confirmed records that a sink with this offset lacks."""
         return count_possible(self.between(sink, self.confirmed)) if sink < self.confirmed else 0
 
+    def passed_over(self, spans: Sequence[Span]) -> list[tuple[Position, Position]]:
+        """Return the ranges (after, until] that the sink offset skips if `spans` is sent next."""
+        ends = zip([self.sink, *map(_LAST, spans)], spans, strict=False)
+        return [(end, span.first - 1) for end, span in ends if end < span.first - 1]
+
+    def fills_gap(self, spans: Sequence[Span]) -> bool:
+        """Return whether `spans` has an item that an unconfirmed batch has passed over."""
+        return any(
+            count_possible(self.between(part.first - 1, part.last)) < part.records
+            for span in spans
+            for part in span.clip(self.confirmed, self.end)
+        )
+
     def rewind(self, position: Position, records: int) -> Position:
         """Return the sink offset that results if the last `records` records are lost.
 
@@ -466,6 +481,11 @@ class Ledger:
         confirmed such a record, the record counts as lost.
         """
         return self._replace_missing(spans[-1].last, spans)
+
+    def weaken(self, after: Position, until: Position, kind: Kind) -> Change:
+        """Return the change that makes the spans in (after, until] no more certain than `kind`."""
+        spans = [span._replace(kind=max(kind, span.kind)) for span in self.between(after, until)]
+        return Change(after, until, spans)
 
     def write_off(self) -> Change:
         """Return the change that counts every record that the sink is still missing as lost."""

@@ -137,14 +137,12 @@ class Command(BaseSink):
         return self._confirmed
 
     def _load_omissions(self) -> str:
-        return ""
-
-    def _save_omissions(self, text: str) -> None:
-        """Do nothing, because a command cannot store a list of lost and dead-lettered items.
+        """Return an empty list, because a command cannot store one and does not need it.
 
         Other sinks need the list if the queue is rolled back to a snapshot while they keep their
         offset. This sink's offset is stored in the queue, so it is rolled back too.
         """
+        return ""
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""

@@ -48,6 +48,7 @@ from mpqueue._util.plural import count
 from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.pacer import Pacer
+from mpqueue.forward.probe import Run
 from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.record import DecryptedRecords, Record, Records, Undecryptable, batches
 from mpqueue.forward.sink import (
@@ -285,7 +286,7 @@ class Forwarder:
                 try:
                     with closing(self._sink):
                         reconciler: Reconciler = self._reconciler(file)
-                        reconciler.limit = self._connecting
+                        reconciler.prober.limit = self._connecting
                         self._forward(feed, reconciler, file, once, interval)
                         self._report_replication_lag()
                     self._verified = True
@@ -346,7 +347,7 @@ class Forwarder:
             with closing(StateFile(self._queue)) as file, _checking(self._sink):
                 reconciler = self._reconciler(file)
                 found, self.missing = reconciler.check(renew=False)
-                self._unverified = tuple(reconciler.unverified)
+                self._unverified = tuple(reconciler.prober.unverified)
                 self.lost = self._reported_lost + file.state.unreported
             self._restored, self._lag = found.restored, self._await_replicas(nullcontext)
             inherited = found.bases and found.bases[-1].uuid
@@ -384,11 +385,11 @@ class Forwarder:
         allowed_s = self._stop_timeout_s * max(1, unconfirmed / 512)
         # The check opens a new connection, which takes dozens of round trips.
         deadline = time.monotonic() + max(allowed_s, min(3 * self._connect_s, _STOP_MAX_S))
-        reconciler.limit = lambda: self._interrupt_at(deadline)
+        reconciler.prober.limit = lambda: self._interrupt_at(deadline)
         try:
             with closing(self._sink):
                 reconciler.confirm_interrupted(reconciler.check(renew=True)[0])
-                self._report_replication_lag(reconciler.limit)
+                self._report_replication_lag(reconciler.prober.limit)
             self._verified = True
         except (SinkUnavailable, LoginFailed) as error:
             if isinstance(error, SinkChanged):
@@ -416,11 +417,10 @@ class Forwarder:
         return StateFile(self._queue)
 
     def _reconciler(self, file: StateFile) -> Reconciler:
-        queue, sink, warn = self._queue, self._sink, self._warn
-        return Reconciler(
-            queue,
+        run = Run(
+            self._queue,
             self._offsets,
-            sink,
+            self._sink,
             file,
             name=self._name,
             strict=self._strict,
@@ -428,10 +428,11 @@ class Forwarder:
             on_choice=lambda problem: self._problems.setdefault(problem, False),
             on_removed=self._report_removed,
             trust_backup=self._trust_backup,
-            warn=warn,
+            warn=self._warn,
             heartbeat=lambda: self._heartbeat(),
             count_all=lambda records: sum(map(len, self._in_batches(records))),
         )
+        return Reconciler(run)
 
     def _report_removed(self, records: int) -> None:
         # Warn only once, because a capped stream can lose records at every check.
@@ -668,7 +669,7 @@ class Forwarder:
             self.lost = self._reported_lost + file.state.unreported
             if (lost := file.state.unreported - self._removed - unreported) > 0:
                 reconciler.report_loss(lost)
-            self.lost_is_exact &= reconciler.exact
+            self.lost_is_exact &= reconciler.report.total_exact
             if self.resent > resent:
                 self._report_resent(reconciler, self.resent - resent)
 

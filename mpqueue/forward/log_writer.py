@@ -688,9 +688,8 @@ class LogWriter(Forwarder):
         The count must be on disk before the log's checkpoint is updated, because the new checkpoint
         no longer shows that lines are missing.
         """
-        file, state = self._state, self._state.state
-        file.save(state._replace(lost=state.lost + lost, unreported=state.unreported + lost))
-        file.sync()
+        self._state.save(self._state.state.losing(lost))
+        self._state.sync()
         if lost:
             self.lost_is_exact = False
             self._warn(f"{self._file.name}: the log lost at most {count(lost, 'record')} {why}")

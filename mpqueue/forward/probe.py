@@ -16,18 +16,7 @@ sink only when it opens the sink with the same queue UUID and name as before. Ev
 may now lead to another table or stream. The sink must therefore check that the receipt describes
 the table or stream that it has opened.
 
-A question is a possible loss that stops the forwarder until the operator answers it with `--acked
-resend` or `--acked skip`. "resend" answers every question, because the items are then sent again or
-counted as lost. "skip" can hide a loss, so its scope is limited:
-
-I1  "skip" answers the questions that earlier runs have reported for this address and name since the
-    last successful connection. `StateFile.questions` lists them.
-I2  If the address or name has changed, "skip" also answers whether the new destination needs the
-    acked items. If neither has changed and no question has been reported, "skip" answers the first
-    question that arises.
-I3  In a run that switches to an unused name, "skip" never dismisses a loss that the sink reports.
-I4  If the ledger is missing, every error that asks for --acked reports that problem too, so that
-    one "skip" can answer both questions.
+The labels I1 to I4 refer to the rules for --acked in `mpqueue._model.reconciliation`.
 """
 
 from __future__ import annotations
@@ -41,7 +30,6 @@ from typing import Any, NamedTuple
 
 from mpqueue import _native
 from mpqueue._core.forward_state import StateFile, name_of
-from mpqueue._core.ledger_recovery import possibly_sent
 from mpqueue._core.queue import Queue
 from mpqueue._model.forward_file import ALL_NAMES, NAME, State, join_scopes, scope_of
 from mpqueue._model.ledger import (
@@ -66,10 +54,12 @@ from mpqueue._model.ledger import (
     skip_until,
 )
 from mpqueue._model.offset import Offset
+from mpqueue._model.reconciliation import Probe, Questions, Range
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util import descriptors
 from mpqueue._util.plural import count
 from mpqueue.forward import history
+from mpqueue.forward.omissions import OmissionList
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import BaseSink, SinkError, SinkRefused
 
@@ -106,8 +96,13 @@ _UNRECORDED = (
     "the queue has acked items that the sink lacks, and it is unknown whether they were forwarded "
     "(this is the first run, or the `forward` file was deleted or is corrupt)"
 )
+_HIDDEN = "the previous sink lacked up to {}"
+_NOT_ANSWERED = (
+    "This run did not apply --acked skip to this problem, because no earlier run had reported it"
+)
+_ALSO_SKIPPED = "In the next run, --acked skip also dismisses this problem"
 
-NO_END: Position = 1 << 128
+_NO_END: Position = 1 << 128
 
 
 def address_of(sink: BaseSink) -> str:
@@ -116,91 +111,54 @@ def address_of(sink: BaseSink) -> str:
     return f"{_native.xxh64(destination.encode(errors='surrogateescape')):016x}"
 
 
-class Probe(NamedTuple):
-    """What a connection has found out about a sink."""
+class Run(NamedTuple):
+    """The objects, options and callbacks of one run of a `Forwarder`."""
 
-    state: State
-    bases: Bases
-    """The ranges sent under a former UUID or name, without the records that the sink has lost."""
-    last: Offset | None
-    """The offset of the sink's last record under this queue's UUID."""
-    gaps: list[tuple[Position, Position]]
-    """The ranges (after, until] of lost records that were sent under a former UUID or name."""
-    unrecorded: Position
-    """With --acked resend, the end of the acked items that the ledger does not list, or 0."""
-    restored: bool
-    """Whether this is the first run after a restore, and the original queue had sent records."""
-
-    @property
-    def position(self) -> Position:
-        """The position after which sending resumes."""
-        return position_of(self.last) or end_of(self.bases)
-
-    @property
-    def overtaken(self) -> list[tuple[Position, Position]]:
-        """The ranges of lost records that cannot be resent, because the sink has later records."""
-        end = self.position
-        return [(after, min(until, end)) for after, until in self.gaps if after < end]
+    queue: Queue[Any]
+    offsets: Offsets
+    sink: BaseSink
+    file: StateFile
+    name: str | None
+    strict: bool
+    trust_backup: bool
+    acked: Callable[[], str | None]  # Returns the operator's choice, as long as it applies.
+    on_choice: Callable[[str], object]  # Receives each problem that needs the choice.
+    on_removed: Callable[[int], object]
+    warn: Callable[[str], object]
+    heartbeat: Callable[[], object]
+    count_all: Callable[[Iterator[Record]], int]  # Counts records, and sends heartbeats meanwhile.
 
 
 class Prober:
-    """The base class of `Reconciler`. It opens the sink and compares it with the ledger.
+    """Open the sink, compare it with the ledger, and receive its reports through `Source`.
 
-    It writes to the forwarder's state file only when the sink calls `Source.annotate` to update
-    `Source.notes`, the text that the forwarder stores for the sink.
+    It writes to the state file only when the sink calls `Source.annotate`. Before it lets a sink
+    discard its progress after a position, it calls `require_resendable`, which may raise.
     """
 
-    _heartbeat: Callable[[], object]
-    _strict: bool
-
     def __init__(
-        self,
-        queue: Queue[Any],
-        offsets: Offsets,
-        sink: BaseSink,
-        file: StateFile,
-        name: str | None,
-        acked: Callable[[], str | None],
-        on_choice: Callable[[str], object],
+        self, run: Run, omissions: OmissionList, require_resendable: Callable[[Position], object]
     ) -> None:
-        self._queue = queue
-        self._offsets = offsets
-        self._sink = sink
-        self._file = file
-        self._name = name
-        self._acked = acked
-        self._on_choice = on_choice
+        self._run, self._queue, self._sink, self._file = run, run.queue, run.sink, run.file
+        self._ledger, self._acked = run.file.ledger, run.acked
+        self._omissions, self._require_resendable = omissions, require_resendable
+        self.questions = Questions(run.file.questions)
         # The positions that were sent under the UUID and name with which the sink is now open. A
         # loss that the sink reports concerns only this range. It is empty for a new destination.
         self._sent_range = (0, 0)
-        # Identifies the queue names for which the sink has reported a possible loss since probe()
-        # began. The encoding is that of `State.in_doubt`.
-        self._sink_asked = 0
-        self._renaming = False  # Whether probe() found an unused name at the same address.
-        # The hashes of the problems that `--acked skip` may dismiss in this run (see I1 and I2).
-        self._skippable = set(file.questions)
-        self._switching = False  # Whether the address or name has changed since items were sent.
-        # The possible loss that the sink last reported since it was opened.
-        self._sink_problem = ""
-        # The sink offset when the sink was last opened, if known.
-        self._opened_at: Position | None = None
-        self._omissions = Omissions()  # The sink's list of lost and dead-lettered items.
-        self._stores_omissions = False
+        self._sink_problem = ""  # The last possible loss that the open sink has reported.
+        self._opened_at: Position | None = None  # The sink offset when it was opened, if known.
         # The number of records that were removed unread and are not yet counted, by UUID and name.
         self._removed_unread: dict[tuple[str, str], int] = {}
-        # The ranges of items that the sink lists as lost or dead-lettered, under the queue's
-        # current and former UUIDs and names.
-        self._omitted: set[tuple[Position, Position]] = set()
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns the context, such as a time limit, in which the sink is opened and first read."""
         self.unverified: dict[str, None] = {}
         """Phrases that describe what the sink could not verify. The dict is an ordered set."""
-        self.ledger = file.ledger
 
     @property
-    def _target(self) -> tuple[str, str]:
+    def target(self) -> tuple[str, str]:
         """The address and the name that this run uses."""
-        name = self._name or self._file.state.name or name_of(self._queue.path)
+        name = self._run.name or self._file.state.name or name_of(self._queue.path)
         return address_of(self._sink), name
 
     def probe(self) -> Probe:
@@ -210,7 +168,8 @@ class Prober:
             SinkRefused: The sink has records that this queue did not send, or it is not known
                 whether the sink should have the acked items that it lacks.
         """
-        self._sink_asked, self._renaming, self._omitted = 0, False, set()
+        self.questions = self.questions._replace(doubt=0, renaming=False)
+        self._omissions.ranges.clear()
         self.unverified, self._removed_unread = {}, {}
         state, saved = self._destination()
         saved, bases, gaps = self._check_bases(state, saved)
@@ -218,51 +177,57 @@ class Prober:
         own = state
         if not has_sent:
             own = state._replace(epoch=0, seq=0, receipt=invalidated(state.receipt))
-        last = self._open(self._queue.uuid, own, (end_of(saved), NO_END))
+        last = self._open(self._queue.uuid, own, (end_of(saved), _NO_END))
         if last is not None:
-            explained = self._explains(last, state)
+            explained = self.explains(last, state)
             # If this queue did not send the sink's last record, resuming after that record could
             # skip queued items, and _validate() refuses the sink if it would. Waive that check if
             # the record is older than the last confirmed one. Up to there, the ledger shows which
             # items were sent, so no unsent item can be skipped.
             self._validate(last, explained or (has_sent and last < (state.epoch, state.seq)))
-            if has_sent and not explained and self._choice(_FOREIGN) != "skip":
+            if has_sent and not explained:
                 # This queue did not send the sink's last record, so a copy of the queue may have.
                 # The copy's write may have moved the sink offset past records that the sink had
                 # lost, which would hide that loss.
-                raise self._refusal(
+                self._require_choice(
                     _FOREIGN,
                     f"the sink has item {last[0]}:{last[1]}, but this queue has no record of "
                     "sending it, so a copy of this queue may have used the sink and "
                     "hidden a loss. Pass --acked resend and use another --name (for a file sink, "
                     "another file). If the sink has all earlier items, or a failover has brought "
                     "back items that were already counted as lost, pass --acked skip instead",
+                    ["skip"],
                 )
             if saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
                 # The operator once passed --acked skip for a sink that lacked the early items. This
                 # sink has some of those items, so it must be a different sink that the queue used
                 # before. The choice to skip does not apply to it.
                 _, bases, gaps = self._check_bases(state, _without_skips(saved))
-                last = self._open(self._queue.uuid, own, (end_of(bases), NO_END))
+                last = self._open(self._queue.uuid, own, (end_of(bases), _NO_END))
             else:
                 self._refuse_loss_under_former_name(saved, {until for _, until in gaps})
         restored = self._file.state.origin < state.origin and bool(bases and bases[-1].uuid)
         problem, unrecorded = self._ledger_problem(), 0
         if problem.startswith(_UNRECORDED):
-            if (choice := self._choice(problem)) is None:
-                raise self._refusal(problem, f"{problem}. {_CHOOSE}")
-            unrecorded = history.newest_resolved(self._queue) if choice == "resend" else 0
-        # A sink accepts records only in order, so "resend" is possible only if the sink has no
-        # record from this queue yet.
-        choices = ["skip"] if last else ["skip", "resend"]
-        if problem == _NO_LEDGER and self._choice(_NO_LEDGER) not in choices:
-            raise self._refusal(
+            self._require_choice(problem, f"{problem}. {_CHOOSE}")
+            unrecorded = history.newest_resolved(self._queue) if self._acked() == "resend" else 0
+        elif problem:
+            # A sink accepts records only in order, so "resend" is possible only if the sink has no
+            # record from this queue yet.
+            self._require_choice(
                 _NO_LEDGER,
                 f"{_NO_LEDGER}. If the sink has lost no acked items, pass "
                 "--acked skip. Otherwise, pass --acked resend and use another --name (for a file "
                 "sink, another file)",
+                ["skip"] if last else ["skip", "resend"],
             )
-        return Probe(state, bases, last, gaps, unrecorded, restored)
+        return Probe(state, bases, last, gaps, unrecorded, restored)._replace(
+            in_doubt=bool(self.questions.doubt),
+            renaming=self.questions.renaming,
+            removed=tuple(self._removed_unread.values()),
+            omitted=sorted(self._omissions.ranges),
+            counted=self._omissions.saved.lost,
+        )
 
     def _ledger_problem(self) -> str:
         """Describe why a missing or outdated ledger requires --acked, or return ""."""
@@ -284,8 +249,8 @@ class Prober:
         """
         for base in saved:
             problem = self._describe_gone(base)
-            if base.name and base.position in incomplete and self._choice(problem) is None:
-                raise self._refusal(
+            if base.name and base.position in incomplete:
+                self._require_choice(
                     problem,
                     f"{problem}. To send them again, pass --acked resend with "
                     "that --name or a new one. With the current name, --acked resend counts them "
@@ -298,9 +263,7 @@ class Prober:
             problem += " (they were sent before the queue was restored)"
         return problem
 
-    def _check_bases(
-        self, state: State, saved: Bases
-    ) -> tuple[Bases, Bases, list[tuple[Position, Position]]]:
+    def _check_bases(self, state: State, saved: Bases) -> tuple[Bases, Bases, list[Range]]:
         """Check the ranges of records that were sent under the queue's former names or UUIDs.
 
         Return three values: the ranges of `saved` that must still be tracked, the parts of them
@@ -312,6 +275,7 @@ class Prober:
         """
         verified: dict[Base, Base] = {}  # The checked bases, with their current receipts.
         abandoned: list[Base] = []
+        renaming = self.questions.renaming
 
         def offset_under(base: Base) -> Position:
             epoch, seq = offset_of(base.position)
@@ -327,7 +291,7 @@ class Prober:
             except SinkError as error:
                 if not base.name:
                     raise
-                advice = _BEFORE_RENAMING if error._problem and self._renaming else _FORMER_NAME
+                advice = _BEFORE_RENAMING if error._problem and renaming else _FORMER_NAME
                 error.args = (f"{error} ({advice.format(base.name, self._file.state.name)})",)
                 if error._problem:
                     raise
@@ -348,7 +312,7 @@ class Prober:
                 # With the old receipt, the next connection would report the same change again.
                 part = base._replace(position=position, receipt=invalidated(base.receipt))
                 verified[part] = part._replace(receipt=invalidated(receipt))
-            gone = base.name and not position and not self._renaming
+            gone = base.name and not position and not renaming
             if gone and self._acked() == "skip" and self._choice(self._describe_gone(base)):
                 abandoned.append(base)
             return position
@@ -372,28 +336,26 @@ class Prober:
         records. If the sink has none, although records were confirmed earlier, `acked` decides
         whether they are resent or skipped. Raise SinkRefused if `acked` is None in that case.
         """
-        before, bases, confirmed = self._file.state, self._file.bases, self.ledger.confirmed
-        address, name = self._target
-        state = before._replace(sink=address, name=name, origin=self._offsets.first_epoch)
+        before, bases, confirmed = self._file.state, self._file.bases, self._ledger.confirmed
+        (address, name), offsets = self.target, self._run.offsets
+        state = before._replace(sink=address, name=name, origin=offsets.first_epoch)
         if not confirmed:
             return state, ()
         if before.origin < state.origin:
             # A restored backup has a new UUID. Its earlier records are under the original's UUID.
             state = state._replace(receipt=NO_EVIDENCE)
             if confirmed > end_of(bases):
-                uuids = (uuid for uuid, epoch in self._offsets.ancestors if epoch >= before.origin)
+                uuids = (uuid for uuid, epoch in offsets.ancestors if epoch >= before.origin)
                 bases += (Base(confirmed, next(uuids), before.receipt),)
-        if (before.sink, before.name) == (address, name):
-            return state, bases
-        return self._switch(state, bases)
+        return (state, bases) if before.target == state.target else self._switch(state, bases)
 
     def _switch(self, state: State, bases: Bases) -> tuple[State, Bases]:
         """Find out where to resume after the sink's address or the queue's name has changed.
 
         Return the new state, and the ranges of earlier records that still count as sent.
         """
-        before, confirmed = self._file.state, self.ledger.confirmed
-        self._switching = bool(before.sink)
+        before, confirmed = self._file.state, self._ledger.confirmed
+        self.questions = self.questions._replace(switching=bool(before.sink))
         uuid, name = self._queue.uuid, state.name
         sent = (*bases, Base(confirmed, uuid, state.receipt))
         sent = tuple(base._replace(name=base.name or before.name) for base in sent)
@@ -410,12 +372,12 @@ class Prober:
         if stored := max(found.values()):
             # A choice to skip acked items applied only to the previous destination.
             bases, receipt = resume(_without_skips(sent), uuid, name, stored)
-            bases = recall(self._departures(), state.sink, bases, Base(stored, uuid, name=name))
+            bases = recall(self.departures(), state.sink, bases, Base(stored, uuid, name=name))
             return state._replace(receipt=receipt), bases
-        self._renaming = before.sink == state.sink
-        if self._renaming and self._acked() is None:
+        self.questions = self.questions._replace(renaming=before.sink == state.sink)
+        if self.questions.renaming and self._acked() is None:
             _, _, gaps = self._check_bases(*self._skip_acked(state, sent))
-            if lost := self.ledger.write_off_ranges(gaps).lost:
+            if lost := self._ledger.write_off_ranges(gaps).lost:
                 raise SinkRefused(
                     f"{self._queue.path}: the forwarder's name has changed, and the sink has lost "
                     f"up to {count(lost, 'acked item')} sent under a former name. Pass --acked "
@@ -428,20 +390,19 @@ class Prober:
         )
         if (choice := self._acked()) is None:
             raise SinkRefused(f"{self._queue.path}: {problem}. {_CHOOSE}")
-        self._on_choice(problem)
+        self._run.on_choice(problem)
         if choice == "resend":
             return state._replace(receipt=NO_EVIDENCE), ()
         return self._skip_acked(state, sent)
 
-    def _departures(self) -> Departures:
+    def departures(self) -> Departures:
         """Return the `Base` ranges of each sink and name used so far, including the last run's."""
-        file = self._file
-        return depart(file.departures, file.state.sink, file.state.name, file.bases)
+        return depart(self._file.departures, *self._file.state.target, self._file.bases)
 
     def _skip_acked(self, state: State, sent: Bases) -> tuple[State, Bases]:
         """Return the state and the `Base` ranges with which a new sink gets no acked items."""
         uuid, name = self._queue.uuid, state.name
-        skipped = min(self.ledger.confirmed, history.next_to_send(self._queue, state.rejected) - 1)
+        skipped = min(self._ledger.confirmed, history.next_to_send(self._queue, state.rejected) - 1)
         epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)
         state = _unconfirmed(state)._replace(epoch=epoch, seq=seq)
         if not (skipped := position_of(state.offset)):
@@ -454,7 +415,7 @@ class Prober:
         # address, they must only if the last range was sent under a former name and the sink has
         # some of the earlier records. In all other cases, mark the records as skipped.
         found = (self._has_records(state, base) for base in checked(bases))
-        if not self._renaming and (bases[-1].name == name or not any(found)):
+        if not self.questions.renaming and (bases[-1].name == name or not any(found)):
             bases = skip_until(bases, skipped, uuid)
         return state, relative_to(bases, name)
 
@@ -469,21 +430,24 @@ class Prober:
         # The limits on "skip" do not apply to logd. It has no --acked option and always skips,
         # because it counts the lost lines itself.
         if (choice := self._acked()) == "skip" and self._file.name == NAME:
-            if not self._skippable and not self._switching:
-                self._skippable.add(self._question(problem))
-            if self._question(problem) not in self._skippable:
+            self.questions = self.questions.asking(question := self._question(problem))
+            if question not in self.questions.skippable:
                 return None
-        self._on_choice(problem)
+        self._run.on_choice(problem)
         return choice
 
     def _question(self, problem: str) -> int:
         """Return the hash under which the state file records a problem that requires --acked."""
-        return _native.xxh64(" ".join([*self._target, problem]).encode())
+        return _native.xxh64(" ".join([*self.target, problem]).encode())
 
-    def _refusal(self, problem: str, message: str) -> SinkRefused:
-        error = SinkRefused(f"{self._queue.path}: {message}")
-        error._problem = problem
-        return error
+    def _require_choice(
+        self, problem: str, message: str, allowed: Sequence[str] = ("skip", "resend")
+    ) -> None:
+        """Raise SinkRefused with `message`, unless --acked applies and has an allowed value."""
+        if self._choice(problem) not in allowed:
+            error = SinkRefused(f"{self._queue.path}: {message}")
+            error._problem = problem
+            raise error
 
     def _answer_sink(self, uuid: str, name: str, after: Position) -> str | None:
         """Implement `Source.acked`, which the sink calls to report a possible loss.
@@ -493,58 +457,66 @@ class Prober:
         """
         own = self._sink._problem
         self._sink_problem = own or _SINK_IS_UNSURE.format(name, uuid)
-        self._sink_asked = join_scopes(self._sink_asked, ALL_NAMES if own else scope_of(uuid, name))
-        if self._renaming and self._acked() == "skip":
+        doubt = join_scopes(self.questions.doubt, ALL_NAMES if own else scope_of(uuid, name))
+        self.questions = self.questions._replace(doubt=doubt)
+        if self.questions.renaming and self._acked() == "skip":
             return None  # "skip" cannot dismiss a loss during a change of name (I3).
         if not self._file.state.sink or self._file.bases_lost:
             # The ledger is missing, so there are two problems: that one and the loss that the sink
             # reports. If earlier runs have reported nothing, --acked skip may dismiss only one
             # problem (I2). Assign it to the missing ledger, so that the operator sees the loss.
-            self._skippable = self._skippable or {self._question(_NO_LEDGER)}
+            self.questions = self.questions.reserving(self._question(_NO_LEDGER))
         # The file and PostgreSQL sinks forget their progress as soon as they are told to resend. If
         # --strict forbids the resend because some items are gone, raise before that happens.
         if self._acked() == "resend" and self._sink._resends_everything:
-            verify = partial(history.verified_until, self._queue, self.ledger)
-            records = self._records_between(0, self.ledger.confirmed)
+            verify = partial(history.verified_until, self._queue, self._ledger)
+            records = self._records_between(0, self._ledger.confirmed)
             self._require_resendable(max(after, self._sink._limit_resend(verify, records)))
         return self._choice(self._sink_problem)
 
-    def _require_resendable(self, after: Position) -> None:
-        """With --strict, raise if a record after this position can no longer be resent.
+    def forget_doubt(self) -> None:
+        """Forget the possible loss that the sink has reported, because --acked has answered it."""
+        self.questions = self.questions._replace(doubt=0)
 
-        `Reconciler` implements this method.
-        """
+    def accept(self) -> None:
+        """Note that the state file now describes the open sink."""
+        self._sent_range = end_of(self._file.bases), _NO_END
 
-    def count_missing(self, found: Probe) -> int:
-        """Return an upper bound on the number of acked items that a probed sink lacks."""
-        ranges = [*found.overtaken, (found.position, position_of(found.state.offset))]
-        unrecorded = possibly_sent(self._queue, found.position, found.unrecorded)
-        missing = self.ledger.write_off_ranges(ranges).lost + sum(self._removed_unread.values())
-        return missing + sum(span.records for span in unrecorded)
+    def take_removed(self) -> int:
+        """Return the number of records that were removed unread, which the caller must count."""
+        removed, self._removed_unread = self._removed_unread, {}
+        return sum(removed.values())
 
-    def is_stored(self, offset: Offset) -> bool:
-        """Return whether the item at `offset` was sent, and is not in the sink's `Omissions`.
+    def count_missing_after(self, error: SinkError) -> int:
+        """Return the number of confirmed records that an error shows to be missing."""
+        position = max(position_of(error._kept), self._sent_range[0])
+        concerned = error._kept and position < self._sent_range[1]
+        return self._ledger.count_missing(position) if concerned else 0
 
-        `offset` must not be above the sink offset.
-        """
-        position = position_of(offset)
-        return self.ledger.was_sent(position) and not self._is_omitted(position)
+    def questions_in(self, error: SinkError) -> set[int]:
+        """Return the questions that "skip" may answer in the next run, and add them to `error`."""
+        if not error._problem or (self.questions.renaming and self.questions.doubt):  # I3
+            return set()
+        state, questions = self._file.state, {self._question(error._problem)}
+        if self._acked() == "skip" and not questions <= self.questions.skippable:
+            error.args = (f"{error}. {_NOT_ANSWERED}",)
+        hidden = _HIDDEN.format(count(state.missing, "acked item"))
+        for problem in self._ledger_problem(), hidden if state.missing and not state.sink else "":
+            if problem not in ("", error._problem):  # I4
+                questions.add(self._question(problem))
+                error.args = (f"{error}. {_ALSO_SKIPPED}: {problem}",)
+        return questions
 
-    def _is_omitted(self, position: Position) -> bool:
-        return any(after < position <= until for after, until in self._omitted)
-
-    def _count_forgotten(self) -> int:
-        """Return an upper bound on the lost items that the queue's own count no longer includes.
-
-        Rolling the queue back to a snapshot also rolls back its count of lost items. The sink
-        stores a copy of that count, so the difference shows how many losses were forgotten.
-        """
-        forgotten = self._omissions.lost - self._file.state.lost
-        if forgotten <= 0 or not (ranges := sorted(self._omitted)):
-            return 0
-        queued = filter(self._is_omitted, history.queued_until(self._queue, ranges[-1][1]))
-        acked = self.ledger.write_off_ranges(ranges).lost - sum(map(self.ledger.was_sent, queued))
-        return min(forgotten, acked)
+    def require_choice_for_hidden(self, records: int) -> None:
+        """Require --acked for records that the previous sink lacked, and this one may lack too."""
+        problem = _HIDDEN.format(count(records, "acked item"))
+        self._require_choice(
+            problem,
+            f"{problem}, which this sink may never have received. To resend them, forward to the "
+            "previous sink first. If this sink already has them, pass --acked skip. To continue "
+            "without them, pass --acked resend, which counts the items that it cannot resend as "
+            "lost",
+        )
 
     def _open(
         self, uuid: str, state: State, share: tuple[int, int] = (0, 0), former_name: str = ""
@@ -565,17 +537,17 @@ class Prober:
         )._replace(
             acked=partial(self._answer_sink, uuid, name, share[0]),
             in_doubt=in_doubt and bool(state.receipt),
-            heartbeat=self._heartbeat,
+            heartbeat=self._run.heartbeat,
             notes=self._file.notes if any(share) else "",
             annotate=self._annotate,
             # Do not count removed records if this call only looks up the offset. Without the
             # results of earlier checks, the sink would report old removals again.
             write_off=partial(self._note_removed, (uuid, name)) if any(share) else lambda _: True,
             offered=(state.offered_epoch, state.offered_seq),
-            sent=partial(self.ledger.between_seqs, *share),
+            sent=partial(self._ledger.between_seqs, *share),
             count_presumed=self._count_presumed,
             read_body=self._read_body,
-            inherited=0 < share[1] < NO_END,
+            inherited=0 < share[1] < _NO_END,
             new_epoch=0 < state.epoch < queue.stats().epoch,
         )
         if queue._encode is not None:
@@ -586,7 +558,7 @@ class Prober:
         if not source.inherited:
             sent_until = saved.offered[1] if saved.offered_seq else queue.stats().next_seq - 1
             source = source._replace(sent_until=sent_until)
-        self._sent_range = share if (saved.sink, saved.name) == (state.sink, state.name) else (0, 0)
+        self._sent_range = share if saved.target == state.target else (0, 0)
         descriptors.reserve_standard_streams()
         self._sink_problem = ""
         try:
@@ -601,8 +573,7 @@ class Prober:
             raise
         self._opened_at = position_of(last)
         self.unverified.update(dict.fromkeys(self._sink.unverified))
-        self._stores_omissions, self._omissions = omissions is not None, omissions or Omissions()
-        self._omitted.update(self._omissions.between(share[0], min(share[1], position_of(last))))
+        self._omissions.load(omissions, share[0], min(share[1], position_of(last)))
         return last
 
     def _read_body(self, offset: Offset) -> bytes | None:
@@ -612,15 +583,15 @@ class Prober:
 
     def _records_between(self, after: Position, until: Position) -> Iterator[Record]:
         """Return the sent records in (after, until] that the queue's files still contain."""
-        part = copy(self.ledger)
+        part = copy(self._ledger)
         part.sink, part.confirmed = after, until
         return history.missing_records(self._queue, part, self._file.state.offered_time)
 
     def _note_removed(self, key: tuple[str, str], records: int) -> bool:
         """Implement `Source.write_off`."""
-        if not self._strict:
+        if not self._run.strict:
             self._removed_unread[key] = records
-        return not self._strict
+        return not self._run.strict
 
     def _annotate(self, change: Callable[[str], str]) -> None:
         self._file.annotate(change(self._file.notes))
@@ -646,15 +617,15 @@ class Prober:
             return 0  # Without the sink's list of unsent items, any of these may be a dead letter.
         return sum(not omissions.between(each - 1, each) for each in positions)
 
-    def _explains(self, last: Offset, state: State) -> bool:
+    def explains(self, last: Offset, state: State) -> bool:
         """Return whether this queue can have sent the sink's last record, at the offset `last`."""
         position = position_of(last)
-        if position <= self.ledger.confirmed:
-            own = end_of(self._file.bases) < position < self.ledger.confirmed
+        if position <= self._ledger.confirmed:
+            own = end_of(self._file.bases) < position < self._ledger.confirmed
             # If the sink ends at an item that this queue may not have sent, a copy of the queue may
             # have sent it. This does not apply to logd, which only estimates its offset by counting
             # lines.
-            foreign = own and self._file.name == NAME and self.ledger.may_be_foreign(position)
+            foreign = own and self._file.name == NAME and self._ledger.may_be_foreign(position)
             return not foreign and state.offset is not None
         # Do not trust unconfirmed ledger entries that were restored from a backup. The original
         # queue may have dead-lettered those items instead of sending them.
@@ -663,7 +634,7 @@ class Prober:
         # Also accept a delayed item that is still queued. It may have been sent without being moved
         # to the tail, and a power cut may then have undone its ack. The ledger that is
         # reconstructed after a power cut does not list that item.
-        return self.ledger.explains(position) or (
+        return self._ledger.explains(position) or (
             last <= state.offered and history.is_delayed(self._queue, position)
         )
 
@@ -674,7 +645,7 @@ class Prober:
         elif last >= (stats.epoch, stats.next_seq):
             reason = "beyond the newest item of this queue"
         elif not explained and history.oldest_queued(self._queue) <= position_of(last):
-            raise self._never_sent(last)
+            raise self.never_sent(last)
         else:
             return
         raise SinkRefused(
@@ -682,7 +653,7 @@ class Prober:
             f"{_UNKNOWN_OFFSET}. {_START_OVER}"
         )
 
-    def _never_sent(self, offset: Offset) -> SinkRefused:
+    def never_sent(self, offset: Offset) -> SinkRefused:
         return SinkRefused(
             f"{self._queue.path}: the sink has item {offset[0]}:{offset[1]}, but this queue "
             f"never sent that item. {_UNKNOWN_OFFSET}. The items stay queued. {_START_OVER}"

@@ -14,13 +14,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import mpqueue
+from mpqueue._model.reconciliation import at_most
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.signals import Interrupts
 from mpqueue.cli.support.watchdog import Expired, watchdog
 from mpqueue.forward import Forwarder, Sink, SinkLost, SinkRefused, SinkUnavailable, open_sink
-from mpqueue.forward.reconcile import at_most
 
 EXAMPLES = """\
 mpqueue forward spool redis://broker/0

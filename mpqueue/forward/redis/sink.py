@@ -228,7 +228,6 @@ class RedisStream(BaseSink):
             self._client = None
 
     def _await_replicas(self, seconds: float) -> str:
-        """Wait for the replicas to catch up. Return "", or the reason why one may be behind."""
         if "failover" not in self._rollback_risk:
             return ""
         deadline = time.monotonic() + seconds

@@ -5,16 +5,29 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable
 from pathlib import Path
+from random import Random
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from conftest import OpenQueue
 from mpqueue._core import forward_state
 from mpqueue._core.forward_state import StateFile
+from mpqueue._model import reconciliation
 from mpqueue._model.forward_file import State, _decode
-from mpqueue._model.ledger import Change, Kind, Ledger, Span, offset_of, position_of, spans_of
+from mpqueue._model.ledger import (
+    Base,
+    Change,
+    Kind,
+    Ledger,
+    Span,
+    check_bases,
+    offset_of,
+    position_of,
+    spans_of,
+)
+from mpqueue._model.reconciliation import Facts, Probe, Report
 from mpqueue._util import sector_record
 from mpqueue.cli import main
 
@@ -27,6 +40,48 @@ UNIVERSE = [
 
 def members(spans: Iterable[Span]) -> set[int]:
     return {each for span in spans for each in range(span.first, span.last + 1)}
+
+
+@settings(max_examples=60)
+@given(st.sets(st.sampled_from(UNIVERSE), min_size=2).map(sorted), st.randoms(use_true_random=True))
+def test_a_connection_resends_or_counts_what_the_sink_lacks(sent: list[int], pick: Random) -> None:
+    """The first records were sent under a former name. Either name can lose its newest records."""
+
+    def possibly_sent(after: int, until: int) -> list[Span]:
+        assert after >= until
+        return []
+
+    split = pick.randint(1, len(sent) - 1)
+    former, own = (part[: pick.randint(0, len(part))] for part in (sent[:split], sent[split:]))
+    ledger, stored = Ledger(sent[-1]), {*former, *own}
+    ledger.spans = spans_of([*map(offset_of, sent)])
+    state = State("queue", "sink", "name", *offset_of(sent[-1]))
+    bases, gaps = check_bases((Base(sent[split - 1], "uuid"),), lambda _: max(former, default=0))
+    last = offset_of(own[-1]) if own else None
+    found = Probe(state, bases, last, gaps, in_doubt=pick.random() < 0.5)
+    doubted = reconciliation.doubted(ledger, found, acked := pick.choice([None, "resend"]))
+    for each in doubted:
+        ledger.apply(ledger.weaken(*each, Kind.PRESUMED))
+
+    facts, spans = Facts(state, ledger, found, 0, possibly_sent), ledger.spans.copy()
+    loss, hidden, report = reconciliation.assess(facts, Report(), acked, False)
+    unproven = [(each - 1, each) for each in pick.sample(sorted(stored), len(stored) // 4)]
+    changes, confirmed, state = reconciliation.adopt(facts, False, unproven)
+    assert (ledger.spans, ledger.confirmed, confirmed, hidden) == (spans, sent[-1], sent[-1], 0)
+    for change in changes:
+        ledger.apply(change)
+    state = reconciliation.confirm(state, ledger, found.position, 1)
+    ledger.advance(found.position)
+    ledger.apply(loss)
+    state = reconciliation.count_lost(state, ledger, loss.lost)
+
+    proven = {each for each in UNIVERSE if each <= ledger.sink and ledger.was_sent(each)}
+    assert proven == stored - {until for _, until in unproven}
+    resent = members(ledger.between(ledger.sink, ledger.confirmed))
+    assert resent == {each for each in sent if each > max(stored, default=0)}
+    assert state.unreported == state.lost == len(sent) - len(stored) - len(resent)
+    assert (state.missing, state.receipt < 0) == (len(resent), bool(resent))
+    assert report.counting(loss).total_exact == (not (doubted and loss.lost))
 
 
 @pytest.mark.exhaustive

@@ -1,0 +1,92 @@
+"""Read and update a sink's list of lost and dead-lettered items. See `Omissions` in the ledger."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from typing import Any
+
+from mpqueue._core.forward_state import StateFile
+from mpqueue._core.queue import Queue
+from mpqueue._model.forward_file import NAME
+from mpqueue._model.ledger import MAX_OMISSIONS, Omissions, Position, offset_of
+from mpqueue._model.reconciliation import Range
+from mpqueue.exceptions import MpqueueError
+from mpqueue.forward import history
+from mpqueue.forward.sink import BaseSink
+
+
+class OmissionList:
+    """The forwarder's copy of the list."""
+
+    def __init__(self, queue: Queue[Any], sink: BaseSink, file: StateFile) -> None:
+        self._queue, self._sink, self._file = queue, sink, file
+        self.is_kept = False  # Whether the sink keeps such a list.
+        self.saved = Omissions()  # The list for the UUID and name with which the sink is open.
+        self.ranges: set[Range] = set()  # The listed items, under all UUIDs and names of the queue.
+        # `_failures` is a snapshot of the counters of lost, rejected, dead-lettered and corrupt
+        # items. All such items so far are assumed to have sequence numbers below `_failures_end`,
+        # so the sink is not told about numbers that are skipped beyond that point.
+        self._failures, self._failures_end = (0, 0, 0, 0), 0
+
+    def __contains__(self, position: Position) -> bool:
+        return any(after < position <= until for after, until in self.ranges)
+
+    def load(self, saved: Omissions | None, after: Position, until: Position) -> None:
+        """Take the list of a sink that was just opened, and has the records in (after, until]."""
+        self.is_kept, self.saved = saved is not None, saved or Omissions()
+        self.ranges.update(self.saved.between(after, until))
+
+    def restart(self) -> None:
+        """Report all failures again, because a new connection may lead to another sink."""
+        self._failures = 0, 0, 0, 0
+
+    def count_forgotten(self) -> int:
+        """Return an upper bound on the lost items that the queue's own count no longer includes.
+
+        Rolling the queue back to a snapshot also rolls back its count of lost items. The sink
+        stores a copy of that count, so the difference shows how many losses were forgotten.
+        """
+        ledger, forgotten = self._file.ledger, self.saved.lost - self._file.state.lost
+        if forgotten <= 0 or not (ranges := sorted(self.ranges)):
+            return 0
+        queued = (each for each in history.queued_until(self._queue, ranges[-1][1]) if each in self)
+        acked = ledger.write_off_ranges(ranges).lost - sum(map(ledger.was_sent, queued))
+        return min(forgotten, acked)
+
+    def note_skipped(self, ranges: list[Range], lookahead: int) -> None:
+        """Tell the sink which items the next batch skips, if they may be lost or dead-lettered.
+
+        Most skipped sequence numbers are harmless: recovery leaves numbers unused, and a delayed
+        item is sent under a new number. Reporting them could cost an extra request per batch. They
+        are therefore reported only for `lookahead` sequence numbers after a loss or a rejection.
+        """
+        ledger, state, saved = self._file.ledger, self._file.state, self.saved.ranges
+        if ranges:
+            stats = self._queue.stats()
+            failures = state.lost, state.rejected, stats.dead_items, stats.loss_events
+            if failures != self._failures:
+                self._failures = failures
+                self._failures_end = min(stats.next_seq, offset_of(ledger.end)[1] + lookahead)
+            ranges = [each for each in ranges if offset_of(each[0])[1] < self._failures_end]
+        if ranges or (saved and saved[-1][1] > ledger.sink):
+            # If the list is too long, extended() merges the oldest ranges. For example, items 3 and
+            # 7 become 3 to 7, although the sink has 4 to 6. If a power cut then undid the acks of 4
+            # to 6, they would be sent twice, so make the acks durable first. Skip that step during
+            # a resend, because checkpoint() could reclaim the items that are still to be resent.
+            if len(saved) > MAX_OMISSIONS and ledger.sink >= ledger.confirmed:
+                with suppress(MpqueueError):
+                    self._queue.checkpoint()
+            self._save(self.saved.extended(ledger.sink, ranges, state.lost))
+
+    def note_lost_lines(self, position: Position) -> None:
+        """If logd has counted a new loss, list every record up to `position` as possibly missing.
+
+        Lines have no IDs, so logd can count lost lines without knowing which records they were.
+        """
+        if self._file.name != NAME and (lost := self._file.state.lost) > self.saved.lost:
+            self._save(Omissions(lost, [(0, position)]))
+
+    def _save(self, omissions: Omissions) -> None:
+        self.saved = omissions
+        self._sink._save_omissions(json.dumps(omissions))
