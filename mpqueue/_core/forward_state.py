@@ -112,10 +112,10 @@ class StateFile:
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
-        synced: Normally None. After a power cut, `progress` can hold a newer state than `forward`.
-            If the newer state merely counts more records as confirmed, this is the older state. It
-            matches the loaded ledger, so `ledger_recovery` starts from it to reconstruct the
-            missing entries.
+        synced: The older of two saved states after a power cut, or None. It is set if `progress`
+            has a newer state than `forward`, and differs only in having confirmed more records. The
+            loaded ledger matches the older state, so `ledger_recovery` starts from that state to
+            reconstruct the missing entries.
     """
 
     def __init__(self, queue: Queue[Any], name: str = NAME) -> None:
@@ -158,8 +158,9 @@ class StateFile:
         self.bases_lost = state.bases not in (0, self._checksum_bases())
         outdated = self._size != state.size or state.running in (UNSAVED, PURGED)
         if self.bases_lost or (outdated and not state.bases):
-            # Discard the ranges that were sent under earlier UUIDs or names. They may be out of
-            # date, and could then make the forwarder skip items that the sink lacks.
+            # The journal is incomplete, so its list of the ranges that were sent under earlier
+            # UUIDs or names may be out of date. Discard the list, because an outdated one could
+            # make the forwarder skip items that the sink lacks.
             self.rebase(())
         # Compute the threshold for rewriting the journal from only the ranges that a rewrite would
         # keep. If all ranges counted, each restart would raise the threshold, and a series of short
@@ -244,7 +245,7 @@ class StateFile:
             self.questions = questions
 
     def set_resent(self, resend: Resend) -> None:
-        """Set the latest resend. The next `save()` writes it."""
+        """Record the time of the latest resend. The next `save()` writes it."""
         self._pending.append(_resent_entry(resend) + _bases_entry(self.bases))
         self.resent = resend
 

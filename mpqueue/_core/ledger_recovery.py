@@ -114,8 +114,8 @@ def _confirmed_spans(
 ) -> list[Span]:
     """Return the ledger entries for (after, until], given that the sink has confirmed `until`.
 
-    Items are sent and acked in order, so every position in the range starts as "possibly sent". The
-    queue's items then refine that in two ways:
+    Every position in the range is first marked as possibly sent. The items that the queue still
+    stores then give a more exact answer in two cases:
 
     - An unacked item is presumed sent, unless it is delayed, may have been rejected, or dates from
       before a power cut, which could have undone its ack.
@@ -170,10 +170,10 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     limit = position_of(state.offered)
     start = max(ledger.end, position_of((epoch, max(state.seq, state.since))))
     # Find `unresolved`, the position of the first unacked item that is neither delayed nor
-    # rejected. The sent items before it were acked, so the sink had confirmed them. If `epoch` has
-    # ended, the first loop below also limits `unresolved` to the position after that epoch's last
-    # item. Higher sequence numbers were never assigned or were lost in the power cut, so their
-    # absence from the queue does not show that they were acked.
+    # rejected. The sent items before it were acked, so the sink had confirmed them. If a later
+    # epoch has begun, the first loop below keeps `unresolved` from going beyond the end of `epoch`.
+    # The numbers beyond that end were never assigned, or their items were lost in the power cut.
+    # They are absent from the queue, but not because they were acked.
     unresolved = position_of((epoch, queue.stats().next_seq))
     presumed = Span(start + 1, limit, last_seq, Kind.PRESUMED)
     for roll in read_rolls(Path(queue.path)):

@@ -40,7 +40,10 @@ class Resend(NamedTuple):
     time_ns: int = 0
     """The `time.time_ns()` of the resend, or 0 if there was none."""
     exact: bool = True
-    """False while a resend is in progress that includes items which the sink may never have had."""
+    """False during a resend that includes items which the sink may never have received.
+
+    If some of those items cannot be resent, their number is only an upper bound on the loss.
+    """
 
 
 _Entry = Bases | Change | Departures | frozenset[int] | str | Resend
@@ -77,8 +80,8 @@ class State(NamedTuple):
             -3 (PURGED): Some changes were never written, and the queue was also purged. An item
             after `seq` may therefore have left the queue although the sink never confirmed it.
         size: The length of the journal in bytes.
-        events: The value of the queue's `loss_events` counter that a forwarder last reported on
-            exit. Until the first report, it is 0.
+        events: The queue's count of losses to corruption (`Stats.loss_events`) when a forwarder
+            last reported that count on exit, or 0 if none has.
         missing: An upper bound on the confirmed records that the sink is known to lack, and that
             have been neither resent nor counted in `lost` yet.
         in_doubt: Nonzero if the sink may have lost records and the operator has not yet chosen

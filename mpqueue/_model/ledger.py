@@ -45,7 +45,7 @@ Position = int
 """An item's epoch and sequence number as one integer, `epoch << 64 | seq`. 0 means no item."""
 
 MAX_OMISSIONS = 64
-"""How many ranges of unsent items a sink stores exactly. Older ranges are merged into one."""
+"""The number of newest ranges in `Omissions` that are kept separate. Older ones are merged."""
 
 _SEQ_MASK = (1 << 64) - 1
 _FIRST, _LAST = operator.attrgetter("first"), operator.attrgetter("last")
@@ -69,8 +69,9 @@ class Kind(enum.IntEnum):
     PRESUMED = 1
     """The items were probably sent. If the sink loses them, the count is an upper bound.
 
-    Either a power cut erased this part of the ledger, or the records are being resent or counted as
-    lost although the sink may still have them, as with `--acked resend`.
+    A range gets this kind in two cases. A power cut may have erased its entries, so that they had
+    to be reconstructed. Or its records are treated as missing although the sink may still have
+    them, as with `--acked resend`.
     """
     SUMMARY = 2
     """Some of the items in the range were sent, but it is not known which."""
@@ -91,7 +92,9 @@ class Span(NamedTuple):
             return []
         width = (last - first & _SEQ_MASK) + 1
         if first & _SEQ_MASK == (last & _SEQ_MASK) + 1:
-            width = 0  # For example, no item lies between (epoch 1, seq 5) and (epoch 2, seq 6).
+            # Sequence numbers continue across epochs, so a range of positions can be empty. For
+            # example, no item lies between (epoch 1, seq 5) and (epoch 2, seq 6).
+            width = 0
         return [Span(first, last, min(self.records, width), self.kind)]
 
 
@@ -237,8 +240,9 @@ def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, 
     Return the earlier ranges that still count as sent, and the receipt (the sink's data for
     detecting a loss) that was saved for `uuid` and `name`.
 
-    A range that was sent under another name counts only if it ends before `stored`. Otherwise, that
-    range and all later ones are left out, so that their records are resent.
+    A range that was sent under another name still counts as sent only if the sink's last record
+    comes after that range. Otherwise, that range and all later ones are left out, so that their
+    records are resent.
     """
     own = [number for number, base in enumerate(sent) if (base.uuid, base.name) == (uuid, name)]
     receipt = NO_EVIDENCE
@@ -254,7 +258,8 @@ def depart(departures: Departures, address: str, name: str, bases: Bases) -> Dep
     """Return a copy of `departures` with an entry for the destination that the forwarder leaves.
 
     The entry's key is (address, name). Its value is `bases`, without the ranges that the operator
-    chose not to resend. If that value is empty and there is no other entry, return an empty dict.
+    chose not to resend. If neither this destination nor an earlier one has any entry to save, the
+    result is an empty dict.
     """
     named = tuple(base._replace(name=base.name or name) for base in checked(bases))
     others = {key: each for key, each in departures.items() if key != (address, name)}
@@ -435,12 +440,19 @@ class Ledger:
         return count_possible(self.between(sink, self.confirmed)) if sink < self.confirmed else 0
 
     def passed_over(self, spans: Sequence[Span]) -> list[tuple[Position, Position]]:
-        """Return the ranges (after, until] that the sink offset skips if `spans` is sent next."""
+        """Return the ranges (after, until] of the items that are left out if `spans` is sent next.
+
+        For example, if the sink ends at item 4 and `spans` has items 7 to 9, the result is the
+        range of items 5 and 6.
+        """
         ends = zip([self.sink, *map(_LAST, spans)], spans, strict=False)
         return [(end, span.first - 1) for end, span in ends if end < span.first - 1]
 
     def fills_gap(self, spans: Sequence[Span]) -> bool:
-        """Return whether `spans` has an item that an unconfirmed batch has passed over."""
+        """Return whether `spans` has an item that an earlier, unconfirmed batch left out.
+
+        For example, a write of items 5 and 7 failed, and the next batch has items 5, 6 and 7.
+        """
         return any(
             count_possible(self.between(part.first - 1, part.last)) < part.records
             for span in spans
@@ -483,7 +495,10 @@ class Ledger:
         return self._replace_missing(spans[-1].last, spans)
 
     def weaken(self, after: Position, until: Position, kind: Kind) -> Change:
-        """Return the change that makes the spans in (after, until] no more certain than `kind`."""
+        """Return the change that lowers the certainty of the spans in (after, until] to `kind`.
+
+        A span that is already less certain than `kind` is left as it is.
+        """
         spans = [span._replace(kind=max(kind, span.kind)) for span in self.between(after, until)]
         return Change(after, until, spans)
 

@@ -1,15 +1,18 @@
 """The decisions that keep the invariant of `mpqueue._model.ledger` when the forwarder connects.
 
-No function here changes its arguments, and only the caller's `PossiblySent` function reads a file.
-`mpqueue.forward.probe` observes a sink and returns a `Probe`. `mpqueue.forward.reconcile` passes it
-through these steps, and saves the results:
+The ledger is the list of the items that were sent to the sink. The functions in this module do not
+change their arguments. They perform no I/O, except by calling the `PossiblySent` function that the
+caller supplies. `mpqueue.forward.probe` examines a sink and returns a `Probe`.
+`mpqueue.forward.reconcile` passes the `Probe` through these steps, and saves the results:
 
-1. `doubted()` finds the ranges that the sink may still have although they are treated as missing.
+1. `doubted()` finds the records that `--acked resend` treats as missing, although the sink may
+   still have them.
 2. `assess()` counts the records that can no longer be resent, and decides whether the count is
    exact and whether the operator must choose. With --strict, a loss stops the run here.
 3. `adopt()` edits the ledger so that it describes the sink.
-4. `confirm()` records the sink offset. The ledger's records between that offset and the confirmed
-   offset are then resent. `count_lost()` counts those that could not be, and the loss from step 2.
+4. `confirm()` records the sink offset. If the sink had confirmed later records, it has lost them,
+   and the forwarder resends them. `count_lost()` counts the records that could not be resent, and
+   those from step 2.
 
 A question is a possible loss that stops the forwarder until the operator answers it with `--acked
 resend` or `--acked skip`. "resend" answers every question, because the items are then sent again or
@@ -51,7 +54,7 @@ from mpqueue._util.plural import count
 Range = tuple[Position, Position]
 """The positions in (after, until]."""
 PossiblySent = Callable[[Position, Position], list[Span]]
-"""A function that describes every item in a range as possibly sent."""
+"""A function that returns ledger entries that mark every item in a range as possibly sent."""
 
 _RETAIN = "set the queue's retain option to keep acked items for resending"
 _NOT_RETAINED = (
@@ -69,20 +72,31 @@ _RESEND = (
 
 
 class Questions(NamedTuple):
-    """What limits `--acked skip` in this run (I1 to I3). A question is identified by its hash."""
+    """The facts that determine which questions `--acked skip` may answer in this run (I1 to I3).
 
+    A question is a possible loss that stops the forwarder until the operator passes --acked.
+    """
+
+    # The hashes of the questions that "skip" answers.
     skippable: frozenset[int]
     switching: bool = False  # Whether the address or name has changed since items were sent.
-    renaming: bool = False  # Whether the last probe found an unused name at the same address.
-    # The names for which the sink has reported a possible loss, encoded like `State.in_doubt`.
+    # Whether the address is unchanged, but the name is new and the sink has no items under it.
+    renaming: bool = False
+    # Nonzero if the sink has reported a possible loss. The value identifies the affected name in
+    # the same way as `State.in_doubt`.
     doubt: int = 0
 
     def asking(self, question: int) -> Questions:
-        """Return the state after a question has arisen. Only the first can become skippable."""
+        """Return a copy in which "skip" answers `question`, if rule I2 allows that.
+
+        The rule allows it only for the run's first question, and only if earlier runs have reported
+        none. It does not apply after a change of address or name, because "skip" then already
+        answers whether the new destination needs the acked items.
+        """
         return self if self.switching else self.reserving(question)
 
     def reserving(self, question: int) -> Questions:
-        """Assign "skip" to this question, unless it already answers others."""
+        """Return a copy in which "skip" answers `question`, unless it already answers others."""
         return self._replace(skippable=self.skippable or frozenset({question}))
 
 
@@ -93,13 +107,19 @@ class Probe(NamedTuple):
     bases: Bases  # The ranges sent under a former UUID or name, without the lost records.
     last: Offset | None  # The offset of the sink's last record under this queue's UUID.
     gaps: Sequence[Range] = ()  # The lost records that were sent under a former UUID or name.
-    unrecorded: Position = 0  # With --acked resend, the end of the acked items not in the ledger.
-    restored: bool = False  # Whether this is the first run after a restore of a forwarded queue.
+    # If the ledger does not cover the acked items and --acked resend was passed, the position of
+    # the last acked item. Otherwise 0.
+    unrecorded: Position = 0
+    # Whether this is the first run of a queue that was restored from a backup, and the original
+    # queue had sent records.
+    restored: bool = False
     in_doubt: bool = False  # Whether the sink has reported a possible loss.
-    renaming: bool = False  # See `Questions`.
-    removed: Sequence[int] = ()  # How many records were removed unread, for each UUID and name.
+    renaming: bool = False  # Whether the queue has a new, unused name at the same address.
+    # For each UUID and name, the number of records that were removed from the sink before any
+    # reader had processed them.
+    removed: Sequence[int] = ()
     omitted: Sequence[Range] = ()  # The items that the sink lists as lost or dead-lettered.
-    counted: int = 0  # The sink's copy of `State.lost`.
+    counted: int = 0  # The queue's total of lost records, as last stored in the sink.
 
     @property
     def position(self) -> Position:
@@ -120,28 +140,32 @@ class Probe(NamedTuple):
 
 
 class Facts(NamedTuple):
-    """What `assess()` and `adopt()` decide from."""
+    """The inputs that `assess()` and `adopt()` have in common."""
 
     before: State  # The state that was saved for the previous connection.
     ledger: Ledger
     found: Probe
-    forgotten: int  # The losses that a rollback of the queue has removed from `before.lost`.
+    # The number of lost records that `before.lost` no longer includes, because the queue was rolled
+    # back to a snapshot.
+    forgotten: int
     possibly_sent: PossiblySent
 
 
 class Report(NamedTuple):
-    """How a run describes its losses: whether the counts are exact, and what the remedy is."""
+    """The details that the forwarder needs in order to describe lost records to the operator."""
 
     exact: bool = True  # Whether the count in the next warning is exact, and not an upper bound.
-    total_exact: bool = True  # The same for `State.unreported`.
-    by_choice: bool = False  # Whether a resend is due only to --acked resend.
+    total_exact: bool = True  # Whether the total of lost records in `State.unreported` is exact.
+    # Whether records are resent because the operator answered a possible loss with --acked resend.
+    # The sink may then still have them.
+    by_choice: bool = False
     new_sink: bool = False  # Whether the sink's address or the queue's name has changed.
     skips: bool = False  # Whether --acked skip has abandoned records that the previous sink lost.
-    rejected: int = 0  # The number of resent records that this connection rejected.
-    advice: str = _RETAIN  # How to prevent the loss.
+    rejected: int = 0  # The number of resent records that the sink rejected on this connection.
+    advice: str = _RETAIN  # The remedy that the next warning recommends.
 
     def counting(self, change: Change) -> Report:
-        """Return the state after a change to the ledger."""
+        """Return a copy whose counts become upper bounds if `change` has an inexact count."""
         # If `change.exact` is false, the sink may never have had some of these records. Report the
         # next loss as an upper bound even if this change only resends them, because a resent record
         # that the sink rejects is counted as lost.
@@ -149,19 +173,26 @@ class Report(NamedTuple):
         return self._replace(exact=exact).bounded(exact or not change.lost)
 
     def bounded(self, exact: bool) -> Report:
-        """Make the total an upper bound, unless `exact` is true."""
+        """Return a copy that reports the total loss as an upper bound, unless `exact` is true."""
         return self._replace(total_exact=self.total_exact and exact)
 
     def restored(self) -> Report:
-        """Return the state after a loss of records that the original of this queue had sent."""
+        """Return a copy with the advice for lost records that were sent before a backup was made.
+
+        The default advice is to set `retain`. That would not help a restored queue, because a
+        backup omits acked items.
+        """
         return self._replace(advice=_NOT_IN_BACKUP) if self.advice == _RETAIN else self
 
     def warned(self) -> Report:
-        """Return the state after a warning has described the losses so far."""
+        """Return a copy for the next warning, after the losses so far have been reported."""
         return self._replace(exact=True, skips=False, advice=_RETAIN)
 
     def describe(self, lost: int, exact: bool, resendable: int, strict: bool, retain: float) -> str:
-        """Describe the loss of `lost` records. `resendable` others are missing too."""
+        """Return the message for `lost` records that cannot be resent.
+
+        `resendable` is the number of other missing records, which can still be resent.
+        """
         if self.skips:
             return f"--acked skip loses at most {count(lost, 'item')} that the previous sink lacked"
         advice = _NOT_RETAINED.format(retain) if self.advice == _RETAIN and retain else self.advice
@@ -189,9 +220,10 @@ def at_most(loss: str) -> str:
 
 
 def doubted(ledger: Ledger, found: Probe, acked: str | None) -> list[Range]:
-    """Return the ranges in which --acked resend makes a loss only an upper bound.
+    """Return the ranges that --acked resend treats as missing, although the sink may have them.
 
-    The sink may still have them, if it only suspected a loss or has them under a former name.
+    The sink may have the records if it only suspected a loss, or if it stores them under a former
+    name. Any loss in these ranges is therefore reported as an upper bound.
     """
     if acked != "resend" or not (found.in_doubt or found.renaming):
         return []
@@ -205,15 +237,18 @@ def assess(
     """Count the records that the sink lacks and that can no longer be resent.
 
     Returns:
-        The change that counts the records as lost, the number of records about which the operator
-        must choose before the forwarder continues, and the new report.
+        Three values. The first is the change that counts the records as lost. The second is the
+        number of records that the previous sink lacked and the new one may lack too. If it is
+        nonzero, the forwarder continues only with --acked. The third is the updated `report`.
     """
     before, ledger, found, forgotten, possibly_sent = facts
     loss, hidden = ledger.write_off_ranges(found.overtaken), 0
     switched = before.target != found.state.target
     new_sink = switched or (report.new_sink and ledger.sink < ledger.confirmed)
     report = report._replace(new_sink=new_sink, by_choice=found.in_doubt and acked == "resend")
-    if switched:  # Add the records that the previous sink lacked and the new one will not get.
+    # The destination has changed. Also count the records that the previous sink lacked, if the new
+    # one will not receive them.
+    if switched:
         missing, skips = before.missing, bool(found.bases) and not found.bases[-1].uuid
         if before.in_doubt and (skips or (before.sink != found.state.sink and not found.in_doubt)):
             # The previous sink reported a possible loss, which can no longer be checked.
@@ -234,7 +269,9 @@ def assess(
 def adopt(
     facts: Facts, foreign: bool, unproven: Sequence[Range]
 ) -> tuple[list[Change], Position, State]:
-    """Return the changes, the confirmed position and the state that describe a probed sink.
+    """Work out how to update the ledger and the state so that they describe the open sink.
+
+    Return the changes to the ledger, its new confirmed position, and the new state.
 
     `foreign` is true if this queue did not send the sink's last record. `unproven` has the ranges
     of queued items that the sink may lack although it has later ones.
@@ -260,7 +297,8 @@ def adopt(
         if until > ledger.confirmed:
             apply(Change(ledger.confirmed, until, possibly_sent(ledger.confirmed, until)))
             ledger.confirmed = until
-    # Record these ranges as only partly sent, so that their queued items are not acked as stored.
+    # The sink may lack the queued items in `unproven`. Mark those ranges as only partly sent, so
+    # that the forwarder does not ack the items on the assumption that the sink has them.
     for each in unproven:
         if (change := ledger.weaken(*each, Kind.SUMMARY)).spans:
             apply(change)
@@ -275,7 +313,10 @@ def adopt(
 
 
 def confirm(state: State, ledger: Ledger, position: Position, receipt: int) -> State:
-    """Return the state for a sink that now ends at `position`. `ledger` is yet to advance to it."""
+    """Return the state to save for a sink whose last record is now at `position`.
+
+    Call this function before `ledger.advance()`, because it needs the old confirmed position.
+    """
     # If the sink has lost confirmed records, save that fact by invalidating the receipt. The sink
     # might not detect the loss again after other clients write to it.
     receipt = invalidated(receipt) if position < ledger.confirmed else receipt

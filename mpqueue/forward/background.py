@@ -38,8 +38,8 @@ class Peers(Generic[P, T]):
         probe has ended.
         """
         limits = {peer: self._wait_limit(peer) for peer in peers}
-        # Skip a server whose previous probe is overdue and still running. The `while` loop probes
-        # it again only if no other server has given a result that `required` accepts.
+        # Do not probe a server whose previous probe is overdue and still running. If no other
+        # server gives a result that `required` accepts, the `while` loop below probes it after all.
         fresh = {
             peer: self._start(peer) for peer in limits if limits[peer] or self._running[peer].done()
         }

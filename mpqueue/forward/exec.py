@@ -50,9 +50,10 @@ _FIRST_RUNS = 10
 # secrets. Other users can read a process's command line, but not its environment.
 _VARIABLE = b"_MPQUEUE_COMMAND"
 _SCRIPT = (
-    # Bash prints the text of a command that a signal has killed, unless that signal has a trap.
-    # A subshell inherits only empty traps. Such a trap is harmless for SIGKILL, but would make the
-    # command ignore any other signal. The signals in the last list need no trap.
+    # If a signal without a trap kills a command, Bash prints that command's text, which may contain
+    # secrets. The script therefore traps every signal, except for those in the last list, which
+    # need no trap. SIGKILL gets an empty trap, the only kind that a subshell inherits. The other
+    # signals cannot have an empty trap, because the command would then ignore them.
     b'[ -z "$BASH_VERSION" ] || { trap "exit 1" {1..64}; trap "" KILL; '
     b"trap - INT PIPE CHLD CONT TSTP TTIN TTOU URG WINCH; shopt -s inherit_errexit 2>/dev/null; }; "
     b'set -e; eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
@@ -84,7 +85,8 @@ class Command(BaseSink):
         self._queue = self._decrypted_from = ""
         self._confirmed: Offset | None = None
         self._reaper: ProcessReaper | None = None
-        self._killed: set[int] = set()  # The sessions that may have zombies to reap.
+        # The IDs of the killed commands' process sessions, which may still have zombies to reap.
+        self._killed: set[int] = set()
         self._identity = self._runs = 0
         self._has_worked = False
 
@@ -206,7 +208,8 @@ class Command(BaseSink):
             stdin=source,
             env={
                 **os.environb,
-                # This variable makes `mpqueue put` and `mpqueue import` require a key.
+                # The input is decrypted. If the command runs `mpqueue put` or `mpqueue import`,
+                # this variable makes them require an encryption key.
                 **({b"MPQUEUE_DECRYPTED": b"1"} if self._decrypted_from else {}),
                 **reaper.environment(),
                 _VARIABLE: os.fsencode(self._command),
@@ -227,7 +230,8 @@ class Command(BaseSink):
                 "forward as a separate process"
             ) from None
         finally:
-            # After a failure, errexit skips the commands that would have stopped any helpers.
+            # Kill any background processes of a failed command. The shell exits at the first
+            # failure (errexit), so the command had no chance to stop them itself.
             if process.poll() != 0:
                 linux.signal_session(process.pid, signal.SIGKILL)
                 self._killed.add(process.pid)

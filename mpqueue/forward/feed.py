@@ -51,8 +51,8 @@ class Feed:
 
         The previous batch must be settled. If `prefetch()` has saved an error, raise that error.
         """
-        # Freeing the previous batch takes time, so keep it alive until the next prefetch(). That
-        # method runs while the forwarder is waiting for the server anyway.
+        # Freeing the previous batch's objects takes time. Keep a reference to the batch until the
+        # next prefetch(), which runs while the forwarder has to wait for the server anyway.
         self._settled = self._current if self._prefetched else None
         prefetched, self._prefetched, self._current = self._prefetched, None, None
         if isinstance(prefetched, Exception):

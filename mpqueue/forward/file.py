@@ -150,7 +150,8 @@ class LinesFile(BaseSink):
             on_missing=self._must_resend,
             on_warning=self._warn,
         )
-        self._audit.checking = False  # Only open() handles FileVanished.
+        # While `checking` is set, the audit can raise FileVanished, which only open() handles.
+        self._audit.checking = False
         self._identity_at_open = self._audit.identity
         return self._file
 
@@ -173,9 +174,10 @@ class LinesFile(BaseSink):
         Then store the files' identity in the receipt, so that a later restore is detected.
         """
         skipped, identity = divmod(self.receipt, _IDENTITIES)
-        # The files may have been restored if their identity differs from the one in the receipt. A
-        # receipt from another kind of sink also differs, and so also causes a check. If there is no
-        # receipt yet, use the audit's `stamp`, which is nonzero after any sign of a restore.
+        # Decide whether the files may have been restored. If a receipt was saved, the sign is that
+        # the files' identity differs from the saved one. A receipt from another kind of sink always
+        # differs, and so also causes a check. If there is no receipt yet, the sign is a nonzero
+        # `stamp`, which the audit sets whenever it suspects a restore.
         compare = identity or self._has_history
         changed = identity != self._audit.identity if compare else self._audit.stamp
         absent = self._audit.absent(position[1]) if changed and position else []

@@ -147,10 +147,10 @@ class Forwarder:
     # `trust_backup` or `acked="resend"`.
     _restored = False
     _unverified: tuple[str, ...] = ()  # What check() could not verify.
-    # The exception types that mean a requested stop, such as SIGTERM. run() checks the sink once
-    # more before it re-raises one of them. After one of them or SinkLost, run() clears the saved
-    # count of unreported losses, because its caller shows that count to the user. After any other
-    # exception, the count stays in the state file for the next run to report.
+    # The exception types that indicate a requested stop, such as SIGTERM. If one of them is raised,
+    # run() checks the sink once more and re-raises it. The caller then shows the count of lost
+    # items to the user, so run() clears that count in the state file, as it does for SinkLost.
+    # After any other exception, the count stays in the file for the next run to report.
     _reported_after: tuple[type[BaseException], ...] = ()
     # Called just before run() collects its results and clears the counts that it reports.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
@@ -210,7 +210,8 @@ class Forwarder:
         self._wait = wait
         self._strict = strict
         self._acked = acked
-        # Maps each problem that needed the operator's --acked choice to whether it has been logged.
+        # The problems that required the operator's --acked choice. Each value is true once the
+        # problem has been logged.
         self._problems: dict[str, bool] = {}
         self._trust_backup = trust_backup
         self._warn = on_warning or (lambda text: log.warn("%s", text))
@@ -219,6 +220,7 @@ class Forwarder:
         if queue._encode is not None:
             self._records = DecryptedRecords(self._offsets, queue)
         self._backoff = Backoff()
+        # Whether a connection has ever succeeded. Until then, a failure is not retried by default.
         self._reached = False
         self._connected = False  # Whether the current run has connected at least once.
         self._check_progress = 0  # The sink's `_check_progress` at the last failure.
@@ -376,7 +378,8 @@ class Forwarder:
         If the shutdown interrupted a write, mark the records that reached the sink as confirmed.
         Nothing is resent.
         """
-        file.save(file.state)  # close() can reset the saved loss counts only after a save.
+        # Save the state now. Otherwise, file.close() could not mark the losses as reported.
+        file.save(file.state)
         reconciler = self._reconciler(file)
         # Allow more time if many records are unconfirmed, because the sink may have to read them
         # back. The NATS sink does so, and one of its writes has at most 4,096 records.
@@ -526,9 +529,9 @@ class Forwarder:
             if now - checked_at >= (_IDLE_CHECK_S if batch is None else busy_check_s):
                 self._verify(reconciler)
                 checked_at = time.monotonic()
-                # Slow checks are run less often, to leave time for sending. Use the faster of the
-                # last two checks as the measure. A single slow check may signal a failover, so it
-                # must not delay the next check.
+                # Run slow checks less often, to leave time for sending. Base the interval on the
+                # faster of the last two checks. A single slow check may be the sign of a failover,
+                # so it must not delay the next check.
                 before, took = took, checked_at - now
                 busy_check_s = max(_BUSY_CHECK_S, min(before, took) / _BUSY_CHECK_SHARE)
                 if batch is None:
@@ -538,7 +541,8 @@ class Forwarder:
                 self._deliver(feed, reconciler, batch)
                 wait = min(timeout, SYNC_S)  # If no batch follows, wake soon to flush the state.
                 continue
-            # Stop if the queue is poisoned. It cannot be recovered while this handle is open.
+            # Stop if a failed flush has poisoned the queue, because the queue cannot be recovered
+            # while this handle is open.
             if self._queue.stats().poisoned:
                 self._queue.flush()  # Raises Poisoned with the reason.
             if once and not feed.sequencer.await_postponed():
@@ -558,8 +562,8 @@ class Forwarder:
         if str(error) != self._last_error:
             self._last_error = str(error)
             self._warn(f"{self._sink.name}: {str(error).removesuffix('.')}; retrying")
-        # While sleeping, send a heartbeat every half `interval`. The other half allows for the
-        # connection attempt, which delays the following heartbeat.
+        # While sleeping, send heartbeats twice as often as `interval` requires. That leaves time
+        # for the next connection attempt, during which no heartbeat is sent.
         delay, step = min(self._backoff.next(), remaining), interval / 2
         while 0 < step < delay:
             time.sleep(step)

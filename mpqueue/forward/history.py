@@ -142,9 +142,12 @@ def verified_until(queue: Queue[Any], ledger: Ledger, stored: Iterable[Offset]) 
     """Return the position up to which `--acked resend` can rely on the sink's existing records.
 
     `stored` yields the ascending offsets that were read back from the sink. They are compared with
-    the ledger, up to the first sent record that the sink lacks. Among the records before that one,
-    the result is the last that the queue can no longer resend, or 0 if there is none. Later records
-    are resent even if the sink has them, because a resend also verifies their bodies.
+    the ledger, up to the first sent record that the sink lacks. Of the records that match, return
+    the last one that the queue no longer stores, or 0 if it stores them all.
+
+    For example, the sink has items 1 to 8 of 10, and the queue still stores items 6 to 10. The
+    result is item 5. Items 6 to 8 are resent although the sink has them, because a resend also
+    verifies their bodies.
     """
     spans, found = ledger.between(0, ledger.confirmed), map(position_of, stored)
     verified = next_kept = 0
@@ -167,9 +170,10 @@ def missing_records(
 ) -> Iterator[Record]:
     """Yield the records that the sink has lost and that the queue's files still contain.
 
-    `latest` is a Unix time by which every sent item had been put, or 0 if it is unknown. Newer
-    items are omitted even if the ledger lists their positions, which a rollback can reuse. Items
-    that cannot be decoded are omitted too, and reported to `on_undecodable`.
+    `latest` is a Unix time by which every sent item had been put, or 0 if it is unknown. A newer
+    item is omitted even if the ledger lists its position, because a queue that was rolled back
+    reuses positions. Items that cannot be decoded are omitted too, and reported to
+    `on_undecodable`.
     """
     missing = ledger.between(ledger.sink, ledger.confirmed)
     if not missing:
@@ -188,6 +192,8 @@ def missing_records(
             kind = ledger.kind_at(position)
             if position <= previous or kind is None or found.enqueued_at > latest > 0:
                 continue
+            # The ledger does not show whether this delayed item was sent. If the item was copied to
+            # the end of the queue, only the copy was sent, so skip the original.
             if kind == Kind.SUMMARY and layout.EXT_NOT_BEFORE in found.extension:
                 if in_place is None:
                     in_place = resolved_in_place(queue, found.seq, missing[-1].last)

@@ -73,8 +73,9 @@ from mpqueue.forward.sink import BaseSink, RecordRefused, SinkChanged, SinkRefus
 from mpqueue.pipeline import ONCE_ID
 
 _COMPARED_RECORDS = 8  # This many consecutive records are compared with the end of a log.
-# A new log is a restored copy only if it ends with this many consecutive records, or has
-# _COMPARED_RECORDS of them elsewhere. A few lines from another program can equal records by chance.
+# A log that should be new is taken for a restored copy if it ends with this many consecutive
+# records, or has _COMPARED_RECORDS consecutive records anywhere else. Fewer are not enough, because
+# another program's lines can equal a record by chance.
 _RESTORED_RECORDS = 2
 # The notes in the state file normally hold `LogWriter.style`, the name of the log's line format.
 _MIXED = "mixed"  # Replaces that name if the log may have lines in several formats.
@@ -150,7 +151,7 @@ class LogFile(BaseSink):
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`. An OSError such as a full disk is not retried."""
         assert self._file is not None
-        # Stop before the first record with an empty body, which could not be decoded.
+        # An empty body marks an item that could not be decoded. Write only the records before it.
         entries = list(map(_OFFSET_AND_BODY, takewhile(_BODY, batch)))
         if not entries:
             raise RecordRefused("cannot be decoded")
@@ -177,7 +178,9 @@ class LogFile(BaseSink):
 
     def release(self) -> None:
         if (log := self._file) is not None:
-            with suppress(OSError):  # Only the open descriptor tells a deletion from a rotation.
+            # Check whether the log was deleted or rotated. That can be determined only while its
+            # descriptor is open.
+            with suppress(OSError):
                 if was_unlinked(log.path, log._file):
                     log._checkpoints.record_deletion(log._fd)
             log.close()
@@ -287,8 +290,9 @@ class LogWriter(Forwarder):
 
     def _pump(self, feed: Feed, reconciler: Reconciler, once: bool, interval: float) -> None:
         super()._pump(feed, reconciler, once, interval)
-        # Routine checks do not fail while the log's directory is missing, because it may reappear.
-        # The run must not end in that state, so force the log to be reopened.
+        # While the log's directory is missing, routine checks only mark the log as stale, because
+        # the directory may reappear. The run must not end with a stale log, so force it to be
+        # reopened.
         if self._file.stale:
             raise SinkChanged("another program has replaced or deleted the .mark file")
 
@@ -336,9 +340,10 @@ class LogWriter(Forwarder):
         if uuid in ancestors:
             position = min(position, position_of((ancestors[uuid] + 1, 0)) - 1)
         related = uuid == self._queue.uuid or uuid in ancestors
-        # A missing ledger is normal on the first run, so treat it as lost only if logd has run
-        # before. An empty state file and a checkpoint without a position do not count as an earlier
-        # run, because they mean that no record was written.
+        # A missing ledger is normal on the first run, so treat it as lost only if logd has written
+        # records before. The sign of that is a state file that is not empty, or a checkpoint from
+        # this queue or its original. A checkpoint without a position does not count if an empty
+        # state file exists, because the earlier run then wrote nothing.
         has_run = self._state_size or (related and (position or self._state_size is None))
         ledger_lost = bool(has_run) and not file.state.sink
         outdated = file.state.sink == address and not ledger.explains(position)
@@ -441,8 +446,8 @@ class LogWriter(Forwarder):
 
     def _clear_ledger(self) -> None:
         file = self._state
-        # Only the log's previous checkpoint showed which records still have to be written again.
-        # Without it, every confirmed record must be counted as lost.
+        # If logd was rewriting lost records, only the log's previous checkpoint showed how far it
+        # had come. That checkpoint is gone, so every confirmed record must be counted as lost.
         lost = self._count_records(0, file.ledger.confirmed) if self._is_rewriting() else 0
         file.clear()
         self._count_as_lost(lost)
@@ -464,21 +469,26 @@ class LogWriter(Forwarder):
         if not start:  # No record was recognized in the log.
             start = estimate if self._count_suffices(estimate, end, delta) else oldest
             if delta.copytruncate and start > oldest:
-                # The copy may end with lines from another program, which make the loss look
-                # smaller. Go back further by the number of expected lines that are absent.
+                # The log was rotated by copying and truncating it (copytruncate). The copy may end
+                # with lines from another program, which make the loss look smaller. Go back further
+                # by the number of expected lines that the files lack.
                 absent, _ = self._count_absent(oldest, start, delta)
                 start = file.ledger.rewind(start, absent)
             lost = delta.lines - self._count_lines(start, end)
         elif start == end and (not trailing or (delta.same_tail and not delta.lines)):
             # The end of the log is intact, so only earlier lines can be missing.
             lost = delta.lines
-            if delta.copytruncate:  # The copy may lack only the lines of another program.
+            # After a rotation by copytruncate, the missing lines may all be another program's.
+            if delta.copytruncate:
                 lost = min(lost, sum(self._count_absent(oldest, end, delta)))
         else:  # The log was truncated or changed after the record at `start`.
             lost = delta.lines + trailing - self._count_lines(start, end)
             if lost > 0:
                 if estimate < start and not self._stores_all(estimate - 1, start):
-                    start = estimate  # A record that is no longer stored may have the same text.
+                    # The line that was found may really be that of an earlier record with the same
+                    # text, which the queue no longer stores. Resume at the earlier estimate to be
+                    # safe.
+                    start = estimate
                 lost = self._exclude_foreign_lines(lost, trailing, oldest, start, delta)
         already_rewritten = min(position_of(delta.repeated), end)
         resume_after = max(start, already_rewritten)
@@ -492,9 +502,10 @@ class LogWriter(Forwarder):
     def _exclude_foreign_lines(
         self, missing: int, trailing: int, after: Position, until: Position, delta: Delta
     ) -> int:
-        """Return how many of the `missing` lines may have been records in (after, until].
+        """Return how many of the log's `missing` lines may have been records in (after, until].
 
-        Another program wrote the rest. `trailing` is the number of lines after the last record.
+        The other missing lines were written by another program. `trailing` is the number of lines
+        that follow the last record in the log.
         """
         if delta.copytruncate:
             return 0
@@ -526,10 +537,10 @@ class LogWriter(Forwarder):
         return next((each for each in matches if each >= lowest), matches[-1]), trailing
 
     def _count_suffices(self, start: Position, end: Position, delta: Delta) -> bool:
-        """Return whether to trust the line count of a changed log in which no record was found.
+        """Return whether counting lines is enough to tell which records a changed log has lost.
 
-        According to that count, the log lacks only the records in (start, end]. The count is
-        trusted in these cases:
+        A search has found no record in the log. According to the line count, the log lacks only the
+        records in (start, end]. The count is trusted in these cases:
 
         - The log is empty.
         - The log is a copy made by copytruncate, and has lost lines. The caller checks the copy.
@@ -613,7 +624,8 @@ class LogWriter(Forwarder):
         for position, at, matched, _ in self._matches(log.ending):
             # In a tie, prefer the last record, so that a complete log is not written again.
             better = (at, matched) > best or ((at, matched) == best and position == end)
-            is_last = at > log.ending.rfind(b"\n") + 1  # `at` counts a leading newline.
+            # `at` is an offset in a copy of `log.ending` that starts with an extra newline.
+            is_last = at > log.ending.rfind(b"\n") + 1
             if better and matched >= (_RESTORED_RECORDS if is_last else _COMPARED_RECORDS):
                 best, found = (at, matched), position
         if found >= end:
@@ -652,8 +664,9 @@ class LogWriter(Forwarder):
     def _matches(self, ending: bytes) -> Iterator[tuple[Position, int, int, bool]]:
         """Yield a tuple for each stored record that appears in the last bytes of a log.
 
-        The tuple has the record's position, the offset of its end, the number of consecutive
-        records that match up to it, and whether it meets a condition that `_find()` lists.
+        The tuple has four values: the record's position, the byte offset of the end of its text,
+        the number of consecutive records that match up to this one, and whether the match meets one
+        of the three conditions that `_find()` lists.
         """
         ledger, log = self._state.ledger, _Ending(ending)
         recent: deque[bytes] = deque(maxlen=_COMPARED_RECORDS)

@@ -1,4 +1,8 @@
-"""Read and update a sink's list of lost and dead-lettered items. See `Omissions` in the ledger."""
+"""Read and update the list of lost and dead-lettered items that is stored in a sink.
+
+The list shows which items the sink lacks although it has later ones. See
+`mpqueue._model.ledger.Omissions`.
+"""
 
 from __future__ import annotations
 
@@ -17,28 +21,32 @@ from mpqueue.forward.sink import BaseSink
 
 
 class OmissionList:
-    """The forwarder's copy of the list."""
+    """The forwarder's copy of a sink's list of lost and dead-lettered items."""
 
     def __init__(self, queue: Queue[Any], sink: BaseSink, file: StateFile) -> None:
         self._queue, self._sink, self._file = queue, sink, file
         self.is_kept = False  # Whether the sink keeps such a list.
         self.saved = Omissions()  # The list for the UUID and name with which the sink is open.
         self.ranges: set[Range] = set()  # The listed items, under all UUIDs and names of the queue.
-        # `_failures` is a snapshot of the counters of lost, rejected, dead-lettered and corrupt
-        # items. All such items so far are assumed to have sequence numbers below `_failures_end`,
-        # so the sink is not told about numbers that are skipped beyond that point.
+        # `_failures` holds the last seen counters of lost, rejected, dead-lettered and corrupt
+        # items. Those items are assumed to have sequence numbers below `_failures_end`. If a batch
+        # skips higher numbers, they are harmless and are not added to the sink's list.
         self._failures, self._failures_end = (0, 0, 0, 0), 0
 
     def __contains__(self, position: Position) -> bool:
         return any(after < position <= until for after, until in self.ranges)
 
     def load(self, saved: Omissions | None, after: Position, until: Position) -> None:
-        """Take the list of a sink that was just opened, and has the records in (after, until]."""
+        """Remember `saved`, the list that was read from a newly opened sink.
+
+        `saved` is None if the sink keeps no list. (after, until] is the range of the records that
+        the sink has under the UUID and name with which it was opened.
+        """
         self.is_kept, self.saved = saved is not None, saved or Omissions()
         self.ranges.update(self.saved.between(after, until))
 
     def restart(self) -> None:
-        """Report all failures again, because a new connection may lead to another sink."""
+        """Forget which failures the sink was told about, because it may have been replaced."""
         self._failures = 0, 0, 0, 0
 
     def count_forgotten(self) -> int:
@@ -57,9 +65,10 @@ class OmissionList:
     def note_skipped(self, ranges: list[Range], lookahead: int) -> None:
         """Tell the sink which items the next batch skips, if they may be lost or dead-lettered.
 
-        Most skipped sequence numbers are harmless: recovery leaves numbers unused, and a delayed
-        item is sent under a new number. Reporting them could cost an extra request per batch. They
-        are therefore reported only for `lookahead` sequence numbers after a loss or a rejection.
+        `ranges` has the skipped positions. Most of them are harmless: recovery leaves sequence
+        numbers unused, and a delayed item is sent under a new number. Reporting those could cost an
+        extra request per batch. Skipped numbers are therefore reported only after an item has been
+        lost or rejected, and only for the next `lookahead` sequence numbers.
         """
         ledger, state, saved = self._file.ledger, self._file.state, self.saved.ranges
         if ranges:

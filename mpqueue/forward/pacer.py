@@ -40,7 +40,8 @@ class Pacer:
         self._limit = math.inf  # The maximum size of a write, in bytes.
         # The size of the largest failed write. `_limit` is removed once it has grown to this size.
         self._failed_size = 0
-        self._target_s = 0.0  # Writes grow quickly until they take this long.
+        # The size limit rises quickly as long as writes take less than this many seconds.
+        self._target_s = 0.0
         self._extended_s = 0.0  # The timeout for a single large record.
         self._failing = False  # Whether the previous write failed.
         # If the previous write failed and had only one record, this is the record's offset and the
@@ -90,8 +91,9 @@ class Pacer:
         took = monotonic() - began
         if self._failed_alone == (records[0].offset, timeout_s):
             # The record failed and then succeeded with the same timeout, so the cause was an outage
-            # and not a slow write. Raise the target duration, so that writes grow quickly again.
-            # Do not remove the size limit at once, because a large write can cause an outage.
+            # and not a slow write. Raise the target duration, so that the size limit rises quickly
+            # again. Do not remove the limit at once, because a large write may have caused the
+            # outage.
             self._target_s = max(self._target_s, min(2 * took, self._timeout_s))
         self._failing, self._failed_alone = False, None
         if self.is_limiting:

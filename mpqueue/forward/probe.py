@@ -121,8 +121,9 @@ class Run(NamedTuple):
     name: str | None
     strict: bool
     trust_backup: bool
-    acked: Callable[[], str | None]  # Returns the operator's choice, as long as it applies.
-    on_choice: Callable[[str], object]  # Receives each problem that needs the choice.
+    # Returns the value of --acked, or None once the first connection has succeeded.
+    acked: Callable[[], str | None]
+    on_choice: Callable[[str], object]  # Is called with each problem that requires --acked.
     on_removed: Callable[[int], object]
     warn: Callable[[str], object]
     heartbeat: Callable[[], object]
@@ -130,10 +131,13 @@ class Run(NamedTuple):
 
 
 class Prober:
-    """Open the sink, compare it with the ledger, and receive its reports through `Source`.
+    """Open the sink, compare it with the ledger, and handle the sink's `Source` callbacks.
 
-    It writes to the state file only when the sink calls `Source.annotate`. Before it lets a sink
-    discard its progress after a position, it calls `require_resendable`, which may raise.
+    This class writes to the state file only when the sink calls `Source.annotate`.
+
+    With --acked resend, some sinks reset their offset at once. Before that happens, this class
+    calls `require_resendable` with the position after which the records will be resent. With
+    --strict, that function raises if the queue no longer stores all of those records.
     """
 
     def __init__(
@@ -181,9 +185,9 @@ class Prober:
         if last is not None:
             explained = self.explains(last, state)
             # If this queue did not send the sink's last record, resuming after that record could
-            # skip queued items, and _validate() refuses the sink if it would. Waive that check if
-            # the record is older than the last confirmed one. Up to there, the ledger shows which
-            # items were sent, so no unsent item can be skipped.
+            # skip queued items. _validate() refuses the sink in that case. The refusal is
+            # unnecessary if the record is older than the last confirmed one. Up to that point, the
+            # ledger shows which items were sent, so no unsent item can be skipped.
             self._validate(last, explained or (has_sent and last < (state.epoch, state.seq)))
             if has_sent and not explained:
                 # This queue did not send the sink's last record, so a copy of the queue may have.
@@ -269,9 +273,9 @@ class Prober:
         Return three values: the ranges of `saved` that must still be tracked, the parts of them
         that the sink has, and the parts that it has lost.
 
-        With --acked skip, stop checking a former name whose records are all gone or unreadable.
-        However, in a run that switches to an unused name, records that are gone still count as
-        missing (I3).
+        With --acked skip, stop checking a former name whose records are all gone or unreadable. The
+        exception is a run that switches to an unused name. In such a run, "skip" cannot dismiss a
+        loss (I3), so the records that are gone count as missing.
         """
         verified: dict[Base, Base] = {}  # The checked bases, with their current receipts.
         abandoned: list[Base] = []
@@ -400,7 +404,10 @@ class Prober:
         return depart(self._file.departures, *self._file.state.target, self._file.bases)
 
     def _skip_acked(self, state: State, sent: Bases) -> tuple[State, Bases]:
-        """Return the state and the `Base` ranges with which a new sink gets no acked items."""
+        """Apply --acked skip to a new destination, so that it receives only the queued items.
+
+        Return the new state, and the ranges of earlier records that count as sent.
+        """
         uuid, name = self._queue.uuid, state.name
         skipped = min(self._ledger.confirmed, history.next_to_send(self._queue, state.rejected) - 1)
         epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)
@@ -462,9 +469,9 @@ class Prober:
         if self.questions.renaming and self._acked() == "skip":
             return None  # "skip" cannot dismiss a loss during a change of name (I3).
         if not self._file.state.sink or self._file.bases_lost:
-            # The ledger is missing, so there are two problems: that one and the loss that the sink
-            # reports. If earlier runs have reported nothing, --acked skip may dismiss only one
-            # problem (I2). Assign it to the missing ledger, so that the operator sees the loss.
+            # There are two problems: the ledger is missing, and the sink reports a loss. If earlier
+            # runs have reported nothing, --acked skip may dismiss only one problem (I2). Use it for
+            # the missing ledger, so that the run stops and shows the loss to the operator.
             self.questions = self.questions.reserving(self._question(_NO_LEDGER))
         # The file and PostgreSQL sinks forget their progress as soon as they are told to resend. If
         # --strict forbids the resend because some items are gone, raise before that happens.
@@ -479,22 +486,33 @@ class Prober:
         self.questions = self.questions._replace(doubt=0)
 
     def accept(self) -> None:
-        """Note that the state file now describes the open sink."""
+        """Treat any later error of the sink as concerning the records sent under the current name.
+
+        Call this method after the state file has been updated to describe the open sink.
+        """
         self._sent_range = end_of(self._file.bases), _NO_END
 
     def take_removed(self) -> int:
-        """Return the number of records that were removed unread, which the caller must count."""
+        """Return and reset the number of records that the sink removed before they were read.
+
+        The caller must count those records as lost.
+        """
         removed, self._removed_unread = self._removed_unread, {}
         return sum(removed.values())
 
     def count_missing_after(self, error: SinkError) -> int:
-        """Return the number of confirmed records that an error shows to be missing."""
+        """Return how many confirmed records the sink lacks, according to the offset in `error`."""
         position = max(position_of(error._kept), self._sent_range[0])
         concerned = error._kept and position < self._sent_range[1]
         return self._ledger.count_missing(position) if concerned else 0
 
     def questions_in(self, error: SinkError) -> set[int]:
-        """Return the questions that "skip" may answer in the next run, and add them to `error`."""
+        """Return the hashes of the problems that --acked skip may dismiss in the next run.
+
+        They are the problem that caused `error`, and those that a missing ledger causes (I4). The
+        latter are appended to the error's message, so that the operator sees every problem that
+        "skip" will dismiss.
+        """
         if not error._problem or (self.questions.renaming and self.questions.doubt):  # I3
             return set()
         state, questions = self._file.state, {self._question(error._problem)}
@@ -540,8 +558,9 @@ class Prober:
             heartbeat=self._run.heartbeat,
             notes=self._file.notes if any(share) else "",
             annotate=self._annotate,
-            # Do not count removed records if this call only looks up the offset. Without the
-            # results of earlier checks, the sink would report old removals again.
+            # If this call only looks up the offset, ignore the sink's reports of removed records.
+            # The sink does not get the results of its earlier checks in that case, so it would
+            # report old removals again.
             write_off=partial(self._note_removed, (uuid, name)) if any(share) else lambda _: True,
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self._ledger.between_seqs, *share),

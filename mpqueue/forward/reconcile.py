@@ -1,7 +1,8 @@
 """Keep the ledger, the queue and a sink consistent. See `mpqueue._model.ledger` for the invariant.
 
-The reconciler observes each event, asks the ledger or `mpqueue._model.reconciliation` what follows
-from it, and saves the result before the forwarder acts on it:
+The ledger is the list of the items that were sent to the sink. The reconciler updates it at each of
+the steps below, and saves the result before the forwarder continues. The decisions themselves are
+made in `mpqueue._model.ledger` and `mpqueue._model.reconciliation`.
 
 - On every connection, it reads the sink offset. It refuses the sink if the offset is beyond the
   newest item that was put in this queue. It also refuses the sink if the offset identifies an item
@@ -83,7 +84,8 @@ class Reconciler:
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
-        # Another consumer may have acked any of the items before this sequence number.
+        # The items before this sequence number were put before this run began, so another consumer
+        # may have acked any of them.
         self._backlog_end = queue.stats().next_seq
         if file.corrupt:
             run.warn(
@@ -134,11 +136,16 @@ class Reconciler:
         self.has_connected = True
 
     def _observe(self) -> tuple[Probe, list[Range]]:
-        """Probe the sink. Also return the ranges of queued items that it may lack."""
+        """Open and examine the sink.
+
+        Return the findings, and the ranges of queued items that the sink may lack although it has
+        later ones.
+        """
         self.report, before = self.report._replace(rejected=0), self._omissions.saved
         found = self.prober.probe()
-        # A second failover can bring back records that were counted as lost. Keep the count, but
-        # report it as an upper bound. The ledger no longer lists those records, so the forwarder
+        # If the sink's copy of the loss count has decreased, a second failover may have brought
+        # back records that were counted as lost. Keep the count, but report it as an upper bound.
+        # It cannot be lowered, because the ledger no longer lists those records, and the forwarder
         # would not notice if the sink lost them again.
         if self._file.state.unreported and found.counted < before.lost:
             omitted = self._omissions.saved.between(0, found.position)
@@ -252,10 +259,10 @@ class Reconciler:
             file.save(file.state._replace(receipt=receipt))
 
     def _copy_notes(self) -> bool:
-        """Copy the observations of the sink's last check into the state that is saved next.
+        """Copy the sink's notes, its data for detecting a loss, into the state to be saved next.
 
-        Also count the unread records that the check found to be removed, because no later check
-        finds them again. Return whether anything has changed.
+        If the sink's last check found that unread records were removed, also count them as lost,
+        because no later check finds them again. Return whether the state has changed.
         """
         file, before = self._file, self._file.notes
         if (notes := self._sink._notes) is not None:
@@ -308,9 +315,9 @@ class Reconciler:
 
     @contextmanager
     def saving_evidence(self) -> Iterator[None]:
-        """If the block raises SinkError, save the error's findings for the next run.
+        """If the block raises SinkError, save what the error has revealed, for the next run.
 
-        They include the number of missing records and the problems that require --acked.
+        This includes the number of missing records and the problems that require --acked.
         """
         try:
             yield
@@ -340,7 +347,11 @@ class Reconciler:
     # ---- Sending
 
     def is_stored(self, offset: Offset) -> bool:
-        """Return whether an item that is not above the sink offset was sent and not omitted."""
+        """Return whether the sink has the item at `offset`, which must not exceed the sink offset.
+
+        The sink has the item if the ledger lists it as sent, and the sink does not list it as lost
+        or dead-lettered.
+        """
         position = position_of(offset)
         return self.ledger.was_sent(position) and position not in self._omissions
 
@@ -377,10 +388,10 @@ class Reconciler:
         self._omissions.note_lost_lines(ledger.sink)
         self._apply(ledger.offer(spans))
         # After a power cut, the unsynced part of the ledger is reconstructed by assuming that
-        # consecutive items were sent. Sync now if this batch breaks that assumption. With
-        # `fills_gap`, the batch has an item that was passed over earlier, which would appear
-        # unsent. With `skips`, it passes over an item that another consumer may have acked, which
-        # would appear sent.
+        # consecutive items were sent. Sync now if this batch breaks that assumption. If `fills_gap`
+        # is true, the batch has an item that an earlier batch left out, and the reconstruction
+        # would list it as unsent. If `skips` is true, the batch leaves out an item that another
+        # consumer may have acked, and the reconstruction would list it as sent.
         if fills_gap or (skips and any(self._permitted)):
             file.save(file.state)
             file.sync_or_discard_journal()
@@ -414,8 +425,9 @@ class Reconciler:
     def confirm_interrupted(self, found: Probe) -> None:
         """Confirm the records that the sink stored during an interrupted write.
 
-        The next run of this queue would confirm them too. However, a queue that is restored from a
-        backup made before that run would not, because it distrusts unconfirmed ledger entries.
+        The next run of this queue would confirm them anyway. However, a backup may be made before
+        that run. A queue that is restored from the backup distrusts unconfirmed ledger entries, and
+        so would not recognize those records as its own.
         """
         unconfirmed = found.position > self.ledger.confirmed and not found.gaps
         if found.last and unconfirmed and self.ledger.was_sent(found.position):
@@ -541,9 +553,10 @@ class Reconciler:
         self.report = self.report.bounded(self._offset_is_exact).warned()
 
     def _diagnose(self, change: Change) -> Change:
-        """Select the advice for a loss in a restored queue, and make its count an upper bound.
+        """If this queue was restored from a backup, mark the loss in `change` as an upper bound.
 
         The original queue may have sent the same items, and the sink may still have those copies.
+        If the lost items predate the restore, also change the advice in the next warning.
         """
         if not change.lost or not self._run.offsets.ancestors:
             return change

@@ -24,7 +24,7 @@ from mpqueue.pipeline import _sink_headers
 
 _SEQ, _VALUE, _WHEN = map(attrgetter, ("seq", "value", "enqueued_at"))
 _EXTENSION = attrgetter("_extension")
-_MAKE = tuple.__new__  # Twice as fast as calling Record().
+_MAKE = tuple.__new__  # `_MAKE(Record, fields)` is twice as fast as `Record(*fields)`.
 _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 
 
@@ -193,7 +193,7 @@ class DecryptedRecords(Records):
         version, key, *_ = HEAD.unpack_from(item.body)
         return version == FORMAT_VERSION and (
             isinstance(error.__cause__, KeyMismatch)
-            or key not in dict(self._queue._keys()[2])  # A queue can verify only its newest keys.
+            or key not in dict(self._queue._keys()[2])  # The queue remembers only its newest keys.
             or not item.id.startswith((self._queue.uuid, *dict(self._offsets.ancestors)))
         )
 

@@ -18,8 +18,8 @@ covers only the records sent under the queue UUID and name with which the sink w
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.
 
-`Sink` is the public interface. The forwarder itself uses `BaseSink`, which the built-in sinks
-extend, and `adapt()` presents any other sink as one.
+`Sink` is the public interface. The built-in sinks extend `BaseSink`, which adds private attributes.
+The forwarder wraps any other sink with `adapt()`, which supplies defaults for those attributes.
 """
 
 from __future__ import annotations
@@ -187,7 +187,7 @@ class Sink(Protocol):
 
 
 class BaseSink(Sink):
-    """Everything that the forwarder uses of a sink, with a default for each optional part.
+    """The base class of the built-in sinks, with a default for each optional attribute.
 
     `Sink` documents the public attributes. The private ones are for the built-in sinks.
     """
@@ -199,12 +199,19 @@ class BaseSink(Sink):
     _is_base_sink = True
     _checking = False  # Set by the forwarder while the sink is open for a check, not for sending.
     _offset_is_exact = True  # False if records after the reported offset may have been stored.
-    _shared_with_backups = False  # Whether a restored queue appends to the original's records.
-    _rollback_risk = ""  # The event in which the newest confirmed records can be lost, if any.
-    # The forwarder reads the next three attributes when the sink calls `Source.acked()`.
+    # Whether a queue that is restored from a backup writes to the same place as its original,
+    # although it has a new UUID.
+    _shared_with_backups = False
+    # Describes an event that can make the sink lose its newest confirmed records, such as "a
+    # failover, because replication is asynchronous". It is "" if there is no such event.
+    _rollback_risk = ""
+    # The forwarder reads the next three attributes when the sink reports a possible loss by calling
+    # `Source.acked()`.
     _problem = ""  # Describes the loss if it can affect every UUID and name of the queue.
-    _resends_everything = False  # Whether the answer "resend" resets the offset immediately.
-    _limits_resend = False  # Whether `_limit_resend()` can keep some records despite that reset.
+    # Whether the sink resets its offset as soon as that call returns "resend".
+    _resends_everything = False
+    # Whether the sink implements `_limit_resend()`, and so may reset its offset only partly.
+    _limits_resend = False
 
     @property
     def receipt(self) -> int | None:
@@ -221,23 +228,32 @@ class BaseSink(Sink):
 
     @property
     def _check_progress(self) -> int:
-        """A value that changes while a long check advances. A change restarts `retry_timeout`."""
+        """A counter that grows as a long check proceeds. Each change restarts `retry_timeout`."""
         return 0
 
     @property
     def _never_works(self) -> bool:
-        """Whether so many writes have failed, and none succeeded, that `once` should give up."""
+        """Whether `run(once=True)` should give up, because many writes failed and none worked."""
         return False
 
     def _load_omissions(self) -> str | None:
-        """Return the saved `Omissions`, "" if none were saved, or None if the sink keeps none."""
+        """Return the sink's list of lost and dead-lettered items (`Omissions`), as JSON.
+
+        Return "" if no list was saved yet, and None if this sink cannot store one.
+        """
         return None
 
     def _save_omissions(self, text: str) -> None:
-        """Save the `Omissions`. If a later write survives a crash or failover, they must too."""
+        """Store the list of lost and dead-lettered items in the sink.
+
+        If a later write survives a crash or failover, this list must survive too.
+        """
 
     def _read_back(self, first: Offset) -> Iterator[Offset]:
-        """For a sink that keeps no `Omissions`, yield the stored offsets, starting at `first`."""
+        """Yield the offsets of the records that the sink still has, starting at `first`.
+
+        The forwarder calls this method only if `_load_omissions()` returns None.
+        """
         return iter(())
 
     def _limit_resend(
@@ -247,12 +263,18 @@ class BaseSink(Sink):
         return 0
 
     def _await_replicas(self, seconds: float) -> str:
-        """Wait for the replicas of a sink with a `_rollback_risk`. Return why one lags, or ""."""
+        """Wait for the replicas to catch up. Return "", or the reason why one may be behind.
+
+        The forwarder calls this method only if `_rollback_risk` is set.
+        """
         return ""
 
 
 def _delegated(name: str, default: object = None) -> Any:
-    """Return a property for an attribute that the adapted sink may lack."""
+    """Return a property that forwards to the wrapped sink's attribute `name`.
+
+    If the sink lacks the attribute, reading gives `default` and assigning has no effect.
+    """
 
     def assign(adapter: _Adapter, value: object) -> None:
         if hasattr(adapter.sink, name):
@@ -262,7 +284,7 @@ def _delegated(name: str, default: object = None) -> Any:
 
 
 class _Adapter(BaseSink):
-    """A third-party sink, of which only the attributes that `Sink` documents are used."""
+    """A wrapper for a third-party sink. It forwards only the attributes that `Sink` documents."""
 
     name, address, receipt = _delegated("name"), _delegated("address"), _delegated("receipt")
     open, close = _delegated("open"), _delegated("close")
@@ -276,8 +298,8 @@ class _Adapter(BaseSink):
 
 def adapt(sink: Sink) -> BaseSink:
     """Return the sink itself if it has the interface of `BaseSink`, or else an adapter."""
-    # A proxy that passes every attribute on to a built-in sink must keep that sink's loss checks,
-    # so do not use isinstance().
+    # Do not use isinstance(). It would be false for a proxy that forwards every attribute to a
+    # built-in sink, and the adapter would then hide that sink's checks for lost records.
     return cast(BaseSink, sink) if hasattr(sink, "_is_base_sink") else _Adapter(sink)
 
 

@@ -30,9 +30,9 @@ def discard_on_close(sock: socket.socket, *, enable: bool = True) -> None:
 class Watchdog:
     """Shut down a socket when the server does not respond in time during a `limit()` block.
 
-    The library then raises a connection error that blames the server, and `limit()` replaces it
-    with SinkUnavailable. A background thread polls the socket, which keeps `limit()` cheap but may
-    delay the shutdown by a fifth of the default timeout.
+    The shutdown makes the client library raise a connection error, which `limit()` replaces with
+    SinkUnavailable. A background thread polls the socket. That keeps `limit()` cheap, but can delay
+    the shutdown by a fifth of the default timeout.
     """
 
     def __init__(self, descriptor: int, timeout_s: float) -> None:
@@ -65,7 +65,7 @@ class Watchdog:
             self._deadline = math.inf
 
     def limit_request(self, began: float) -> None:
-        """If the request sent at time `began` is overdue, stop extending the timeout for new data.
+        """Stop treating incoming data as progress if the request sent at time `began` is overdue.
 
         Otherwise, a server that keeps sending notices but no result would never time out.
         """

@@ -74,8 +74,8 @@ async def find_break(
     offset and stream sequence number.
 
     If `holes` is given, it lists the start of each range of removed messages, in order, and only
-    those places are searched. If `holes` is None, all messages are read. It then also counts as a
-    gap if the messages end before the offset `until`.
+    those places are searched. If `holes` is None, all messages are read, and a gap is also reported
+    if they end before the offset `until`.
     """
     seq = tip[1]
     detached: list[Link] = []  # A heap of the messages whose predecessors have not been found.

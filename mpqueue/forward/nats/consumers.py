@@ -48,22 +48,26 @@ class Progress(NamedTuple):
 
     name: str
     deliveries: int
-    skipped: int  # The number of skipped messages, minus the number of redeliveries.
+    # The position minus `deliveries`. This is the number of messages that the consumer has skipped,
+    # minus the number of redeliveries.
+    skipped: int
     ahead: int  # The number of removed messages that the consumer has not reached yet.
-    # Equal to `ahead` if the stream has only the queue's subject. Otherwise, it counts only the
-    # removed messages between the consumer's position and the stream's oldest message.
+    # The part of `ahead` that is attributed to the queue. If the stream has only the queue's
+    # subject, it equals `ahead`. Otherwise, it counts only the removed messages between the
+    # consumer's position and the stream's oldest message.
     own_ahead: int
     may_skip: int  # At most this many upcoming messages are removed or excluded by the filter.
     in_memory: bool  # Whether a server restart can return the consumer to the oldest message.
     start: int  # The sequence number before the stream's oldest message.
-    # Whether the consumer's acks can account for all the removed messages up to its position.
+    # Whether the consumer has acked enough messages to explain every removal up to its position.
     settled: bool
     filtered: bool  # Whether the consumer receives only some of the stream's subjects.
     durable: bool
     from_start: bool  # Whether the consumer seems to have started at the oldest message or earlier.
     excluded: int = 0  # The filter excludes at least this many stored messages after `position`.
-    floor: int = 0  # The ack floor, or 0 if unacked messages may lie below it.
-    above_floor: int = 0  # The number of removed messages after the ack floor that NATS reported.
+    # The ack floor, or 0 if it proves nothing because the consumer may have started mid-stream.
+    floor: int = 0
+    above_floor: int = 0  # The number of messages after the ack floor that were already removed.
     skip: Sequence[int] = ()  # The fields of a `Skip`, if there is one.
 
     @property
@@ -89,12 +93,13 @@ class Baseline(NamedTuple):
     reason: str = ""  # Why the forwarder has stopped since this check, if it has.
     first_seq: int = 0  # The stream's first sequence number.
     lost: int = 0  # A hash of the leader's id and its list of lost messages.
-    limits: Mapping[str, int] = {}  # The size limits that discard messages if they are lowered.
+    # The stream's size limits. An old server removes messages if one of them is lowered.
+    limits: Mapping[str, int] = {}
     replicas: Mapping[str, Any] = {}  # The state of `Servers.track_restarts()`, by replica name.
     # A lower bound for the number of messages in the subject. Each send increases it.
     stored: int = 0
     last_item: int | None = None  # The queue's sequence number for the last item before the check.
-    removed_end: int = 0  # See `Snapshot`.
+    removed_end: int = 0  # A lower bound for the sequence number of the subject's last removal.
     # The ranges of messages that could not be read back since this check. See `nats.readback`.
     unreadable: Sequence[Sequence[int]] = ()
     corrupt: bool = False  # Whether a message was unreadable, but was not listed as removed.
@@ -118,7 +123,9 @@ class Snapshot(NamedTuple):
     """The observations of the stream at the current check."""
 
     state: Any  # The stream's state before the consumers were listed.
-    deleted: Sequence[int] | None  # The sorted removed numbers after `state.first_seq`, if known.
+    # The sorted sequence numbers of the removed messages after `state.first_seq`, or None if they
+    # are unknown.
+    deleted: Sequence[int] | None
     removed_after: int  # The stream's total of removed messages, read after listing the consumers.
     settings: Any
     version: tuple[int, ...]
@@ -159,7 +166,8 @@ class Finding(NamedTuple):
     plausible: bool  # Whether the counters are consistent with normal consumption.
     missed: int  # A lower bound for the number of messages that the consumer never received.
     reset: bool  # Whether the consumer may have been reset, which makes `missed` meaningless.
-    main: bool  # Whether the application is assumed to rely on this consumer.
+    # Whether the application is assumed to rely on this consumer. See `rank()` in `compare()`.
+    main: bool
 
 
 def load_baselines(text: str) -> dict[str, Baseline]:
@@ -202,7 +210,8 @@ def read_progress(listed: Any, stream: Snapshot, before: Baseline) -> Consumers:
         deliveries, position = delivered["consumer_seq"], delivered["stream_seq"]
         behind, floor = max(0, start - position), each["ack_floor"]["stream_seq"]
         may_skip = ahead = stream.removed_above(position)
-        # `num_pending` can be stale, so use it only if the list of removals is not enough.
+        # `num_pending` also accounts for excluded and unlisted messages, but it can be stale. Use
+        # it only if the consumer has a filter or the list of removed messages is unknown.
         if filtered or stream.deleted is None:
             may_skip = max(ahead, state.last_seq - position - each["num_pending"])
         done = floor if settings["retention"] == "limits" else position - each["num_ack_pending"]
@@ -211,8 +220,9 @@ def read_progress(listed: Any, stream: Snapshot, before: Baseline) -> Consumers:
         key = " ".join([each["name"], each["created"], *filters])
         above_floor = stream.removed_above(floor)
         if removed != stream.removed_after:
-            # A removal during the check may have advanced the ack floor. Keep the previous floor
-            # with its count of removals, so that the next check examines the concurrent removal.
+            # A message was removed during this check, which may have raised the ack floor without
+            # an ack. Keep the previous floor and its count of removed messages, so that the next
+            # check examines that removal.
             old = before.consumers.get(key)
             kept = (old.floor, old.above_floor) if old and old.floor <= floor else (0, 0)
             floor, above_floor = kept
@@ -269,11 +279,12 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
             # skips messages even if nothing was lost.
             plausible = True
         missed = max(0, _count_missed(before, old, new, stream)) if durable else 0
-        # If the consumer seems to have missed more messages than were removed, assume a reset.
+        # A consumer cannot miss more messages than were removed. If it seems to have done so,
+        # assume that it was reset.
         excess = missed > max(0, stream.removed_after - before.removed)
-        # Before NATS 2.15, purging the subject can make a consumer skip more messages than were
-        # removed. On those versions, if messages of the subject were removed, assume a reset only
-        # for a consumer that is stored in memory.
+        # Before NATS 2.15, however, purging the subject can make a consumer skip more messages than
+        # were removed. If such a server has removed messages of the subject, assume a reset only if
+        # the consumer is stored in memory.
         excess &= stream.version >= _MODERN or new.in_memory or stream.own_removed <= 0
         reset = old is not None and (excess or _has_restarted(old, new))
         acked = old is not None and not (missed or reset) and _had_acked(old, stream)
@@ -345,7 +356,8 @@ def _earlier_skip(old: Progress | None, new: Progress) -> Skip | None:
 
 def _may_be_removed(skip: Skip, stream: Snapshot) -> bool:
     """Return whether the messages removed since the last check may include a skipped one."""
-    # If acks remove messages, only the skipped ones are expected to remain.
+    # The range should still have `expected` messages. If acks remove messages, those are only the
+    # skipped ones. Otherwise, they are all that the range had at the last check.
     expected = skip.stored if stream.settings["retention"] == "limits" else max(1, skip.missed)
     return stream.own_removed > 0 and stream.stored_between(skip.after, skip.last) < expected
 
@@ -424,7 +436,8 @@ def _may_have_been_reset(old: Progress, new: Progress) -> bool:
 def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream: Snapshot) -> int:
     """Return a lower bound for the number of messages that a consumer has newly missed."""
     if not old:
-        checked = before.last_seq or before.oldest  # `last_seq` is 0 if the stream was new.
+        # Whether an earlier check took place. Its `last_seq` is 0 if the stream was still empty.
+        checked = before.last_seq or before.oldest
         if checked and not before.consumers and new.from_start:
             skipped = 0 if new.filtered else new.own_ahead + new.skipped - before.removed
             return max(skipped, stream.own_removed - new.deliveries)
@@ -439,7 +452,8 @@ def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream:
     skipped = new.skipped - old.skipped
     if stream.version >= _MODERN:
         skipped = max(0, skipped)
-    # Of the newly removed messages ahead of the consumer, at most `others` had another subject.
+    # Count the newly removed messages that the consumer had not reached, and so has missed.
+    # Subtract `others`, the most that can have belonged to other subjects.
     others = stream.state.last_seq - stream.state.messages - before.removed - stream.own_removed
     ahead = new.ahead - old.ahead - int(others)
     # If a newly removed message of the subject lies beyond the consumer's position, the consumer

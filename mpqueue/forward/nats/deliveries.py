@@ -104,7 +104,9 @@ class DeliveryCheck:
         if (listed := await self.list_consumers(seen.elected)) is None:
             if changed:
                 self.warn(f"cannot yet verify {UNLISTED}")
-            seen.removed = seen.elected  # Postpone the decision, unless the leader changed.
+            # Leave the removal for the next check. After a change of leader, however, treat it as a
+            # possible loss now.
+            seen.removed = seen.elected
             return before
         end = await self._subject_end(saved, seen, listed)
         snapshot = await self._take_snapshot(before, saved, settings, counts, listed, end)
@@ -117,8 +119,9 @@ class DeliveryCheck:
         if seen.removed and first_check:
             seen.unconfirmed_unread = await self._batch_was_missed(before, now, snapshot, seen)
         if skipping := [each for each in seen.consumers if each.missed and each.main]:
-            # An earlier check that could not classify a removal has counted it in `saved` but not
-            # in `before`. A difference between the two counts therefore reveals that case.
+            # If an earlier check could not classify a removal, it updated the count of removed
+            # messages in the receipt (`saved`), but not in the baseline (`before`). The two counts
+            # therefore differ if such a removal still has to be classified.
             seen.postponed = bool((before.removed - saved.removed) % REMOVED_MODULUS)
         if skipping and not seen.removed:
             if snapshot.removed_after != stream.removed:
@@ -141,7 +144,10 @@ class DeliveryCheck:
         )
 
     async def _has_same_history(self, before: Baseline, seq: int) -> bool:
-        """Return whether the stream still has message `seq`, or was emptied right after it."""
+        """Return whether the stream can be shown to be the one that confirmed the message `seq`.
+
+        That is so if the stream still has the message, or is empty and last stored that message.
+        """
         state = self.stream.state
         if before.anchor and not state.messages:
             # An empty stream still reports the number and time of its last message. A rebuilt
@@ -162,7 +168,8 @@ class DeliveryCheck:
     async def _count_subject(self, before: Baseline) -> tuple[Baseline, _SubjectCounts]:
         """Count the subject's removed messages, and locate its newest removed one.
 
-        Also return `before`, corrected for any messages that another copy of the queue has sent.
+        Return a copy of `before` that includes any messages that another copy of the queue has
+        sent, and the counts.
         """
         stream, state, stored = self.stream, self.stream.state, self.stream.stored
         later = await self.read_state() if stored < before.stored else state

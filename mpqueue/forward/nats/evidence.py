@@ -96,13 +96,15 @@ class Evidence:
     # Whether messages have disappeared since the last check, other than through a size or age limit
     # that the operator accepted with --allow-weak.
     removed: bool = False
-    # Whether the leader has changed and messages have disappeared since the previous check. It is
-    # not set if a loss is already suspected, or if the stream's settings explain the removals.
+    # Whether both of these have happened since the previous check: the leader has changed, and
+    # messages have disappeared. It stays false if a loss is already suspected for another reason,
+    # or if the stream's settings explain the removals.
     elected: bool = False
-    # Whether a shared stream has elected a leader, and the last confirmed message is gone. An
-    # election is the only reliable trace of a restore or rebuild that leaves the servers running.
-    # The consumers' counters do not rule out a loss, because other publishers may have reused the
-    # sequence numbers.
+    # Whether the stream may have been restored or rebuilt while its servers kept running. It is set
+    # if a stream that other publishers also use has elected a leader, and the last confirmed
+    # message is gone. The election is the only reliable trace of such a restore. The consumers'
+    # counters do not rule out a loss, because other publishers may have reused the sequence
+    # numbers.
     may_be_rebuilt: bool = False
     consumers: Sequence[Finding] = ()
     skipped: range = range(0)  # Consumers have newly skipped stored messages in this range.
@@ -120,12 +122,12 @@ class Evidence:
 
     @property
     def distrusted(self) -> bool:
-        """Whether an earlier check refused the stream, and unread messages may be lost."""
+        """Whether unread messages may be lost, and an earlier check has refused the stream."""
         return self.suspect and Receipt.unpack(self.receipt).servers == DISTRUSTED
 
     @property
     def uninterrupted(self) -> bool:
-        """Whether no restart or election can have rolled back the consumers' counters."""
+        """Whether the consumers' counters are reliable, because no restart or election occurred."""
         saved = Receipt.unpack(self.receipt)
         return not (self.elected or self.new_group) and saved.has_survivor(self.running)
 
@@ -145,7 +147,7 @@ class Evidence:
     def unconfirmed_suspect(self) -> bool:
         """Whether a message that was sent but never confirmed may have been lost.
 
-        This can be true even if `drained` is, because `drained` covers only confirmed messages.
+        This is possible even if readers had removed every confirmed message (`drained`).
         """
         if self.unconfirmed_unread and (self.uninterrupted or not self.weak):
             return True

@@ -62,7 +62,8 @@ class _Run(NamedTuple):
 
     first: Link
     end: Gap  # The offset and sequence number of the last message.
-    passed_over: bool  # Whether an item was sent between `first` and the predecessor it names.
+    # Whether the ledger lists a sent item that the chain leaves out just before `first`.
+    passed_over: bool
 
 
 @dataclass(frozen=True)
@@ -83,7 +84,7 @@ class GapSearch:
         return bool(self.saved.repaired or reaches_end) and self.last.seq < self.saved.seq
 
     async def locate_repair(self, confirmed_is_intact: bool) -> Gap:
-        """Return the place at which an unfinished resend must continue."""
+        """Return the message after which an interrupted resend of missing items must continue."""
         seq = self.saved.seq
         if confirmed_is_intact:
             return self.seen.confirmed, seq
@@ -105,19 +106,22 @@ class GapSearch:
         rolled_back: bool,
         readers_remove: bool,
     ) -> Gap | None:
-        """After a known or possible rollback, return the first gap that no removal explains.
+        """After a possible rollback, return the first gap that a removed message does not explain.
 
-        After a rollback, a reader can republish a message that the server has lost. The copy's
-        `Mpq-Whole` header then wrongly states that all earlier messages are stored. If the copy
-        also receives the original's sequence number, it hides the rollback itself. After every
-        restart, this method therefore reads the messages that follow `saved_anchor`, the newest
-        message of the last check. If that message was replaced, it reads the whole subject.
+        Such a gap can be hidden by a copy. If a rollback makes the server lose several messages, a
+        reader can republish one of them with its headers. The copy's `Mpq-Whole` header then
+        wrongly states that all earlier messages are stored. If the copy also receives the
+        original's sequence number, it hides the rollback itself. After every restart, this method
+        therefore reads the messages that follow `saved_anchor`, the newest message of the last
+        check. If that message was replaced, it reads the whole subject.
 
         The ledger can also list a sent item that no message names as its predecessor (see
         `Link.corrected()`). Such a gap can be anywhere, so the whole subject is read if the queue
         may have been rolled back.
         """
-        only_ledger = rolled_back and readers_remove  # Acks leave harmless breaks in the chain.
+        # If acks remove messages, breaks in the chain are normal. Only an item that the ledger
+        # lists and the chain leaves out then counts as a gap.
+        only_ledger = rolled_back and readers_remove
         if rolled_back and self.source.new_epoch:
             start, checked = 0, 0
         elif only_ledger:
@@ -178,8 +182,9 @@ class GapSearch:
         if readers_remove and not seen.suspect:
             return None  # Gaps are normal, because readers can ack in any order.
 
-        # A stream that was rolled back, copied or renumbered does not list its missing messages as
-        # removed. Any other stream can have a new gap only if it reports new removals.
+        # If the stream was rolled back, copied or renumbered, the server does not list the missing
+        # messages as removed, so always search it. Any other stream can have a new gap only if the
+        # server reports new removals.
         unlisted = undone or self.receipt == NO_EVIDENCE or bool(seen.suspect and seen.displaced)
         in_doubt = seen.suspect or (elected and saved.created and not seen.drained)
         if not (unlisted or (in_doubt and (changed or seen.postponed))):

@@ -38,8 +38,8 @@ def is_needed(settings: Any, subject: str) -> bool:
 def config_for(settings: Any, version: tuple[int, ...]) -> dict[str, Any]:
     """Return the marker's configuration. If possible, its filter matches no queue's messages.
 
-    If the retention later changes to `interest`, the stream never removes a message that matches
-    the filter, because the marker never acks it.
+    The marker never acks. If the stream's retention were later changed to `interest`, a message
+    that matches the marker's filter would therefore never be removed.
     """
     unused = (re.sub("[*>]", "_", each) for each in settings["subjects"] if {*"*>"} & {*each})
     return {

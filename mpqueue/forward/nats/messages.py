@@ -57,9 +57,9 @@ class _Reader:
     async def next(self, seq: int) -> Any:
         """Return the subject's first raw message at or after a sequence number, or None."""
         if seq not in self._responses:
-            # Request several consecutive sequence numbers at once. If the subject's messages are
-            # far apart, most of the responses repeat one message and go unused. Limit the count by
-            # how many of the previous responses were used.
+            # Request several consecutive sequence numbers at once. Each response has the subject's
+            # next message, so if those messages are far apart, most responses are identical and go
+            # unused. Request fewer numbers if few of the previous responses were used.
             count = min(4 * self._used, 2 * len(self._responses), self._count_max)
             client, numbers = self._client, range(seq, seq + max(1, count))
             quoted = json.dumps(self._subject).encode()

@@ -61,7 +61,9 @@ def predecessors(
     is_current = any(last) and saved.offset == hash_offset(last)
     bounds = [saved.seq if is_current else 0, *range(end + 1, end + len(batch))]
     if saved.reordered or resent:
-        bounds = [0] * len(batch)  # The server may keep earlier copies of these records.
+        # The stream may still have earlier copies of these records under lower sequence numbers, so
+        # no lower bound is known.
+        bounds = [0] * len(batch)
     return [f"{epoch}:{seq}:{bound}" for (epoch, seq), bound in zip(offsets, bounds, strict=True)]
 
 
@@ -73,7 +75,8 @@ class Publisher:
         self._messages = messages
         self._clustered = self._atomic = self._one_at_a_time = False
         self._size = self._size_max = _ATOMIC_MAX  # The batch size, and how far it may grow.
-        self._may_be_rejected = True  # Whether an earlier send of the next record may have failed.
+        # Whether the cluster may have rejected the next record earlier, and still remember its id.
+        self._may_be_rejected = True
         self._inbox = ""
         self._exchange_id = self._wanted = 0
         self._acks: dict[int, Any] = {}
@@ -199,8 +202,8 @@ class Publisher:
             body, fields = batch[number].body, self._headers(batch, number, after, salt)
             reply = f"{inbox}.{number}"
             await self._client.publish(self._subject, body, reply=reply, headers=fields)
-            # Do not split a batch for a cluster without atomic batches. A killed NATS 2.9 leader
-            # has been seen to lose exactly one chunk.
+            # Let the event loop send each chunk, but only for a single server. A NATS 2.9 cluster
+            # has been seen to lose exactly one chunk of a batch when its leader was killed.
             if number % _CHUNK == _CHUNK - 1 and not self._clustered:
                 await asyncio.sleep(0)
         await self._answered.wait()

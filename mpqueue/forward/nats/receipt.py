@@ -38,11 +38,15 @@ messages in a lost file is often a power of two.
 """
 
 DISTRUSTED = 1
-"""Replaces the saved server ids after a stream is refused, so that no running server matches."""
+"""The value of `Receipt.servers` after the sink has refused a stream.
+
+It matches no running server, so the next check acts as if all servers had restarted.
+"""
 
 _CREATED_BITS, _SERVER_BITS, _OFFSET_BITS = 32, 24, 16
 _SERVERS = 3
-_SHARED_BITS = 6  # In a cluster, these low bits of each server's hash store a settings hash.
+# In a cluster, this many low bits of each server's hash hold part of a hash of the settings.
+_SHARED_BITS = 6
 _SHARED = sum((1 << _SHARED_BITS) - 1 << n * _SERVER_BITS for n in range(_SERVERS))
 _UNKNOWN_SETTINGS = 1 << _SERVER_BITS
 _WIDTHS = (45, 1, 1, 1, _CREATED_BITS, _SERVER_BITS * _SERVERS, 1, 23, _OFFSET_BITS)
@@ -57,7 +61,10 @@ class Receipt(NamedTuple):
     seq: int
     """The highest stream sequence number among the confirmed messages."""
     undrained: int
-    """Whether the subject had messages at the time. The field has no meaning if `offset` is 0."""
+    """Whether the subject still had messages when the receipt was saved.
+
+    The field has no meaning if `offset` is 0.
+    """
     repaired: int
     """Whether resent messages may have filled a gap. If so, a rollback could reopen that gap."""
     reordered: int

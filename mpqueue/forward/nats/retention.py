@@ -49,7 +49,8 @@ _ALWAYS_SAFE = {
     # If the server drops a message as a duplicate, the sink verifies that the original is stored.
     "duplicate_window",
 }
-# These settings need `allow_weak`, but do not make a running server remove messages.
+# These settings require `allow_weak`, although a running server removes no messages because of
+# them.
 _NEVER_DISCARDING = {"storage", "persist_mode", "first_seq", "sources"}
 _UNKNOWN = "which is not known to be safe; use a stream without that setting"
 _EXPLANATIONS = {
@@ -85,7 +86,10 @@ def message_times(info: Mapping[str, Any]) -> tuple[float, float]:
 def without_unreached(
     config: Mapping[str, Any], age_s: float, messages: int, size: int
 ) -> dict[str, Any]:
-    """Return the settings without the limits that a stream of this age and size has not reached."""
+    """Return a copy of the settings in which each limit that was not reached is turned off.
+
+    The other arguments are upper bounds on the stream's age, message count and size in bytes.
+    """
     age = (age_s + _CLOCK_SKEW_S) * 1e9
     peaks = {"max_age": age, "max_msgs": messages, "max_msgs_per_subject": messages}
     peaks["max_bytes"] = size

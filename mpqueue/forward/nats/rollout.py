@@ -70,10 +70,10 @@ class Rollout:
             if each.offline or not 0 < silent_s < 2 * _HEARTBEAT_S:
                 self._since.pop(each.name, None)
             elif each.current:
-                # The flag `current` is not enough. A killed replica keeps it for several seconds,
-                # and a restarted one needs a heartbeat to learn of new settings. The replica must
-                # therefore contact the leader more than one heartbeat after the flag was first
-                # seen.
+                # The leader's flag `current` does not prove that the replica has the settings. A
+                # killed replica keeps the flag for several seconds, and a restarted one learns of
+                # new settings only at the next heartbeat. Count the replica as updated only if it
+                # contacts the leader more than one heartbeat after the flag was first seen.
                 since = self._since.setdefault(each.name, monotonic())
                 if asked_at - silent_s > since + _HEARTBEAT_S:
                     self._updated.add(each.name)

@@ -107,7 +107,8 @@ class Client(BaseClient):
 
     async def _process_connect_init(self) -> None:
         await super()._process_connect_init()
-        if not self.is_connected:  # The base class ignores an end of file in place of the reply.
+        # The base class does not raise if the server closes the connection during the login.
+        if not self.is_connected:
             if self._reading_task:
                 self._reading_task.cancel()  # It would try to reconnect in the background.
             raise ConnectionError("the connection was closed during the login")
@@ -390,7 +391,8 @@ class Servers:
                 "the stream's replicas did not report their ids, so a restart of the cluster would "
                 f"go unnoticed; permit the user to publish to {_PING}, or pass --allow-weak"
             )
-        # Without their ids, replicas that have only stalled would appear to have restarted.
+        # Require answers from a majority. A replica that is only slow to report its id would
+        # otherwise appear to have restarted.
         silent = self._names - self._replies.keys()
         if silent and 2 * len(silent) >= len(self._names):
             raise SinkUnavailable(

@@ -325,12 +325,12 @@ class NatsSubject(BaseSink):
     def _refusal(self, message: str, kind: type[SinkError] = SinkRefused) -> SinkError:
         """Return an error that makes later connections treat missing messages as possibly lost.
 
-        Restoring the stream's earlier settings then cannot hide a loss.
+        Otherwise, the operator could hide a loss by correcting the setting that has caused it.
         """
         self._rollout.reset()
         refusal = kind(message)
-        # After a change of address, the sink has no receipt, and the forwarder's saved receipts may
-        # describe another sink. In that case, change only those that describe this stream.
+        # If the address has changed, this sink has no receipt yet, and the saved receipts may
+        # describe another sink. In that case, distrust only those that describe this stream.
         refusal._distrust = partial(without_survivor, None if self.receipt else self._created)
         return refusal
 
@@ -447,8 +447,8 @@ class NatsSubject(BaseSink):
             self.receipt == NO_EVIDENCE or self._messages.offset(last) > (found or NO_OFFSET)
         ):
             receipt = Receipt.unpack(receipt)._replace(repaired=True).pack()
-        # A removed message leaves no trace of its offset. If readers can remove messages in any
-        # order, the messages after the subject's last one may have been consumed and not lost.
+        # The offset is exact only if the stream cannot have had later items. Readers may have
+        # removed such items, and a removed message leaves no trace of its offset.
         at_end = last and found == self._messages.offset(last) and not self._readers_remove
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
         gaps = last and await self._find_older_gaps(last, found or NO_OFFSET, saved, seen)
@@ -632,9 +632,9 @@ class NatsSubject(BaseSink):
         links, numbers, contiguous = await self._messages.recent_links(
             last, end, saved.seq, seen.read
         )
-        # The oldest message in `links` names a predecessor, which may never have been
-        # stored. Assume that the predecessor was stored only if the server confirmed it, or if it
-        # is too old to belong to the last batch.
+        # The oldest message in `links` names a predecessor that was not read. Assume that the
+        # predecessor was stored only if the server confirmed it, or if it is too old to belong to
+        # the last batch.
         if (linked := end in links.values()) or intact:
             contiguous = max(contiguous, end)
         if not linked and links and (min(links) < end or len(links) >= GAP_SEARCH_LIMIT):
@@ -699,7 +699,7 @@ class NatsSubject(BaseSink):
             seen.displaced = f"the subject ends at message {last.seq}, but had reached {saved.seq}"
         weak = self._options.allow_weak and not self._in_doubt
         seen.replicas_in_doubt = self._clustered and seen.distrusted and not weak
-        # Report a gap even if the leader has none, because the other replicas may lack messages.
+        # Other replicas may lack messages, so require --acked even if the leader has no gap.
         if seen.replicas_in_doubt and not gap:
             gap, seen.leader_is_intact = AT_START, True
 
@@ -752,13 +752,13 @@ class NatsSubject(BaseSink):
         if not self._options.allow_weak:
             self._rollout.check(self._stream, self._created)
         if self._offset_read and self._limits != self._baselines[self._subject].limits:
-            # Force a check, which saves the new limit, so that a later decrease is noticed.
+            # Force a check that saves the new limit. Otherwise, lowering it again goes unnoticed.
             raise SinkChanged(f"a limit of the stream {self._stream} was raised")
         batch = retention.within_limit(self._publisher.limit(batch, self._offered), self._size_max)
         if batch[0].offset < self._resend_until:
-            # Lost records are being resent. _find_last() cannot detect a gap just before the
-            # subject's first message or just before the record `_resend_until`. To prevent both
-            # gaps, send the subject's first message alone, and end the batch before that record.
+            # During a resend, _find_last() cannot detect a missing message just before the
+            # subject's first one, or just before the record `_resend_until`. Rule out both gaps:
+            # send the first message alone, and end the batch before that record.
             below = [record for record in batch if record.offset < self._resend_until]
             batch = below[:1] if self._last == NO_OFFSET else below
         free = await self._optional.free_bytes(self._js, self._config.num_replicas)

@@ -43,7 +43,8 @@ from mpqueue.forward.sink import SinkRefused
 
 _SUMMARY = struct.Struct(">I4H")  # The highest OID, the dropped bounds and the three sums.
 _MODULUS = 1 << 16
-# A hash partition accepts 1/modulus of all values, so the shares of a complete set add up to 1.
+# This query finds the hash-partitioned tables that lack a partition. Each partition accepts
+# 1/modulus of all values, so the fractions of a complete set add up to 1.
 _INCOMPLETE = (
     "SELECT relid FROM pg_partition_tree('mpq_message') "
     "JOIN pg_partitioned_table ON partrelid = relid, LATERAL "
@@ -104,8 +105,9 @@ def compare_partitions(
     lines = [(int(table), int(file), parent, bounds) for table, file, parent, bounds in fields]
     hashes = {file: _hash(bounds) for _, file, _, bounds in lines}
     kept = {oid: bounds for oid, bounds in hashes.items() if oid <= highest}
-    # Find the new partitions. If the table has no rows of the queue, TRUNCATE loses nothing, so an
-    # existing partition with a new file does not count as new.
+    # Find the new partitions. A partition normally counts as new if it has a new file, as it does
+    # after TRUNCATE. If the table had no rows of the queue (`drained`), TRUNCATE lost nothing, so
+    # only a newly created partition counts.
     added = {file: table for table, file, _, _ in lines if (table if drained else file) > highest}
     gone = [(old - new) % _MODULUS for old, new in zip(before, _sums(kept), strict=True)]
     replaced = dropped in map(hashes.get, added)

@@ -128,7 +128,7 @@ _MOVE = (
     f"WHERE epoch = %b AND next_seq = %b AND queue = %b AND name = %b AND {_SHOW_WARNINGS}"
 )
 # Terminates the sessions in which this queue has left a transaction open. A recent transaction is
-# spared, because it may belong to another client to which a pooler has just given the session.
+# spared, because a connection pooler may just have given its session to another client.
 _END_ABANDONED = (
     "SELECT pg_blocking_pids(pid), wait_event = 'SyncRep', pg_terminate_backend(pid) "
     "FROM pg_stat_activity "
@@ -152,8 +152,8 @@ _PARTITIONS = (
     "WHERE (relkind <> 'p' OR oid IN (SELECT partdefid FROM pg_partitioned_table)) "
     f"AND oid = ANY ({requirements.TREE}))"
 )
-# Lists the constraints of the given partitions, or for NULL, of the default partitions and their
-# subpartitions.
+# Lists the conditions that select the rows of the partitions with the given OIDs. If the argument
+# is NULL, it uses the default partitions and their subpartitions.
 _CONSTRAINTS = (
     "SELECT coalesce(pg_get_partition_constraintdef(part), 'true') FROM unnest(coalesce(%s::oid[], "
     "ARRAY(SELECT DISTINCT relid::oid FROM pg_partitioned_table, pg_partition_tree(partdefid) "
@@ -305,7 +305,7 @@ class PostgresTables(BaseSink):
             self._server, self._unverified = identify(self._session), []
             if self._checking:
                 self._unverified += requirements.check_writable(self._session)
-            # A disconnected standby without a replication slot is invisible on the primary. Assume
+            # The primary cannot see a disconnected standby that has no replication slot. Assume
             # that one exists if the URL lists one or the previous connection found a failover risk.
             expects_standby = bool(self._hosts.standbys or self._rollback_risk)
             self._rollback_risk = find_rollback_risk(self._session, expects_standby)
@@ -399,7 +399,7 @@ class PostgresTables(BaseSink):
 
     @property
     def _repair_key(self) -> uuid.UUID:
-        return uuid.uuid5(self._queue, "(repair)")  # No queue can have this name.
+        return uuid.uuid5(self._queue, "(repair)")  # A queue's name cannot have parentheses.
 
     def _fetch_in_fixed_format(self, query: str, values: Sequence[object] | None = None) -> Any:
         # The statements of one request form a transaction, which limits the scope of SET LOCAL.
@@ -469,7 +469,7 @@ class PostgresTables(BaseSink):
         with self._errors(), self._watchdog.limit():
             requirements.check_durability(self._session, self._options.allow_weak)
             requirements.check_tables(self._session, self._options.allow_weak)
-        # This server has just answered, so finding another primary means that two are running.
+        # This server has just answered as a primary, so check that there is no second one.
         self._hosts.check_only_primary(self._server)
         with self._errors(), self._watchdog.limit():
             self._plain = bool(
@@ -511,8 +511,8 @@ class PostgresTables(BaseSink):
         self.receipt = after_write(self.receipt)
         stored: set[Offset] | None = None
         with self._errors():
-            # Look for existing rows first. After `pg_restore -t`, no primary key rejects
-            # duplicates.
+            # Look for rows that already exist, because the table may have no primary key to reject
+            # duplicates. That is the case after `pg_restore -t`.
             if batch[0].offset <= self._newest_row:
                 stored = self._stored_offsets(batch) or None
             while True:
@@ -529,7 +529,7 @@ class PostgresTables(BaseSink):
                     elif len(batch) > 1:
                         batch = batch[: len(batch) // 2]  # Isolate the rejected row.
                     elif error.diag.source_function == "ExecFindPartition":
-                        # The SQLSTATE is that of a CHECK constraint, but the row is not at fault.
+                        # No partition accepts the row. That is the table's fault, not the row's.
                         raise SinkUnavailable(
                             f"{_line(error)}; create that partition or a default partition"
                         ) from error
@@ -579,7 +579,7 @@ class PostgresTables(BaseSink):
         Copy(self._session.pgconn, b"%b%b; %b" % (_LOCK, text.encode(), copy)).run(_BEGIN + _END)
 
     def _check_overflow(self, record: Record, error: psycopg.Error) -> None:
-        """Raise SinkUnavailable if an empty record causes the same overflow as `record` did."""
+        """Raise SinkUnavailable if an empty record overflows too, so `record` is not at fault."""
         if error.sqlstate not in _OVERFLOWS:
             return
         request = b"SET CONSTRAINTS ALL IMMEDIATE; %bROLLBACK" % _COPY
@@ -625,7 +625,7 @@ class PostgresTables(BaseSink):
                 requirements.check_tables(self._session, self._options.allow_weak)
                 raise WriteConflict(_MOVED) from error
             if error.sqlstate in (requirements.ROWS_CHANGED, requirements.ROWS_DISCARDED):
-                # The check may have read a new mpq_message that comes earlier in the search path.
+                # The check also fails if a new mpq_message now shadows the old one in search_path.
                 (location,) = self._session.execute(f"SELECT {self._location_query()}").fetchone()
                 if as_text(location) != self._location.decode():
                     raise WriteConflict(_MOVED) from error

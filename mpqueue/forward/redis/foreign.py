@@ -65,7 +65,9 @@ class LastWrite:
         written = entry_offset(entry[1][b"id"]) if entry else None
         if written and found and written[0] == found[0] and written < found:
             if self._source.inherited:
-                return written  # Extra entries are harmless, as new items go to another stream.
+                # The queue no longer writes to this stream, so the other client's entries cannot
+                # take the IDs that its next items need.
+                return written
             raise SinkRefused(
                 f"another writer has added {count(found[1] - written[1], 'item')} to "
                 f"{self._stream} under the IDs that the queue's next items need. {_RECOVERY}. If "
@@ -86,7 +88,7 @@ class LastWrite:
         return found
 
     def _is_unconfirmed(self, seq: int, known: int) -> bool:
-        """Return whether a sink offset of `seq` would confirm an item for the first time."""
+        """Return whether the item `seq` was sent, but has not yet been confirmed as stored."""
         source = self._source
         confirmed = max(known, source.confirmed[1] if source.confirmed else 0)
         return not source.inherited and seq > confirmed and bool(source.sent(seq - 1, seq))

@@ -24,8 +24,11 @@ from typing import Any, NamedTuple
 Range = tuple[int, int]
 """The sequence numbers that are above the first value and at most the second."""
 
-_ROLLED_BACK = -1  # The value of `History.term` from a rollback until the groups are next listed.
-_REMOVED_MAX = 16  # The number of ranges of removed entries that are kept in case of a rollback.
+# `History.term` has this value after a rollback, until the groups are listed again.
+_ROLLED_BACK = -1
+# The history keeps this many ranges of entries that were removed from the stream, because a
+# rollback can bring those entries back.
+_REMOVED_MAX = 16
 
 
 class Group(NamedTuple):
@@ -73,7 +76,10 @@ class Progress(NamedTuple):
         if not used:
             return Progress(position, counted, (), self.acked)
         # Redis counts the entries that a group has read. After XGROUP CREATE or SETID, that count
-        # is unknown until the group reads the first or last entry of the stream.
+        # is unknown until the group reads the first or last entry of the stream. Suppose that a
+        # command had put the group at its position, and that the count has since become known
+        # although the position is the same. The group must then have gone back and read the entries
+        # up to that position.
         returned = position == self.position == self.start and not self.counted
         if counted and (returned or (continuous and position < self.position)):
             read = merge([*self.read, (0, position)])  # The group has replayed the stream.
@@ -98,9 +104,15 @@ class History(NamedTuple):
     original: bool = False
     """Whether this is known to be the queue's first stream, and not one that a resend created."""
     postponed: int | None = None
-    """Set if XINFO GROUPS was denied. Removals after this sequence number still need a check."""
+    """The sequence number after which removed entries have not been checked yet.
+
+    It is set if the Redis user may not run XINFO GROUPS, and is None otherwise.
+    """
     unlisted: int | None = None
-    """Set if XPENDING was denied. Entries removed after this sequence number may lack an ack."""
+    """The sequence number after which removed entries have not been checked for missing acks.
+
+    It is set if the Redis user may not run XPENDING, and is None otherwise.
+    """
 
     @property
     def acked(self) -> list[Range]:
@@ -110,7 +122,8 @@ class History(NamedTuple):
     @classmethod
     def load(cls, term: int, groups: Mapping[str, Any], *rest: Any) -> History:
         """Return the history whose fields were saved as JSON."""
-        if len(rest) == 1:  # The previous format has the groups' current and former ranges.
+        # Convert the format of earlier versions, which saved only the ranges that groups had read.
+        if len(rest) == 1:
             # Treat those ranges as acked until a check finds that their entries are pending.
             former = dict(rest[0])
             groups = {
@@ -147,9 +160,10 @@ class History(NamedTuple):
         history = self._replace(term=term, groups=now, former=former)
         if self.term == _ROLLED_BACK:  # The rollback explains why any groups are gone.
             return history
-        # A group that was destroyed may have acked more entries after the last check. Another group
-        # may have taken over where it stopped. Mark the entries as possibly acked from the old
-        # group's `start` up to the highest `start` of the remaining groups.
+        # A group that was destroyed may have acked more entries after the last check, and another
+        # group may have continued from there. Mark the entries in between as possibly acked. They
+        # extend from where the destroyed group began to read, up to the latest point at which a
+        # remaining group began to read.
         handover = max((each.start for each in now.values()), default=0)
         uncertain = merge([*self.uncertain, *((each.start, handover) for each in gone)])
         return history._replace(uncertain=uncertain)
@@ -157,7 +171,11 @@ class History(NamedTuple):
     def credited(
         self, skipped: Mapping[str, Missed], pending: Mapping[str, Sequence[Missed]]
     ) -> list[Range]:
-        """Return the entries that may have been acked, given those that each group has missed."""
+        """Return the entries that at least one group may have acked.
+
+        For each group, `skipped` has the removed entries that the group never read, and `pending`
+        has those that it read but did not ack.
+        """
         ranges = [*self.former, *self.uncertain]
         for name, group in self.groups.items():
             read = exclude(group.read, [skipped[name][:2]])

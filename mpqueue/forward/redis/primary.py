@@ -235,8 +235,9 @@ class Primary:
             host, port = sentinel.execute_command("SENTINEL GET-MASTER-ADDR-BY-NAME", name)
         state, primary = masters[name], (os.fsdecode(host), int(port))
         is_up = group.check_master_state(state, name)
-        # Count a failover as under way only after this sentinel has been elected to lead it. A
-        # sentinel that is cut off from the others also starts failovers, but stays in wait_start.
+        # Decide whether a failover is under way. The state wait_start does not count while the
+        # primary appears to be down. A sentinel that is cut off from the others also enters that
+        # state, but is never elected to lead the failover.
         elected = state.get("failover-state", "wait_start") != "wait_start"
         planned = is_up and "failover_in_progress" in state["flags"]
         is_leaving = (elected or planned) and primary == (state["ip"], state["port"])

@@ -22,10 +22,11 @@ from mpqueue._model.ledger import Sent, Span, count_certain, count_possible, off
 MODULUS = 1 << 16
 UNKNOWN = -1
 OUTGROWN = MODULUS - 1
-"""A special value of `Receipt.server` for a stream that has replaced an incomplete one.
+"""The value of `Receipt.server` once a replacement stream has grown past the stream it replaced.
 
-It means that the new stream has grown past the old one's last item. If a failover brings the old
-stream back, the lower last ID reveals that, so the server's run ID is no longer needed.
+A stream that lacks entries is replaced by renaming it and resending the items. If a failover brings
+the old stream back after the new one has grown past it, the lower last ID reveals that. The hash of
+the server's run ID is therefore no longer needed.
 """
 
 _SIZE = 24
@@ -103,8 +104,10 @@ class Receipt(NamedTuple):
     def next_server(self, now: Receipt, server: int, sent_until: int) -> int:
         """Return the `server` field to save after a check.
 
-        `server` is the hash of the current run ID. No item with a sequence number above
-        `sent_until` was sent before this connection.
+        The field stays 0 unless this stream has replaced an incomplete one. It then holds `server`,
+        the hash of the current run ID, until the stream has grown past the old one. From then on,
+        it is OUTGROWN. The old stream cannot extend beyond `sent_until`, the highest sequence
+        number that was sent before this connection.
         """
         outgrown = self.server == OUTGROWN or sent_until < self.seq <= now.seq
         if outgrown and self.server and not self.may_be_undone(now, server):
@@ -114,9 +117,9 @@ class Receipt(NamedTuple):
     def baseline_for(self, now: Receipt, sent: Sent) -> Receipt:
         """Return this receipt, or an empty one if it cannot describe the current stream.
 
-        After a change of address, the receipt can come from a stream that began at a later item.
-        That case is recognized because the current stream's count of added entries is higher than
-        the receipt's count plus everything that can have been sent since.
+        After a change of address, the receipt can describe another stream, which began at a later
+        item and so counted fewer entries. The sign of this is that the current stream reports more
+        added entries than the receipt's count plus everything that can have been sent since.
         """
         most = max(0, now.seq - self.seq) - count_certain(sent(now.seq, self.seq))
         return Receipt() if self.added and now.added > self.added + most else self

@@ -124,7 +124,7 @@ class RedisStream(BaseSink):
         self._sent, self._in_doubt = source.sent, source.in_doubt
         self._count_presumed, self._heartbeat = source.count_presumed, source.heartbeat
         self._ledger_end = source.confirmed[1] if source.inherited and source.confirmed else None
-        # Keep the unsaved counts of other streams, such as that of the queue's former name.
+        # For other streams, such as a former name's, prefer the newer counts in memory.
         notes = json.loads(source.notes or "{}")
         saved = notes.get("redis", {})
         self._deficits = saved | self._deficits | {self._key: saved.get(self._key, (0, {}))}
@@ -208,7 +208,7 @@ class RedisStream(BaseSink):
             ):
                 conflict, end = WriteConflict(str(error)), _offset(ends[1])
                 if ends[2] and end and end >= batch[0].offset:
-                    conflict._kept = end  # An earlier write that arrives late is not a loss.
+                    conflict._kept = end  # An earlier write has arrived late, so nothing is lost.
                 raise conflict from None
             if type(error) is errors.ConnectionError and sum(map(len, entries)) > _LOWEST_LIMIT:
                 raise SinkUnavailable(
@@ -235,7 +235,7 @@ class RedisStream(BaseSink):
             info = self._client.info("replication")
             target, connected = info.get("master_repl_offset", 0), info.get("connected_slaves", 0)
             expected = max(replicas.count(self._client, info), self._primary.replicas)
-            with _if_permitted():  # Otherwise replicas report their offsets only once a second.
+            with _if_permitted():  # WAIT makes the replicas report their offsets at once.
                 self._client.wait(connected, 20)
             while True:
                 links = replicas.links(self._client.info("replication"))
@@ -469,7 +469,7 @@ class RedisStream(BaseSink):
             name, listed = group["name"].hex(), last
             skipped = self._skipped(stream, group)
             if skipped.entries and skipped.until <= checked:
-                continue  # The group skipped entries that were removed after `stream` was read.
+                continue  # The group missed entries in a trim that a later check will examine.
             progress, pending = history.groups[name], list[Range]()
             if group["pending"]:
                 try:
@@ -478,10 +478,10 @@ class RedisStream(BaseSink):
                     continue
                 pending = [(seq - 1, seq) for seq in found]
                 listed = found[-1] if len(found) == _OBSERVED_MAX else last
-            # Redis counts trimmed entries as read whenever it recomputes a group's count. That
-            # happens at the group's first read, can happen after a restart or failover, and always
-            # happens in Redis 8 and Valkey 9. In those cases, the group may not really have read
-            # the trimmed entries, so record them as only possibly acked.
+            # Whenever Redis recomputes a group's count of read entries, it includes the trimmed
+            # entries. It does so at the group's first read, sometimes after a restart or failover,
+            # and always in Redis 8 and Valkey 9. In those cases, the group may never have read the
+            # trimmed entries, so record them as only possibly acked.
             earlier = before.groups.get(name, Progress())
             shows_skips = before.term == self._term and not self._hides_skips
             trusted = trimmed if shows_skips else earlier.position
@@ -562,10 +562,10 @@ class RedisStream(BaseSink):
     def _may_be_unread(
         self, stream: dict[str, Any], groups: Any, history: History, checked: int
     ) -> bool:
-        """Return whether unread entries may have been trimmed where the ledger is incomplete.
+        """Return whether unread entries may have been trimmed from an uncertain ledger range.
 
-        The ledger does not show how many items were sent in those ranges, so `_count_lost()` counts
-        none there, even if entries were lost.
+        In such a range, the ledger does not show how many items were sent. `_count_lost()` returns
+        a lower bound, so it counts nothing there even if entries were lost.
         """
         now, history = counters(stream), self._observe(stream, groups, history)
         start = min((each.position for each in history.groups.values()), default=now.trimmed)
@@ -608,8 +608,8 @@ class RedisStream(BaseSink):
         earlier = saved.get(group["name"].hex(), 0)
         if term != self._term:
             return most
-        # If no entries were removed, this check did not look for losses. Do not save a higher
-        # value, because a later check detects a loss by the increase over the saved one.
+        # If no entries were removed, this check did not look for losses. Keep the saved deficit
+        # from growing, because a later check detects a loss by comparing with the saved value.
         if not changed:
             return min(most, earlier)
         # A group that was already past every removed entry cannot have missed any more.
@@ -655,7 +655,7 @@ class RedisStream(BaseSink):
         (trimmed, deleted), last = removed_until(stream), seq_of(last_id_of(stream))
         counted = known.count_removed_after(after, counters(stream), deleted, self._sent)
         if deleted <= after or deleted % MODULUS == known.deleted:
-            checked = after < deleted <= trimmed  # An earlier check has dealt with that XDEL.
+            checked = after < deleted <= trimmed  # An earlier check examined that deleted entry.
             return max(counted, count_certain(self._sent(after, trimmed)) - checked)
         absent = count_certain(self._sent(after, last)) - int(stream["length"])
         return max(counted, absent, len(self._sent(deleted - 1, deleted)))
@@ -728,7 +728,7 @@ class RedisStream(BaseSink):
         major = requirements.major_version(info)
         self._hides_skips = major >= 8 or "valkey_version" in info  # Valkey reports Redis 7.2.
         self._server = min(_native.xxh64(str(info.get("run_id")).encode()) >> 48 or 1, OUTGROWN - 1)
-        # A promotion sets master_replid2. Unlike master_replid, it is not changed by a backup.
+        # A promotion changes master_replid2. Avoid master_replid, which a backup can change too.
         term = f"{info.get('run_id')} {info.get('master_replid2')}"
         self._term = _native.xxh64(term.encode()) if "run_id" in info else 0
         # Earlier versions of mpqueue saved a hash of master_replid instead. Convert such a hash, so
@@ -778,7 +778,7 @@ def _if_permitted() -> Iterator[None]:
 @contextmanager
 def _writing(connection: Any, seconds: float) -> Iterator[None]:
     """Change the timeout of an open connection, and discard its unsent data if the block fails."""
-    if (sock := connection._sock) is None:  # The client has no public method for either.
+    if (sock := connection._sock) is None:  # The client has no public way to set socket options.
         yield
         return
     sock.settimeout(seconds)
