@@ -87,11 +87,17 @@ class Deliveries:
         # Whether the queue being consumed is itself a dead-letter queue. Its items cannot be
         # dead-lettered again, so one that is rejected or runs out of attempts is left in the queue.
         self._in_place = _is_dead_letter_queue(os.path.realpath(consumer.queue.path))
+        self._undelivered = 0  # The number of items released because their output was lost.
         self.left_in_place = 0  # These items stay in flight until the consumer closes.
 
     def close(self) -> None:
         """Complete the summary, make the acks durable and close the consumer."""
-        self.release(self._output.abandon())
+        self._release_undelivered(self._output.abandon())
+        if self._undelivered:
+            self._monitor.report(
+                f"{count(self._undelivered, 'item', 'were')} processed but not acked, because the "
+                "output could not be delivered to stdout; the next run repeats that work"
+            )
         with contextlib.suppress(MpqueueError):
             if self._summary.dead_lettered > self._moved():
                 self.consumer.checkpoint()  # This retries failed moves to the dead-letter queue.
@@ -222,7 +228,7 @@ class Deliveries:
         except Exception as error:
             if isinstance(error, BrokenPipeError) and not signalled:
                 self._fail_suspects(self._output.suspects())
-            self.release([item for item in self._output.abandon() if not item.settled])
+            self._release_undelivered([item for item in self._output.abandon() if not item.settled])
             # After a signal, the exit status must report the signal rather than the broken pipe.
             self._stop(None if signalled and isinstance(error, BrokenPipeError) else error)
         return self._output.pending
@@ -253,10 +259,15 @@ class Deliveries:
                 if self._options.durability != "none":
                     self._output.sync()
             except OSError:
-                self.release(items)
+                self._release_undelivered(items)
                 raise
             self.consumer.ack_many(items)
             self._summary.done += len(items)
+
+    def _release_undelivered(self, items: Items) -> None:
+        """Release the items of successful jobs whose output did not reach its destination."""
+        self._undelivered += len(items)
+        self.release(items)
 
     def release(self, items: Items) -> None:
         """Return items to the queue without counting an attempt."""

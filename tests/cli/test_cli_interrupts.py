@@ -240,10 +240,13 @@ def test_an_output_that_cannot_be_written_is_an_error(
         os.close(options["stdout"])
     assert b"Traceback" not in done.stderr, done.stderr
     assert b"Exception ignored" not in done.stderr, done.stderr
-    if subcommand != "help":  # Help is written by argparse.
+    stored = subcommand == "put" and stdout != "closed"
+    if stored:
+        assert done.returncode == 10, done.stderr
+    elif subcommand != "help":  # Help is written by argparse.
         assert done.returncode == (141 if stdout == "broken pipe" else 74), done.stderr
     with mpqueue.inspect(path) as view:
-        assert len(list(view.items())) == 2000 + (subcommand == "put")
+        assert len(list(view.items())) == 2000 + stored
 
 
 @pytest.mark.parametrize("number", [0, 2])

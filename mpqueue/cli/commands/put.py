@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import errno
 import functools
 import itertools
 import os
@@ -30,6 +31,7 @@ from mpqueue.cli.support import (
     queues,
     stdin_pipe,
 )
+from mpqueue.cli.support.watchdog import discard
 from mpqueue.exceptions import Full, NotAQueue
 
 EXAMPLES = """
@@ -100,6 +102,7 @@ class _BatchWriter:
         self._print = args.print_seq
         self.accepted = 0
         self.dropped = 0
+        self.print_error: OSError | None = None
 
     def put(self, entries: list[framing.Entry]) -> None:
         """Put the entries in order, batching those that have no headers or delay of their own.
@@ -184,13 +187,18 @@ class _BatchWriter:
     def _record_accepted(self, seqs: Sequence[int]) -> None:
         """Count accepted items, and print their sequence numbers if --print-seq was given.
 
-        The count is updated first, so that it is correct even if printing fails.
+        A failure to print is saved in `print_error`. Raising it here would leave stored items in
+        the input pipe, and the next run would put them again.
         """
         self.accepted += len(seqs)
-        if self._print:
-            for seq in seqs:
-                print(seq)
-            sys.stdout.flush()
+        if self._print and self.print_error is None:
+            try:
+                for seq in seqs:
+                    print(seq)
+                sys.stdout.flush()
+            except OSError as error:
+                self.print_error = error
+                discard(sys.stdout.fileno())
 
 
 def run(args: argparse.Namespace) -> int:
@@ -199,6 +207,12 @@ def run(args: argparse.Namespace) -> int:
         raise exit_codes.UsageError(
             "--file puts a whole file as one item and cannot be combined with a format option; "
             "to split the file into items, redirect it to stdin"
+        )
+    if args.print_seq and not output.stdout_is_writable():
+        raise OSError(
+            errno.EBADF,
+            "stdout is not open for writing, so nothing was put; redirect stdout, or omit "
+            "--print-seq",
         )
     key_file.require_key_in_job(args)
     stdlib_compat.pool_is_deadlocked = _is_deadlocked
@@ -240,6 +254,8 @@ def run(args: argparse.Namespace) -> int:
                 )
             stdin = sys.stdin.fileno() if args.file is None else None
             for entries in framing.decodable(batches, queue.options.codec, stdin):
+                if entries and writer.print_error:
+                    raise writer.print_error  # The stored items have now left the input pipe.
                 if _stdin_comes_from(own):
                     raise exit_codes.UsageError(f"the next item {pipe_format.OWN_ITEM}")
                 if stdin is not None and args.key_file is None:
@@ -256,12 +272,21 @@ def run(args: argparse.Namespace) -> int:
                     "exit with status 75, or put the item with a different key"
                 ) from None
             raise
-        duplicates = writer.accepted - queues.put_count(queue, writer.accepted)
-        if (key_from or key) and duplicates:
+        finally:
+            if writer.dropped:
+                dropped = count(writer.dropped, "item", "were")
+                output.report(f"{dropped} dropped: {args.path} was full")
+        stored = queues.put_count(queue, writer.accepted)
+        if (key_from or key) and (duplicates := writer.accepted - stored):
             skipped = count(duplicates, "item", "were")
             output.report(f"{skipped} skipped: {args.path} has already seen the deduplication key")
-    if writer.dropped:
-        output.report(f"{count(writer.dropped, 'item', 'were')} dropped: {args.path} was full")
+    if writer.print_error:
+        output.report(
+            f"{output.describe_error(writer.print_error)}; all input was processed and "
+            f"{count(stored, 'item', 'were')} put, but not all sequence numbers were printed. Do "
+            "not put the same input again"
+        )
+        return exit_codes.NOT_PRINTED
     return exit_codes.OK
 
 

@@ -18,6 +18,7 @@ SEALED = 3
 BUSY = 4
 FULL = 6
 REFUSED = 7
+NOT_PRINTED = 10
 TIMEOUT = 124
 
 DESCRIPTIONS = (
@@ -31,6 +32,7 @@ DESCRIPTIONS = (
     ("7", "the queue is missing, or its version, options or key do not match"),
     ("8", "an item cannot be decoded or decrypted"),
     ("9", "an item was dead-lettered, or `relay` refused a row"),
+    ("10", "`put --print-seq` processed all of its input, but could not write to stdout"),
     ("74", "I/O error on the queue, stdin or stdout, or a worker's output is incomplete"),
     ("124", "a timeout expired"),
     ("130, 143", "interrupted by SIGINT (130) or SIGTERM (143)"),

@@ -169,6 +169,11 @@ def would_extend_partial_item(form: str) -> bool:
     return False
 
 
+def stdout_is_writable() -> bool:
+    """Return whether stdout is open for writing. A closed stdout is made read-only at startup."""
+    return fcntl.fcntl(1, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY
+
+
 def stdout_is_file() -> bool:
     """Return whether stdout is redirected to a regular file."""
     return stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import fcntl
 import os
 
 from mpqueue._pool.monitor import Monitor, OutputRelay
@@ -62,8 +61,7 @@ def break_unwritable_stdout() -> None:
     A job that prints would otherwise fail, or lose its output. With a pipe, the supervisor collects
     the output, fails to deliver it, and stops without counting an attempt against the item.
     """
-    # At startup, a closed stdout is replaced with a read-only descriptor.
-    if fcntl.fcntl(STDOUT, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+    if not output.stdout_is_writable():
         break_pipe(STDOUT)
         output.report(
             "stdout is not open for writing, so the first job that prints will stop this command; "
