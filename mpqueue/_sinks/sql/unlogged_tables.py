@@ -17,9 +17,9 @@ from mpqueue._sinks.sql.database import Database, WeakDurability, text
 from mpqueue._util.deadlines import monotonic
 
 _REFRESH_S = 1.0  # Listing the unlogged tables scans pg_class, so the list is cached this long.
-_UNLOGGED = (
-    "SELECT oid FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r' "
-    "AND has_table_privilege('pg_locks', 'SELECT') "
+_UNLOGGED = "SELECT oid FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'"
+_CAN_READ_LOCKS = (
+    "SELECT 1 WHERE has_table_privilege('pg_locks', 'SELECT') "
     "AND has_function_privilege('pg_lock_status()', 'EXECUTE')"
 )
 _ROW_COUNT = (
@@ -63,11 +63,19 @@ class UnloggedTables:
         return ", ".join(sorted(text(name) for name, _ in written))
 
     def check(self) -> None:
-        """Raise WeakDurability if the open transaction has written only unlogged tables."""
+        """Raise WeakDurability if the open transaction may have written only unlogged tables."""
         if not self._oids:
             return
-        unchanged = self._before and self._before == self._database.read(_ROW_COUNT, [self._oids])
-        if unchanged or not self._names_if_all_unlogged():
+        if self._before and self._before == self._database.read(_ROW_COUNT, [self._oids]):
+            return
+        if not self._database.read(_CAN_READ_LOCKS):
+            raise WeakDurability(
+                "the transaction was rolled back because it may have written only UNLOGGED tables, "
+                "which a crash would empty, and this user cannot read pg_locks to check; grant "
+                "SELECT on pg_locks and EXECUTE on pg_lock_status(), or pass allow_weak=True to "
+                "accept the risk"
+            )
+        if not self._names_if_all_unlogged():
             return
         # Run the deferred triggers now, because one of them may write a logged table.
         self._database.run("SET CONSTRAINTS ALL IMMEDIATE")

@@ -159,3 +159,28 @@ def test_an_effect_that_is_only_in_unlogged_tables_is_refused(
         with outcome, inbox.once(c.reserve()):
             connection.execute(sql)
     assert len(q) == refused
+
+
+@pytest.mark.parametrize("target", ["pg_locks", "FUNCTION pg_lock_status()"])
+def test_a_write_to_an_unlogged_table_is_refused_if_it_cannot_be_checked(
+    postgres: Backend, open_queue: OpenQueue, target: str
+) -> None:
+    connection, q = postgres.connect(autocommit=True), open_queue()
+    q.put_many([b"1", b"2"])
+    [(name,)] = connection.execute("SELECT current_schema()")
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        connection.execute(
+            "CREATE TABLE kept (n int); CREATE UNLOGGED TABLE scratch (n int); "
+            f"CREATE ROLE {name}; GRANT USAGE ON SCHEMA {name} TO {name}; "
+            f"GRANT ALL ON ALL TABLES IN SCHEMA {name} TO {name}; "
+            f"REVOKE ALL ON {target} FROM PUBLIC; SET ROLE {name}"
+        )
+        try:
+            with inbox.once(c.reserve()):
+                connection.execute("INSERT INTO kept VALUES (1)")
+            with pytest.raises(WeakDurability, match="pg_locks"), inbox.once(c.reserve()):
+                connection.execute("INSERT INTO scratch VALUES (1)")
+        finally:
+            privilege = "SELECT" if target == "pg_locks" else "EXECUTE"
+            connection.execute(f"RESET ROLE; GRANT {privilege} ON {target} TO PUBLIC")
+    assert len(q) == 1
