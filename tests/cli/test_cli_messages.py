@@ -316,3 +316,10 @@ def test_a_lack_of_descriptors_is_not_attributed_to_stdout() -> None:
 def test_no_file_is_read_with_the_default_encoding(open_queue: OpenQueue) -> None:
     strict = [sys.executable, "-Xwarn_default_encoding", "-Werror"]
     subprocess.run([*strict, "-m", "mpqueue", "verify", open_queue().path], check=True)
+
+
+def test_an_oversized_frame_is_reported_with_the_real_max_item(open_queue: OpenQueue) -> None:
+    q = open_queue(max_item=1000)
+    done = run_cli("import", q.path, "--frame", "full", stdin=b"\xff" * 8, text=True)
+    assert done.returncode == 2
+    assert "more than max_item (1000); check that the input matches --frame full" in done.stderr

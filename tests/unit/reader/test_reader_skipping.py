@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import random
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -12,7 +13,7 @@ import mpqueue
 from mpqueue._model import layout
 from mpqueue.cli.commands import doctor
 from mpqueue.reader import inspect, verify
-from mpqueue.reader.frame import ITEM
+from mpqueue.reader.frame import ITEM, Frame
 from mpqueue.reader.segment import SegmentFile, list_segments
 from mpqueue.reader.verify import verify_sample
 
@@ -102,3 +103,19 @@ def test_peek_skips_held_items_and_still_counts_lost_ones(
     with inspect(path) as view:
         found = len(list(view.items(6000)))
         assert view.unreadable == 2001 - found > 0
+
+
+def test_skipped_items_are_counted_once_after_a_read_error(tmp_path: Path, rebooted: bool) -> None:
+    with mpqueue.Queue(path := tmp_path / "queue", segment_size=1 << 16) as queue:
+        queue.put_many([b"corrupt", b"corrupt", b"intact"], atomic=False)
+    for name in list_segments(path).values():
+        (path / name).write_bytes((path / name).read_bytes().replace(b"corrupt", b"CORRUPT"))
+    if rebooted:
+        (path / "control").unlink()
+    with inspect(path) as view:
+        with (
+            mock.patch.object(Frame, "still_unresolved", side_effect=[1, OSError("unreadable")]),
+            pytest.raises(OSError, match="unreadable"),
+        ):
+            list(view.items())
+        assert view.unreadable == 2
