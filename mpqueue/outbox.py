@@ -622,7 +622,7 @@ class Relay:
         if not (done or refused):
             return 0
         try:
-            self._queue.flush()
+            self._queue._flush_puts()
             return self._update_table(done, refused)
         finally:
             if self._put != self._saved:

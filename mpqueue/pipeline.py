@@ -197,17 +197,11 @@ def put(
             "that the item was already processed"
         )
     headers = _with_identity(key, stored, carried)
-    needs_flush = queue.options.durability not in ("sync", "group")
-    # Flush before the put too if this handle has a consumer, because a flush also saves that
-    # consumer's acks. If saving them keeps failing and only the flush after the put reported it,
-    # every retry would add another copy of the output.
-    if needs_flush and queue._own_consumer() is not None:
-        queue.flush()
     _, ticket = queue._claim(stored, headers, math.inf if timeout is None else timeout)
     if ticket is not None:
         queue._await_flush(ticket)
-    if needs_flush:
-        queue.flush()
+    if queue.options.durability not in ("sync", "group"):
+        queue._flush_puts()
     # Record the output last, so that the caller can repeat a put that failed.
     item._outputs.add(key)
     # An earlier delivery may have put the same `part`. If the body has changed since then, or the

@@ -419,10 +419,6 @@ class DeadLetters(Generic[T]):
             elif choose is not None:
                 found = choose(each for each in self.letters() if each.seq < end)
                 wanted = array("Q", islice(found, maximum))
-            # Moving a dead letter flushes the main queue's acks. Try that flush before copying
-            # anything. If it kept failing after the copy, every retry would add more duplicates.
-            if target and isinstance(self._queue, mpqueue.Queue) and len(queue):
-                self._queue.flush()
             work = _Pass(consumer, target, accept)
             try:
                 work.run(wanted, end, maximum)

@@ -369,6 +369,10 @@ MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
 /* Makes all published items and the acks of this handle's consumer durable, under any policy. */
 MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                  struct mpq_error *error);
+/* Like mpq_flush, but does not save acks. Use it to make a copy durable before removing the
+ * original. A failure to save unrelated acks would leave both, and each retry would add a copy. */
+MPQ_CHECKED mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
+                                      struct mpq_error *error);
 /* Configures this thread's next blocking put. If `repeat` is true, the put is a retry and does not
  * increment the `full` statistic again, but it can still wait for space. If `yields` is true, it
  * leaves free space to a larger put that is waiting (see producer/starvation.c). */

@@ -691,14 +691,26 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
     return status;
 }
 
-mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
+static mpq_status flush_published(struct mpq_queue *queue, bool with_acks,
+                                  const struct mpq_call *call, struct mpq_error *error)
 {
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;
     status = wait_ticket(queue, atomic_load(&queue->control->flush_started) + 1, call, error);
-    if (status == MPQ_OK)
+    if (status == MPQ_OK && with_acks)
         status = queue->callbacks->sync_acks(queue, error);
     mpq_exit(queue);
     return status;
+}
+
+mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
+{
+    return flush_published(queue, true, call, error);
+}
+
+mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
+                          struct mpq_error *error)
+{
+    return flush_published(queue, false, call, error);
 }

@@ -224,5 +224,5 @@ mpq_status mpq_item_copy_put(struct mpq_queue *to, const struct mpq_item_copy *c
     if (status != MPQ_OK && status != MPQ_FLUSH)
         return status;
     /* Flush under every durability policy, because the caller acks the original next. */
-    return mpq_flush(to, &unbounded, error);
+    return mpq_flush_puts(to, &unbounded, error);
 }

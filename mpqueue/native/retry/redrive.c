@@ -79,7 +79,7 @@ static mpq_status send(struct mpq_queue *to, const struct copies *copies,
     }
     if (status != MPQ_OK && status != MPQ_FLUSH)
         return status;
-    return mpq_flush(to, &unbounded, error);
+    return mpq_flush_puts(to, &unbounded, error);
 }
 
 mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, const uint64_t *tokens,

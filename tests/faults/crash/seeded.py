@@ -418,7 +418,7 @@ BUGS = (
     Bug(
         "an item is acked before its dead letter is durable",
         "retry/item_copy.c",
-        "    return mpq_flush(to, &unbounded, error);",
+        "    return mpq_flush_puts(to, &unbounded, error);",
         "    return MPQ_OK;",
         POWER,
     ),
@@ -461,7 +461,7 @@ BUGS = (
     Bug(
         "redrive acks a dead letter before its copy is flushed",
         "retry/redrive.c",
-        "    return mpq_flush(to, &unbounded, error);",
+        "    return mpq_flush_puts(to, &unbounded, error);",
         "    return mpq_put_flush(to, ticket, &unbounded, error);",
         power_from(262),
     ),

@@ -70,6 +70,23 @@ def test_get_succeeds_if_a_later_item_cannot_be_dead_lettered(
         assert len(q) == 1
 
 
+def test_a_signal_stops_get_even_if_closing_the_queue_fails(
+    spool: Path, run_python: RunPython
+) -> None:
+    create_queue(spool, [b"a", b"b"])
+    script = """
+import signal
+from mpqueue._util import progress
+
+# get reports its progress after it has acked an item.
+progress.report = lambda *args: signal.raise_signal(signal.SIGTERM)
+mpqueue.Queue.__exit__ = fail
+assert cli.main(["get", path]) != 0
+"""
+    run_python(PRELUDE + script, spool)
+    assert drain(spool) == [b"b"]
+
+
 def test_get_removes_output_that_it_could_not_sync(spool: Path, run_python: RunPython) -> None:
     create_queue(spool, [b"a"])
     (out := spool.with_name("out")).write_bytes(b"earlier\n")
@@ -96,7 +113,7 @@ assert f"{path}/forward" in errors.getvalue(), errors.getvalue()
     run_python(PRELUDE + script, spool)
 
 
-def test_a_pipeline_makes_no_copies_while_the_destination_cannot_save_acks(
+def test_a_pipeline_works_while_the_destination_cannot_save_acks(
     spool: Path, run_python: RunPython
 ) -> None:
     create_queue(source := spool.with_name("source"), [b"a"])
@@ -107,13 +124,11 @@ first, second = mpqueue.Queue(sys.argv[2]).consumer(), target.consumer()
 item = first.reserve()
 fail_writes()
 second.reserve().ack()
-for _ in range(3):
-    with contextlib.suppress(OSError):
-        pipeline.forward(item, target, item.body)
-os._exit(0)
+pipeline.forward(item, target, item.body)
+os._exit(0 if target.stats().unsynced_items == 0 else 1)
 """
     run_python(PRELUDE + script, spool, source)
-    assert drain(source) + drain(spool) == [b"a"]
+    assert (drain(source), drain(spool)) == ([], [b"a"])
 
 
 @pytest.fixture
@@ -151,11 +166,11 @@ def test_a_relay_needs_disk_space_only_before_its_first_put(
             assert relay.step() == 1
 
 
-def test_a_relay_repeats_nothing_while_its_handle_cannot_save_acks(
+def test_a_relay_repeats_nothing_while_its_flushes_fail(
     spool: Path, database: sqlite3.Connection
 ) -> None:
     with mpqueue.Queue(spool) as q:
-        with mock.patch.object(mpqueue.Queue, "flush", no_space):
+        with mock.patch.object(mpqueue.Queue, "_flush_puts", no_space):
             fail_to_relay(database, q)
         with Relay(database, q) as relay:
             assert relay.step() == 1

@@ -314,7 +314,7 @@ with mpqueue.Queue(sys.argv[1], max_attempts=1) as q, q.consumer() as consumer:
     assert "/dead (Too many open files)" in log.read_text()
 
 
-def test_a_redrive_that_keeps_failing_makes_no_copies(tmp_path: Path) -> None:
+def test_a_redrive_makes_one_copy_while_acks_cannot_be_saved(tmp_path: Path) -> None:
     create_queue(tmp_path, [b"failed", b"done"])
     script = """
 with mpqueue.Queue(args[0]) as q, q.consumer() as consumer:
@@ -326,7 +326,7 @@ with mpqueue.Queue(args[0]) as q, q.consumer() as consumer:
             attempt(q.dead.redrive)
     q.dead.redrive()
 """
-    assert all(line.startswith("OSError") for line in run(LIMITED + script, tmp_path))
+    assert "1 dead letter was moved" in run(LIMITED + script, tmp_path)[0]
     assert drain(tmp_path) == [b"failed"]
 
 

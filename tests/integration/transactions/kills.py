@@ -29,7 +29,10 @@ from mpqueue._sinks.sql import database as _database
 
 inbox._PRUNE_EVERY = 1
 WATCHED = {module.__file__ for module in (_database, inbox, outbox, pipeline)} | {__file__}
-IO_CALLS = {"execute", "executemany", "commit", "put", "_claim", "flush", "ack", "checkpoint"}
+IO_CALLS = {
+    *("execute", "executemany", "commit"),
+    *("put", "_claim", "flush", "_flush_puts", "ack", "checkpoint"),
+}
 EVERY = sys.argv[4:] == ["every"]
 ITEMS = 2
 

@@ -92,7 +92,7 @@ static PyObject *queue_limit_retention(PyObject *object, PyObject *argument)
     Py_RETURN_NONE;
 }
 
-static PyObject *queue_flush(PyObject *object, PyObject *Py_UNUSED(ignored))
+static PyObject *flush_queue(PyObject *object, bool with_acks)
 {
     struct queue_object *self = (struct queue_object *)object;
     struct handle *handle = handle_if_open(self);
@@ -101,12 +101,23 @@ static PyObject *queue_flush(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct mpq_error error;
     struct waiter waiter;
     waiter_begin(&waiter, handle, FOREVER);
-    mpq_status status = mpq_flush(handle->queue, &waiter.call, &error);
+    mpq_status status = with_acks ? mpq_flush(handle->queue, &waiter.call, &error)
+                                  : mpq_flush_puts(handle->queue, &waiter.call, &error);
     if (status == MPQ_OK)
         status = mpq_check_producer_path(handle->queue, &error);
     status = waiter_end(&waiter, status);
     events_report(self);
     return none_or_raise(self->state, status, &error);
+}
+
+static PyObject *queue_flush(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    return flush_queue(object, true);
+}
+
+static PyObject *queue_flush_puts(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    return flush_queue(object, false);
 }
 
 static PyObject *queue_set_sealed(PyObject *object, bool sealed)
@@ -528,6 +539,9 @@ static PyMethodDef queue_methods[] = {
      "_put_rows($self, data, size, atomic, timeout, delay, /)\n"
      "--\n\n"
      "Like put_many(), with every `size` bytes of data as one item."},
+    {"_flush_puts", queue_flush_puts, METH_NOARGS,
+     "_flush_puts($self, /)\n--\n\n"
+     "Like flush(), but do not save the acks of this handle's consumer."},
     {"flush", queue_flush, METH_NOARGS,
      "flush($self, /)\n"
      "--\n\n"
