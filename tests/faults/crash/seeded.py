@@ -565,6 +565,13 @@ BUGS = (
     ),
 )
 
+# An editable install adds an import hook, which would hide the mutated package on PYTHONPATH.
+_PYTEST = """
+import sys, pytest
+sys.meta_path[:] = [hook for hook in sys.meta_path if "_editable_" not in type(hook).__module__]
+sys.exit(pytest.main())
+"""
+
 
 class Rig:
     """Builds and runs test programs against mutated copies of the core."""
@@ -582,7 +589,7 @@ class Rig:
             env = {**os.environ, "MPQ_CRASH_DIR": scratch, "PYTHONPATH": str(build)}
             if command[0] == "pytest":
                 env.pop("MPQ_REQUIRE_RIG", None)  # It would reject a directory in memory.
-                words = [sys.executable, "-P", "-m", "pytest", "-qrf", "-p", "no:cacheprovider"]
+                words = [sys.executable, "-P", "-c", _PYTEST, "-qrf", "-p", "no:cacheprovider"]
                 words += ["-n0", f"--basetemp={scratch}", str(HERE.parents[1] / command[1])]
             return subprocess.run(
                 words,
@@ -599,6 +606,7 @@ class Rig:
         try:
             if bug.command[0] == "pytest":
                 shutil.copytree(Path(mpqueue.__file__).parent, build / "mpqueue")
+                shutil.copy(mpqueue._native.__file__, build / "mpqueue")
                 bug.apply(build / "mpqueue")
                 return self.run(build, bug.command)
             shutil.copytree(NATIVE, native)  # preserves mtimes for make
