@@ -261,6 +261,7 @@ class Inbox:
         )
         if durable:  # The transaction of a duplicate may write nothing, and so sync nothing.
             database.sync_visible_commits(self._database)
+        self._allow_weak = allow_weak
         self._unlogged: UnloggedTables | None = None
         if self._database.kind == "postgres" and not allow_weak:
             self._unlogged = UnloggedTables(self._database, self._table, counter_table(self._table))
@@ -303,8 +304,9 @@ class Inbox:
             UnsettledItem: The block tried to ack the item, or left a put unfinished, such as one in
                 an uncommitted `Batch`. The transaction was rolled back.
             ValueError: The item belongs to another consumer.
-            WeakDurability: The block wrote unlogged PostgreSQL tables and no logged table. The
-                transaction was rolled back, and the item was nacked.
+            WeakDurability: The database's settings are no longer durable, or the block wrote only
+                unlogged PostgreSQL tables. The transaction was rolled back, and the item was
+                nacked.
         """
         with self.once_many([item]) as fresh:
             yield bool(fresh)
@@ -535,6 +537,8 @@ class Inbox:
                 "transaction was rolled back; raise an exception to retry an item, or dead-letter "
                 "it before entering the block"
             )
+        if fresh and not self._allow_weak:  # The settings can change at any time.
+            database.require_durable(self._database, allow_weak=False)
         if self._unlogged and fresh:
             self._unlogged.check()
         self._require_reserved(batch)

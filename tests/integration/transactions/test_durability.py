@@ -86,6 +86,18 @@ def test_synchronous_commit_must_not_be_off(
     assert found == {"synchronous_commit": value, "fsync": "on", "full_page_writes": "on"}
 
 
+def test_settings_that_are_weakened_later_are_refused(backend: Backend, q: mpqueue.Queue) -> None:
+    connection = backend.connect()
+    q.put(b"1")
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        sqlite = backend.kind == "sqlite"
+        connection.execute("PRAGMA synchronous = OFF" if sqlite else "SET synchronous_commit = off")
+        connection.commit()
+        with pytest.raises(WeakDurability, match="synchronous"), inbox.once(c.reserve()):
+            pass
+    assert (len(q), backend.count("mpqueue_inbox")) == (1, 0)
+
+
 @pytest.mark.parametrize("kind", ["UNLOGGED", "TEMPORARY"])
 def test_unlogged_and_temporary_tables_are_rejected(
     postgres: Backend, q: mpqueue.Queue, kind: str
