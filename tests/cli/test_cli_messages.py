@@ -323,3 +323,15 @@ def test_an_oversized_frame_is_reported_with_the_real_max_item(open_queue: OpenQ
     done = run_cli("import", q.path, "--frame", "full", stdin=b"\xff" * 8, text=True)
     assert done.returncode == 2
     assert "more than max_item (1000); check that the input matches --frame full" in done.stderr
+
+
+def test_import_reports_the_items_that_a_full_export_left_out(tmp_path: Path) -> None:
+    with mpqueue.Queue(source := tmp_path / "source", segment_size=1 << 16) as q:
+        q.put_many([b"corrupt", b"intact"], atomic=False)
+    for segment in source.glob("segment-*"):
+        segment.write_bytes(segment.read_bytes().replace(b"corrupt", b"CORRUPT"))
+    exported = run_cli("export", source, "--frame", "full")
+    done = run_cli("import", tmp_path / "copy", "--frame", "full", stdin=exported.stdout, text=True)
+    assert (exported.returncode, done.returncode) == (5, 2)
+    assert "an export of 2 items, but 1 item was read" in done.stderr
+    assert run_cli("get", tmp_path / "copy", "-n", "all").stdout == b"intact\n"

@@ -92,7 +92,7 @@ def run(args: argparse.Namespace) -> int:
     Return exit code 5 if any item is corrupt, or else 8 if any cannot be decrypted.
     """
     writer = _Writer(sys.stdout.buffer)
-    code, written = exit_codes.OK, 0
+    code, found = exit_codes.OK, 0
     with progress_bar.shown(progress_bar.stdout_is_hidden()), inspect(args.path) as view:
         codec = view.meta.options["codec"]
         # Require the encryption key of an encrypted queue. Ciphertext is bound to its queue, so
@@ -113,6 +113,7 @@ def run(args: argparse.Namespace) -> int:
             if args.format == "u32" and name != "bytes":
                 pipe_format.announce_codec(pipe.descriptor, name)
         for stored in view.items(args.start, unacked_only=not args.resolved):
+            found += 1
             try:
                 record = key_file.decrypted(stored, decryptor) if decryptor else stored
             except CodecError as error:
@@ -120,9 +121,9 @@ def run(args: argparse.Namespace) -> int:
                 code = exit_codes.UNDECODABLE
                 continue
             writer.write(encode(record, record.body))
-            written += 1
         if args.format == "full":
-            writer.write(export_format.trailer(written))
+            # Also count the items that were left out, so that `import` reports them as missing.
+            writer.write(export_format.trailer(found + view.unreadable))
         writer.finish()
         output.sync_stdout()  # Make the export durable, as the user may destroy the queue next.
         # This process holds a lock on the pipe, which tells the reader the format. Exiting would

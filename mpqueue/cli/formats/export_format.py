@@ -3,7 +3,8 @@
 The default is JSON Lines. With `--frame full`, each item consists of a u32 frame length, a u32
 extension length, the extension (the item's encoded metadata) and the body. docs/reference/format.md
 describes extensions. The extension starts with the item's ID and a hash of the rest of the frame.
-The last frame is a trailer, which consists of `framing.TRAILER` and the u64 number of items.
+The last frame is a trailer, which consists of `framing.TRAILER` and the u64 number of items,
+including any that could not be exported.
 Exports from earlier versions have neither hashes nor a trailer.
 
 Both commands also accept `--frame u32`, which carries only the bodies.
