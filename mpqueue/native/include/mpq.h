@@ -366,11 +366,9 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
  * for the close, and the close would wait for the interrupted call to return. */
 MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
                                      const struct mpq_call *call, struct mpq_error *error);
-/* Makes all published items and the acks of this handle's consumer durable, under any policy. */
+/* Both make all published items durable under any policy. mpq_flush adds this handle's acks. */
 MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                  struct mpq_error *error);
-/* Like mpq_flush, but does not save acks. Use it to make a copy durable before removing the
- * original. A failure to save unrelated acks would leave both, and each retry would add a copy. */
 MPQ_CHECKED mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
                                       struct mpq_error *error);
 /* Configures this thread's next blocking put. If `repeat` is true, the put is a retry and does not

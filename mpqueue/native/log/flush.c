@@ -709,6 +709,8 @@ mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call, struc
     return flush_published(queue, true, call, error);
 }
 
+/* Use this to make a copy durable before removing the original. With mpq_flush, a failure to save
+ * unrelated acks would leave both, and each retry would add another copy. */
 mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
                           struct mpq_error *error)
 {
