@@ -327,7 +327,8 @@ def recorded(function: F) -> F:
             # may never see this exception. Treat the put as unfinished until the exception is
             # retrieved.
             if task := own_task(puts):
-                unseen = functools.partial(_has_unseen_error, weakref.ref(task), type(error))
+                task._mpqueue_ignored = ignored = getattr(task, "_mpqueue_ignored", set[type]())
+                unseen = functools.partial(_failure_state, weakref.ref(task), type(error), ignored)
                 puts[-number] = number, unseen, _FAILED
                 # Avoid duplicate callbacks, because one task can run many puts.
                 task.remove_done_callback(_keep)
@@ -360,19 +361,28 @@ def recorded(function: F) -> F:
     return cast(F, start)
 
 
-def _has_unseen_error(reference: Callable[[], Any], kind: type) -> bool:
-    """Return whether a task has ended with an exception of this type that was not retrieved."""
-    return getattr(task := reference(), "_log_traceback", False) and type(task._exception) is kind
+def _failure_state(reference: Callable[[], Any], kind: type, ignored: set[type]) -> object:
+    """Return a true value if a task has ended with an unretrieved exception of this type.
+
+    If the task no longer exists, `ignored` has the type of the exception that `_keep()` last saw.
+    """
+    if (task := reference()) is None:
+        return kind in ignored and _ABANDONED
+    return task._log_traceback and type(task._exception) is kind
 
 
 def _keep(task: Any, seconds: float = 0.01) -> None:
     """Keep a failed put's task alive until its exception is retrieved or about 10 seconds pass.
 
-    refuse_uncommitted() can see the failure only while the task exists. The time is limited because
-    asyncio logs an unretrieved exception only when the task is freed.
+    The time is limited because asyncio logs an unretrieved exception only when the task is freed.
+    After that time, record the exception's type, so that the failure outlives the task.
     """
-    if task._log_traceback and seconds < _KEEP_SECONDS:
+    if not task._log_traceback:
+        return
+    if seconds < _KEEP_SECONDS:
         task.get_loop().call_later(seconds, _keep, task, 2 * seconds)
+    else:
+        task._mpqueue_ignored.add(type(task._exception))
 
 
 def _is_canceled(number: int) -> bool:

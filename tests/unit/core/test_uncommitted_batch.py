@@ -174,6 +174,25 @@ def test_the_puts_of_other_tasks_do_not_prevent_the_ack(source: Any, out: mpqueu
     assert len(queue) == 0
 
 
+def test_the_failure_of_a_put_task_outlives_the_task(
+    source: Any, out: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, reserved = source
+    out.seal()
+    monkeypatch.setattr(uncommitted, "_KEEP_SECONDS", 0)  # Simulate a long block.
+
+    async def main() -> None:
+        freed = asyncio.Event()
+        asyncio.get_running_loop().set_exception_handler(lambda loop, context: freed.set())
+        async with AsyncQueue(out) as target:
+            with pytest.raises(mpqueue.UnsettledItem, match="retrieve"), reserved:
+                asyncio.create_task(target.put(b"result"))  # noqa: RUF006
+                await freed.wait()
+
+    asyncio.run(main())
+    assert len(queue) == 1
+
+
 @pytest.mark.parametrize("retrieved", [False, True])
 def test_the_exception_of_a_put_task_must_be_retrieved(
     source: Any, out: mpqueue.Queue, retrieved: bool
