@@ -343,8 +343,8 @@ def open_sink(
         ValueError: The URL or the timeout is invalid.
         ImportError: The sink's client library is not installed.
     """
-    if not timeout > 0:
-        raise ValueError(f"timeout must be greater than 0 seconds, not {timeout}")
+    if not 0 < timeout < math.inf:
+        raise ValueError(f"timeout must be finite and greater than 0 seconds, not {timeout}")
     options = SinkOptions(create, allow_weak, timeout)
     if on_warning is not None:
         options = options._replace(on_warning=on_warning)

@@ -183,3 +183,9 @@ def test_a_traceback_does_not_show_the_postgres_options(open_queue: OpenQueue) -
             with pytest.raises(SinkUnavailable, match="work_mem") as raised:
                 Forwarder(q, sink).check()
             assert "secret" not in "".join(traceback.format_exception(raised.value))
+
+
+@pytest.mark.parametrize("timeout", [0, float("inf"), float("nan")])
+def test_an_unusable_timeout_is_rejected(timeout: float) -> None:
+    with pytest.raises(ValueError, match=f"timeout must be finite .* not {timeout}"):
+        open_sink("postgresql:///db", timeout=timeout)
