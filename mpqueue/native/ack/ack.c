@@ -194,8 +194,8 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
 {
     if (acked)
         return mpq_fail(error, MPQ_STALE,
-                        "%s: item %llu was already acked, so it cannot be nacked or have its lease "
-                        "extended; this item was not changed",
+                        "%s: item %llu was already acked, so it cannot be nacked, dead-lettered "
+                        "or given a longer lease; this item was not changed",
                         consumer->queue->path, (unsigned long long)seq);
     return mpq_fail(
         error, MPQ_STALE,
