@@ -615,7 +615,11 @@ static PyObject *reserved_get_seqs(PyObject *object, void *Py_UNUSED(closure))
 
 static PyObject *reserved_get_offsets(PyObject *object, void *Py_UNUSED(closure))
 {
-    return numbers_new((struct reserved_object *)object, true);
+    const struct reserved_object *self = (struct reserved_object *)object;
+    if (self->entries)
+        return numbers_new(self, true);
+    return PyErr_Format(PyExc_AttributeError,
+                        "a ReservedArray has no offsets; index its `array` instead");
 }
 
 static PyObject *reserved_get_settled(PyObject *object, void *Py_UNUSED(closure))
