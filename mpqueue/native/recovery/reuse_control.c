@@ -478,14 +478,15 @@ static mpq_status reuse_or_rebuild(struct mpq_queue *queue, struct mpq_meta_slot
     mpq_control_unmap(queue);
     struct mpq_repair_report report;
     status = mpq_rebuild(queue, meta, boot_id, &rebuild_options, &report, error);
-    if (status == MPQ_FLUSH_FAILED && current && rebuild_options.poisoned) {
-        /* The disk is still failing, so open the queue with its old control file. Items can then be
-         * read, but puts are refused. */
-        status = open_control(queue, meta, boot_id, &usable, error);
-        if (status == MPQ_OK)
-            status = reuse_control(queue, meta, found, active_gone, error);
-    }
-    return status;
+    if (status != MPQ_FLUSH_FAILED || !current || !rebuild_options.poisoned)
+        return status;
+    /* The disk is still failing, so open the queue with its old control file. Items can then be
+     * read, but puts are refused. That file is no longer usable if the rebuild has already written
+     * a new epoch to meta, and the open then fails with the flush error. */
+    struct mpq_error ignored;
+    if (open_control(queue, meta, boot_id, &usable, &ignored) != MPQ_OK || !usable)
+        return status;
+    return reuse_control(queue, meta, found, active_gone, error);
 }
 
 /* Calls reuse_or_rebuild() and turns a SIGBUS into an error status, so that the caller can still

@@ -104,6 +104,36 @@ static void test_a_failed_flush_of_a_restored_queue_is_reported(void)
     fixture_remove(&fixture);
 }
 
+/* Fills the disk when a rebuild saves the deduplication keys, which it does after it has written
+ * the new epoch to meta. Segment flushes fail from then on. */
+static int open_until_keys_are_saved(mpq_io *io, int dirfd, const char *name, int flags,
+                                     mode_t mode)
+{
+    if (strcmp(name, "keys-new") != 0)
+        return mpq_io_system.open(io, dirfd, name, flags, mode);
+    table.msync = failing_msync;
+    errno = ENOSPC;
+    return -1;
+}
+
+static void test_a_failed_rebuild_does_not_reuse_the_control_file_of_an_earlier_epoch(void)
+{
+    start();
+    args.options.key_window = 100;
+    struct mpq_queue *queue = open_queue(&args);
+    put_ok(queue, "item", 4);
+    mpq_store(queue->control->poison_errno, EIO);
+    close_queue(queue);
+    table.open = open_until_keys_are_saved;
+    CHECK_STATUS(mpq_open(&args, &FOREVER, &queue, &error), MPQ_FLUSH_FAILED, error);
+    CHECK_EQ(error.os_errno, EIO);
+    table = mpq_io_system;
+    queue = open_queue(&args);
+    CHECK_EQ(mpq_depth(queue), 1);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
 static void test_a_parent_directory_that_was_not_synced_is_reported(void)
 {
     struct mpq_queue *queue;
@@ -375,6 +405,7 @@ int main(void)
 {
     RUN(test_a_rebuild_keeps_a_segment_that_it_cannot_open);
     RUN(test_a_failed_flush_of_a_restored_queue_is_reported);
+    RUN(test_a_failed_rebuild_does_not_reuse_the_control_file_of_an_earlier_epoch);
     RUN(test_a_parent_directory_that_was_not_synced_is_reported);
     RUN(test_a_failed_open_or_stat_does_not_change_the_outcome);
     RUN(test_a_weak_member_is_alive_if_proc_cannot_be_read);
