@@ -83,6 +83,13 @@ static bool add_pending(struct mpq_consumer *consumer, uint64_t seq)
     return true;
 }
 
+static void remove_pending(struct mpq_dead_letters *dead, uint32_t index)
+{
+    uint64_t *seq = &dead->pending[index];
+    dead->count--;
+    memmove(seq, seq + 1, (dead->count - index) * sizeof *seq);
+}
+
 bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
@@ -113,7 +120,7 @@ uint64_t mpq_dead_letter_discard(struct mpq_consumer *consumer, uint64_t end)
         if (seq >= end)
             continue;
         mpq_entry_discard(consumer, mpq_entry_of(consumer, seq));
-        dead->pending[i] = dead->pending[--dead->count];
+        remove_pending(dead, i);
         discarded++;
     }
     return discarded;
@@ -329,7 +336,7 @@ static mpq_status schedule_if_exhausted(struct mpq_consumer *consumer, uint64_t 
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    *exhausted = entry != NULL && entry->seq == seq && entry->token == 0 && entry->attributed &&
+    *exhausted = entry->seq == seq && entry->token == 0 && entry->attributed &&
                  mpq_attempts_exhausted(consumer, entry->attempts);
     if (*exhausted && entry->state == MPQ_ENTRY_READY)
         (void)mpq_dead_letter_schedule(consumer, entry);
@@ -372,8 +379,7 @@ static bool pop_pending(struct mpq_consumer *consumer, uint64_t *seq)
         while (i != 0 && dead->pending[i] != *seq)
             i--;
         *seq = dead->pending[i];
-        dead->count--;
-        memmove(&dead->pending[i], &dead->pending[i + 1], (dead->count - i) * sizeof *seq);
+        remove_pending(dead, i);
     }
     mpq_mutex_unlock(&consumer->mutex);
     return due;

@@ -122,6 +122,45 @@ static void test_failed_dead_lettering_is_retried_without_blocking_other_items(v
     fixture_remove(&fixture);
 }
 
+static void test_discarding_items_keeps_the_order_of_the_remaining_dead_letters(void)
+{
+    struct mpq_queue *queue = start(1);
+    struct mpq_consumer *consumer = open_consumer(queue);
+    struct mpq_error error;
+    struct mpq_item item;
+    for (const char *body = "abcde"; *body != '\0'; body++)
+        put_ok(queue, body, 1);
+    struct mpq_item items[5];
+    for (int i = 0; i < 5; i++)
+        items[i] = reserve_ok(consumer);
+    for (int i = 0; i < 5; i++) {
+        CHECK_STATUS(mpq_nack(consumer, items[i].seq, items[i].token, &error), MPQ_OK, error);
+        mpq_segment_release(items[i].segment);
+    }
+    /* This peek schedules all five moves, but runs only the first. */
+    uint32_t found;
+    CHECK_STATUS(mpq_peek_many(consumer, &item, 1, &found, &error), MPQ_OK, error);
+    uint64_t dropped;
+    CHECK_STATUS(mpq_discard_until(consumer, items[2].seq, &dropped, &error), MPQ_OK, error);
+    CHECK_EQ(dropped, 1);
+    CHECK_STATUS(mpq_checkpoint(consumer, &FOREVER, &error), MPQ_OK, error);
+    close_consumer(consumer);
+    close_queue(queue);
+    char name[128];
+    snprintf(name, sizeof name, "%s/dead", fixture.path);
+    queue = open_queue(&(struct mpq_open_args){.path = name});
+    CHECK_EQ(mpq_depth(queue), 4);
+    consumer = open_consumer(queue);
+    for (const char *body = "acde"; *body != '\0'; body++) {
+        item = reserve_ok(consumer);
+        CHECK_EQ(item.body[0], *body);
+        ack_ok(consumer, &item);
+    }
+    close_consumer(consumer);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
 static uint64_t skipped_ns;
 
 static uint64_t skipping_clock(mpq_io *io)
@@ -170,6 +209,7 @@ int main(void)
 {
     RUN(test_item_is_acked_only_after_its_dead_letter_is_durable);
     RUN(test_failed_dead_lettering_is_retried_without_blocking_other_items);
+    RUN(test_discarding_items_keeps_the_order_of_the_remaining_dead_letters);
     RUN(test_only_one_move_waits_for_a_stopped_holder_of_the_open_lock);
     return 0;
 }
