@@ -552,16 +552,18 @@ class _Importer:
         derived = key not in (None, entry.key)
         stall = Stall(self._queue, self._stall_timeout)
         while True:
+            # Do not wait with unflushed items, because only their flush wakes the consumer.
+            wait = _POLL_S if self._ticket is None else 0
             try:
-                seq, ticket = claim(
-                    entry.body, entry.headers, _POLL_S, key, None, metadata, derived
-                )
+                seq, ticket = claim(entry.body, entry.headers, wait, key, None, metadata, derived)
                 break
             except NoSpace:
                 output.report("the disk is full; free some space")
                 raise
             except (Full, LockTimeout) as error:
-                self.flush()
+                if not wait:
+                    self.flush()
+                    continue
                 if cause := stall.cause():
                     output.report(cause)
                     raise

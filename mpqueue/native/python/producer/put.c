@@ -575,10 +575,11 @@ static PyObject *batch_put_split(struct queue_object *self, struct put_batch *ba
             Py_DECREF(ranges);
             return done != 0 ? raise_with_accepted(done) : NULL;
         }
-        const struct put_part part = put_next_part(self, in, batch->count - done, deadline, status);
+        const struct put_part part =
+            put_next_part(self, in, batch->count - done, deadline, status, needs_flush);
         const uint32_t fit = part.count;
         status = put_wait(self, in, fit, NULL, part.deadline_ns, &first, &ticket, &error);
-        if (put_part_must_shrink(part, status))
+        if (put_prepare_to_wait(self, part, &needs_flush, ticket, &status, &error))
             continue;
         if (status != MPQ_OK && status != MPQ_FLUSH)
             break;

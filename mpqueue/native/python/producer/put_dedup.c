@@ -243,7 +243,7 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
         }
         const struct put_part part =
             atomic ? (struct put_part){batch->count, deadline}
-                   : put_next_part(self, in, batch->count - done, deadline, status);
+                   : put_next_part(self, in, batch->count - done, deadline, status, needs_flush);
         status =
             batch_put(self, in, part.count, part.deadline_ns, seqs, duplicates, &ticket, &error);
         if (status == MPQ_OK || status == MPQ_FLUSH) {
@@ -251,7 +251,7 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
             newest = ticket > newest ? ticket : newest;
             status = MPQ_OK;
             done += part.count;
-        } else if (!put_part_must_shrink(part, status)) {
+        } else if (!put_prepare_to_wait(self, part, &needs_flush, newest, &status, &error)) {
             break;
         }
     }

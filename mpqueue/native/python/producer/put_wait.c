@@ -58,15 +58,23 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
 }
 
 struct put_part put_next_part(struct queue_object *self, const struct mpq_item_in *in,
-                              uint32_t count, uint64_t deadline_ns, mpq_status previous)
+                              uint32_t count, uint64_t deadline_ns, mpq_status previous,
+                              bool needs_flush)
 {
     const uint32_t fit = previous == MPQ_OK ? mpq_batch_fit(self->handle->queue, in, count) : 1;
-    return (struct put_part){fit, fit > 1 ? MPQ_DEADLINE_UNCOUNTED : deadline_ns};
+    return (struct put_part){fit, fit > 1 || needs_flush ? MPQ_DEADLINE_UNCOUNTED : deadline_ns};
 }
 
-bool put_part_must_shrink(struct put_part part, mpq_status status)
+bool put_prepare_to_wait(struct queue_object *self, struct put_part part, bool *needs_flush,
+                         uint64_t ticket, mpq_status *status, struct mpq_error *error)
 {
-    return part.deadline_ns == MPQ_DEADLINE_UNCOUNTED && timed_out(status);
+    if (part.deadline_ns != MPQ_DEADLINE_UNCOUNTED || !timed_out(*status))
+        return false;
+    const mpq_status flushed = *needs_flush ? flush_wait(self, ticket, error) : MPQ_OK;
+    *needs_flush = false;
+    if (flushed != MPQ_OK)
+        *status = flushed;
+    return flushed == MPQ_OK;
 }
 
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error)

@@ -24,12 +24,16 @@ struct put_part {
  * failed, only one item is chosen.
  *
  * A part waits for space only if it has a single item, because the queue might never have room for
- * several at once. */
+ * several at once. It also does not wait if `needs_flush` is true, which means that earlier parts
+ * are not flushed yet. Only their flush wakes the consumer, which must free the space. */
 struct put_part put_next_part(struct queue_object *self, const struct mpq_item_in *in,
-                              uint32_t count, uint64_t deadline_ns, mpq_status previous);
+                              uint32_t count, uint64_t deadline_ns, mpq_status previous,
+                              bool needs_flush);
 
-/* Returns true if a part with several items failed only because it would have had to wait. The
- * caller then retries with just the first item. */
-bool put_part_must_shrink(struct put_part part, mpq_status status);
+/* If a part failed with *status only because it would have had to wait, flushes the earlier parts,
+ * clears *needs_flush and returns true. The caller then retries with just the first item. If the
+ * flush fails, stores its error in *status and returns false. */
+bool put_prepare_to_wait(struct queue_object *self, struct put_part part, bool *needs_flush,
+                         uint64_t ticket, mpq_status *status, struct mpq_error *error);
 
 #endif
