@@ -22,6 +22,7 @@
 #include "base/error.h"
 #include "shm/handle.h"
 #include "shm/wait.h"
+#include "ack/corruption.h"
 #include "ack/inflight.h"
 #include "consumer/reserve_wait.h"
 
@@ -70,10 +71,8 @@ static void wait_for_items(struct mpq_consumer *consumer)
     mpq_mutex_unlock(&consumer->mutex);
     const mpq_status status = mpq_reserve_wait(consumer, &unbounded, &error);
     mpq_mutex_lock(&consumer->mutex);
-    if (status != MPQ_OK && status != MPQ_CLOSED && !consumer->has_pending_error) {
-        consumer->pending_error = error; /* The next reserve reports the error. */
-        consumer->has_pending_error = true;
-    }
+    if (status != MPQ_OK && status != MPQ_CLOSED)
+        mpq_defer_error_locked(consumer, &error);
     if (consumer->notify_armed && should_signal(consumer))
         signal_fd(consumer);
     if (!consumer->notify_armed)

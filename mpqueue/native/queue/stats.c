@@ -65,7 +65,7 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
         stats->segments++;
         stats->disk_bytes += mpq_load(entry->bytes) & ~MPQ_RING_CORRUPT;
     }
-    for (uint64_t back = 1; back <= 64 && back <= oldest; back++) {
+    for (uint64_t back = 1; back <= MPQ_KEPT_RANGE && back <= oldest; back++) {
         if (mpq_ring_is_kept(queue, oldest - back)) {
             stats->kept_segments++;
             stats->disk_bytes += mpq_load(mpq_ring_at(queue, oldest - back)->bytes);

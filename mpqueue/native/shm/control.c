@@ -322,7 +322,7 @@ static bool half_is_valid(const _Atomic uint64_t *half, unsigned count)
 {
     uint64_t words[CONSUMER_WORDS];
     load_half(half, words, count);
-    return words[count - 1] == record_checksum(words, count - 1);
+    return mpq_record_is_valid(words, count);
 }
 
 static inline struct mpq_tail_snapshot tail_half(const struct mpq_tail *half)

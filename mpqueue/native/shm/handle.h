@@ -180,10 +180,7 @@ static inline bool mpq_forked(const struct mpq_queue *queue)
     return MPQ_UNLIKELY(mpq_load(queue->fork->incarnation) == 0);
 }
 
-/* These two functions return a descriptor of the queue directory and of the meta file. They reopen
- * the file if other code has closed the descriptor. If reopening fails they return -1, so the
- * system call that receives the result fails with EBADF. */
-int mpq_dir_fd(struct mpq_queue *queue);
+/* Like mpq_dir_fd, for the meta file. */
 int mpq_meta_fd(struct mpq_queue *queue);
 /* Stats the file `name` in the queue directory. `inode` is the inode number that the caller
  * expects. It is only a hint, which saves two system calls if it is correct. */

@@ -410,11 +410,6 @@ mpq_status mpq_check_path(struct mpq_queue *queue, struct mpq_error *error)
     return mpq_detect_replacement(queue) ? mpq_fail_replaced(queue, error) : MPQ_OK;
 }
 
-int mpq_directory_fd(struct mpq_queue *queue)
-{
-    return mpq_dir_fd(queue);
-}
-
 mpq_status mpq_check_producer_path(struct mpq_queue *queue, struct mpq_error *error)
 {
     if (mpq_forked(queue))

@@ -79,7 +79,7 @@ static PyObject *queue_check_path(PyObject *object, PyObject *Py_UNUSED(ignored)
 static PyObject *queue_directory_fd(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct handle *handle = handle_if_open((struct queue_object *)object);
-    return handle ? PyLong_FromLong(mpq_directory_fd(handle->queue)) : NULL;
+    return handle ? PyLong_FromLong(mpq_dir_fd(handle->queue)) : NULL;
 }
 
 static PyObject *queue_limit_retention(PyObject *object, PyObject *argument)
