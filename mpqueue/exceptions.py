@@ -176,8 +176,9 @@ class Corrupt(MpqueueError):
     neither skips the data nor counts a loss.
 
     Attributes:
-        segment: The generation number of the affected segment file.
-        offset: The byte offset in that file at which the corruption starts.
+        segment: The generation number of the affected segment file, or 0 if it is unknown.
+        offset: The byte offset in that file at which the corruption starts, or 0 if the whole file
+            is missing or unusable.
         lost_items: The number of items that are known to be lost.
         lost_bytes: The number of bytes that were skipped.
     """

@@ -703,10 +703,11 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         path = self.path
         if events & _native.EVENT_LOSS:
             log.warn(
-                "%s: skipped corrupt data: %s, %s lost; run `mpqueue verify`",
+                "%s: skipped missing or corrupt data: %s%s lost; run `mpqueue verify --deep` to "
+                "check the remaining items",
                 path,
                 count(lost_items, "item"),
-                count(lost_bytes, "byte"),
+                f" ({count(lost_bytes, 'byte')})" if lost_bytes else "",
             )
         if events & _native.EVENT_RECOVERED:
             bounded = self.options.durability != "none"

@@ -279,6 +279,7 @@ CONTROL = Layout(
     "oldest_generation:Q epoch_first_seq:Q epoch_previous_seq:Q futex_fallback:I "
     "settings_pending:I generation_high_water:Q "
     "semaphore_device:Q semaphore_inode:Q spare_generation:Q held_segments:Q extra_segments:Q "
+    "missing_generation:Q "
     "~capacity:Q max_bytes:Q max_item:Q interval_ns:Q ack_linger_ns:Q retain_ns:Q "
     "lease_timeout_ns:Q dead_retain_ns:Q max_segments:I keep_segments:I interval_items:I "
     "durability:I max_attempts:I backoff_count:I backoff_ns:16Q backoff_jitter:I "

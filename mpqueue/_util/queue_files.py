@@ -75,8 +75,11 @@ def has_queue(directory: str | os.PathLike[str]) -> bool:
 
     The directory must have either the file `meta`, or a segment and no file named `destroyed`.
     """
-    if os.path.lexists(os.path.join(directory, "meta")):
-        return True
+    return os.path.lexists(os.path.join(directory, "meta")) or has_segments(directory)
+
+
+def has_segments(directory: str | os.PathLike[str]) -> bool:
+    """Return whether a directory has a segment file and is not being destroyed."""
     try:
         names = os.listdir(directory)
     except (FileNotFoundError, NotADirectoryError):

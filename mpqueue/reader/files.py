@@ -16,7 +16,7 @@ import xxhash
 
 from mpqueue._model import layout
 from mpqueue._model.options import DURABILITIES, from_native
-from mpqueue._util.queue_files import has_queue, read_file
+from mpqueue._util.queue_files import has_queue, has_segments, read_file
 from mpqueue.exceptions import FormatError, NotAQueue
 
 
@@ -238,6 +238,10 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
                 problem = "has an unknown durability policy"
         text = f"slot {'AB'[index]} {problem}; the other slot is used"
         findings.append(Finding("warning", "meta", offset, -1, text))
+    if not has_magic and has_segments(directory):
+        raise NotAQueue(
+            f"{directory}: the file `meta` was overwritten; run `mpqueue repair` to restore it"
+        )
     if not has_magic:
         raise NotAQueue(f"{path}: not an mpqueue file; check the path")
     if not good:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support import arguments, exit_codes, output, progress_bar, render
+from mpqueue.cli.support import arguments, exit_codes, output, progress_bar, queues, render
 from mpqueue.reader import verify
 
 EXAMPLES = """\
@@ -28,7 +28,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Print the findings. Return exit code 5 if any is an error, such as a corrupt unacked item."""
-    with progress_bar.shown():
+    with progress_bar.shown(), queues.lost_meta_as_corruption(args.path):
         report = verify(args.path, deep=args.deep)
     code = exit_codes.CORRUPT if report.corrupt else exit_codes.OK
     if args.json:

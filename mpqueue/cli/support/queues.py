@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import mpqueue
 from mpqueue._util.paths import file_type
 from mpqueue._util.plural import count
+from mpqueue._util.queue_files import has_segments
 from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.exceptions import Corrupt, FormatError, NotAQueue
 
 if TYPE_CHECKING:
     from mpqueue.reader.files import Meta
@@ -27,6 +30,19 @@ def meta(path: str | os.PathLike[str]) -> Meta:
     from mpqueue.reader.files import read_meta
 
     return read_meta(Path(path))[0]
+
+
+@contextlib.contextmanager
+def lost_meta_as_corruption(path: str) -> Iterator[None]:
+    """Raise Corrupt, for exit code 5, if a check finds segments but no usable `meta`."""
+    from mpqueue.reader.files import UnsupportedVersion
+
+    try:
+        yield
+    except (FormatError, NotAQueue) as error:
+        if isinstance(error, UnsupportedVersion) or not has_segments(path):
+            raise
+        raise Corrupt(str(error)) from None
 
 
 def uuids(meta: Meta) -> tuple[str, ...]:

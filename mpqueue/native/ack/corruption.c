@@ -34,11 +34,14 @@ static void format_loss(struct mpq_queue *queue, uint64_t generation, uint64_t o
                         uint64_t items, uint64_t bytes, struct mpq_error *error)
 {
     const char *noun = items == 1 ? "item" : "items";
-    if (generation == 0) /* The segment is unknown; see held_load.c. */
+    char name[MPQ_NAME_MAX];
+    mpq_segment_name(generation, name);
+    if (offset == 0)
         mpq_fail(error, MPQ_CORRUPT,
-                 "%s: a segment with unacked items is missing or corrupt: %llu %s lost. "
-                 "The next read continues with the following item",
-                 queue->path, (unsigned long long)items, noun);
+                 "%s: %s is missing or corrupt: %llu %s lost. Put the lost items again, or recover "
+                 "them from a backup. The next read continues with the following item",
+                 queue->path, generation != 0 ? name : "a segment with unacked items",
+                 (unsigned long long)items, noun);
     else
         mpq_fail(error, MPQ_CORRUPT,
                  "%s: corruption in segment %llu at offset %llu: %llu %s lost. The corrupt bytes "
@@ -355,6 +358,24 @@ static void release_keys(struct mpq_consumer *consumer, const struct lost_range 
     mpq_dedup_release_range(consumer->queue, seq, range->next_seq);
 }
 
+/* Returns the generation of the missing file that held the items of `range`, or 0 if it is unknown.
+ *
+ * The range may start in a generation that never had a file, because a rebuild skips a generation
+ * to stand in for the items that are missing at the end of the log. Such a generation is not in the
+ * ring, and the segment after it starts a new epoch. */
+static uint64_t missing_generation(struct mpq_queue *queue, const struct lost_range *range)
+{
+    const uint64_t generation = MPQ_POSITION_GEN(range->from);
+    struct mpq_roll next;
+    if (mpq_load(mpq_ring_at(queue, generation)->generation) == generation)
+        return generation;
+    if (range->next_seq == mpq_load(queue->control->epoch_previous_seq))
+        return mpq_load(queue->control->missing_generation);
+    const bool same_epoch = mpq_roll_read_file(queue, MPQ_POSITION_GEN(range->to), &next) &&
+                            next.previous_seq == next.base_seq;
+    return same_epoch ? generation : 0;
+}
+
 /* Resolves the items of a range as lost, and resumes the scan after it.
  * Seqs that were already resolved, or that the latest rebuild skipped, are not
  * counted. Returns MPQ_CORRUPT if any item was lost, and MPQ_OK if none was.
@@ -363,7 +384,7 @@ static void release_keys(struct mpq_consumer *consumer, const struct lost_range 
  * counted. If this process dies partway through, the next consumer finds the range again and counts
  * the remaining items. */
 static mpq_status record_loss(struct mpq_consumer *consumer, const struct lost_range *range,
-                              struct mpq_error *error)
+                              bool file_missing, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
@@ -412,8 +433,9 @@ static mpq_status record_loss(struct mpq_consumer *consumer, const struct lost_r
         return MPQ_OK;
     mpq_segment_set_corrupt(queue, MPQ_POSITION_GEN(from));
     mpq_recount(consumer); /* The sizes of the lost items are unknown, so recompute the totals. */
-    return mpq_report_corruption(consumer, MPQ_POSITION_GEN(from), MPQ_POSITION_OFF(from), lost,
-                                 extent, error);
+    const uint64_t at = file_missing ? MPQ_POSITION(missing_generation(queue, range), 0) : from;
+    return mpq_report_corruption(consumer, MPQ_POSITION_GEN(at), MPQ_POSITION_OFF(at), lost, extent,
+                                 error);
 }
 
 mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment *segment,
@@ -438,7 +460,7 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
     if (segment != NULL)
         mpq_quarantine(queue, segment, offset,
                        mpq_min64(offset + ((range.to - from) << 5), segment->bytes));
-    status = record_loss(consumer, &range, error);
+    status = record_loss(consumer, &range, segment == NULL, error);
     if (status == MPQ_CORRUPT && segment == NULL)
         mpq_counter_add(queue->control->lost_segments,
                         count_missing_segments(queue, generation, tail.position));

@@ -25,7 +25,8 @@ bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment 
 void mpq_recount(struct mpq_consumer *consumer);
 
 /* Records a loss in the statistics and in the handle's pending events, describes it in `error`, and
- * returns MPQ_CORRUPT. */
+ * returns MPQ_CORRUPT. `offset` is 0 if the whole file is missing or unusable, and `generation` is
+ * also 0 if that file is unknown. */
 mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generation,
                                  uint64_t offset, uint64_t items, uint64_t bytes,
                                  struct mpq_error *error);

@@ -116,7 +116,8 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
     mpq_resolve(consumer, entry->seq, extent, MPQ_RESOLVE_LOST);
     mpq_resolve_commit(consumer);
     mpq_segment_set_corrupt(consumer->queue, generation);
-    return mpq_report_corruption(consumer, generation, offset, 1, extent, error);
+    return mpq_report_corruption(consumer, generation, segment != NULL ? offset : 0, 1, extent,
+                                 error);
 }
 
 void mpq_entry_discard(struct mpq_consumer *consumer, const struct mpq_entry *entry)

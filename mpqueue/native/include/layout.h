@@ -656,6 +656,8 @@ struct mpq_control {
      * This is the total space by which the files in the ring fall short of segment_size, rounded
      * down to whole segments. The queue may use this many segments beyond max_segments. */
     _Atomic uint64_t extra_segments;
+    /* A segment whose file the last rebuild found missing at the end of the log, or 0. */
+    _Atomic uint64_t missing_generation;
     /* Options that can change while the queue is open. During a change, a reader may see a mixture
      * of old and new values. */
     _Alignas(MPQ_LINE) _Atomic uint64_t capacity;

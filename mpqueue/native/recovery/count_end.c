@@ -149,6 +149,12 @@ void mpq_rebuild_count_end(struct mpq_rebuild_state *r, const struct mpq_meta_sl
         return;
     }
     r->missing_end = count;
+    /* Record the name of the missing file for the consumer's error message. A position at offset 0
+     * does not prove that its generation ever had a file. */
+    const uint64_t end = mpq_max64(r->durable, r->bounds.position);
+    const bool known = count != 0 && end > r->scanned && MPQ_POSITION_OFF(end) != 0 &&
+                       !is_intact(r, MPQ_POSITION_GEN(end));
+    mpq_store(r->queue->control->missing_generation, known ? MPQ_POSITION_GEN(end) : 0);
     r->unresolved += count;
     /* Advance r->next past the seqs of the `count` missing items, skipping resolved seqs. Only seqs
      * within the ack window can be resolved, so only those are checked one by one. The rest of

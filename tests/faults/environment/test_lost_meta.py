@@ -50,6 +50,18 @@ def test_repair_restores_items_ids_and_options(spool: Path, accident: str) -> No
         assert queue.put({}) > seqs[-1]
 
 
+@pytest.mark.parametrize("accident", ["deleted", "overwritten"])
+@pytest.mark.parametrize("subcommand", ["doctor", "verify"])
+def test_checks_report_corruption_and_recommend_repair(
+    spool: Path, accident: str, subcommand: str
+) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"item")
+    ACCIDENTS[accident](spool / "meta")
+    done = run_cli(subcommand, spool)
+    assert (done.returncode, b"run `mpqueue repair`" in done.stderr) == (5, True)
+
+
 def test_repair_keeps_acks_and_dead_letters(spool: Path) -> None:
     with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
         queue.put_many([b"done", b"failed", b"waiting"])

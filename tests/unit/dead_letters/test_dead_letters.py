@@ -323,7 +323,7 @@ def test_corrupt_dead_letter_does_not_block_the_others(
             file.write(b"H")
         with caplog.at_level(logging.WARNING, "mpqueue"):
             assert q.dead.redrive(limit=2) == 2
-        assert "skipped corrupt data: 1 item" in caplog.text
+        assert "skipped missing or corrupt data: 1 item" in caplog.text
         assert ([body for body, _, _ in drain(q)], bodies(q)) == (
             [b"whole", b"whole too"],
             [b"stays"],

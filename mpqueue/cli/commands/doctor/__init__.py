@@ -21,7 +21,7 @@ from mpqueue._util.display import human_time, item_name
 from mpqueue._util.linux import filesystem
 from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import blockage, space
-from mpqueue.cli.support import arguments, exit_codes, output, render
+from mpqueue.cli.support import arguments, exit_codes, output, queues, render
 from mpqueue.exceptions import FormatError, NotAQueue
 from mpqueue.reader import Inspection, QueueRecord, Report, inspect
 from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments
@@ -72,7 +72,8 @@ def run(args: argparse.Namespace) -> int:
     The code is 5 for corruption or a failed internal check. Otherwise it is 6 if puts, deliveries
     or dead-lettering are blocked, or else 3 if the queue is sealed. Other warnings leave it at 0.
     """
-    advice = list(examine(args.path))
+    with queues.lost_meta_as_corruption(args.path):
+        advice = list(examine(args.path))
     corrupt = any(entry.level == "corrupt" for entry in advice)
     if args.json:
         output.print_json({"corrupt": corrupt, "findings": [entry._asdict() for entry in advice]})
