@@ -37,7 +37,7 @@ def corrupt(queue: mpqueue.Queue, *bodies: bytes) -> None:
 
 
 def warnings_of_loss(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [r.getMessage() for r in caplog.records if "skipped corrupt" in r.getMessage()]
+    return [r.getMessage() for r in caplog.records if "corrupt data" in r.getMessage()]
 
 
 def consumer_with_pending_loss(q: mpqueue.Queue) -> mpqueue.Consumer[bytes]:
