@@ -707,7 +707,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 "check the remaining items",
                 path,
                 count(lost_items, "item"),
-                f" ({count(lost_bytes, 'byte')})" if lost_bytes else "",
+                f", {count(lost_bytes, 'byte')}" if lost_bytes else "",
             )
         if events & _native.EVENT_RECOVERED:
             bounded = self.options.durability != "none"
