@@ -30,19 +30,18 @@ from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 from mpqueue.forward.jsonl import line, offset_in
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import SinkChanged, SinkOptions, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import BaseSink, SinkChanged, SinkOptions, SinkRefused, SinkUnavailable
 
 _NOT_LOCAL = "the URL does not name a local file; use file:/PATH"
 _IDENTITIES = 1 << 31
 
 
-class LinesFile:
+class LinesFile(BaseSink):
     """A `Sink` that appends to a rotating file."""
 
     _problem = "the sink may have lost items that were not read"
-    _resends_everything = True  # With --acked resend, this sink resets its offset immediately.
-    _shared_with_backups = True  # A restored queue appends to the file of the original queue.
-    _checking = False  # True while Forwarder.check() runs.
+    _resends_everything = _shared_with_backups = True
+    receipt = 0
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         try:
@@ -72,7 +71,6 @@ class LinesFile:
         self._queue = self._decrypted_from = self._unsaved_omissions = ""
         self._is_backup = False
         self._acked: Callable[[], str | None]
-        self.receipt = 0
         # If `forward --check` cannot find the output file, the offset of the last item written.
         self._vanished_at: Offset | None = None
 
@@ -152,7 +150,8 @@ class LinesFile:
             on_missing=self._must_resend,
             on_warning=self._warn,
         )
-        self._audit.checking = False  # Only open() handles FileVanished.
+        # While `checking` is set, the audit can raise FileVanished, which only open() handles.
+        self._audit.checking = False
         self._identity_at_open = self._audit.identity
         return self._file
 
@@ -175,9 +174,10 @@ class LinesFile:
         Then store the files' identity in the receipt, so that a later restore is detected.
         """
         skipped, identity = divmod(self.receipt, _IDENTITIES)
-        # The files may have been restored if their identity differs from the one in the receipt. A
-        # receipt from another kind of sink also differs, and so also causes a check. If there is no
-        # receipt yet, use the audit's `stamp`, which is nonzero after any sign of a restore.
+        # Decide whether the files may have been restored. If a receipt was saved, the sign is that
+        # the files' identity differs from the saved one. A receipt from another kind of sink always
+        # differs, and so also causes a check. If there is no receipt yet, the sign is a nonzero
+        # `stamp`, which the audit sets whenever it suspects a restore.
         compare = identity or self._has_history
         changed = identity != self._audit.identity if compare else self._audit.stamp
         absent = self._audit.absent(position[1]) if changed and position else []

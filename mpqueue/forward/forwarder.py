@@ -48,9 +48,11 @@ from mpqueue._util.plural import count
 from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.pacer import Pacer
+from mpqueue.forward.probe import Run
 from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.record import DecryptedRecords, Record, Records, Undecryptable, batches
 from mpqueue.forward.sink import (
+    BaseSink,
     LoginFailed,
     RecordRefused,
     Sink,
@@ -60,6 +62,7 @@ from mpqueue.forward.sink import (
     SinkRefused,
     SinkUnavailable,
     WriteConflict,
+    adapt,
 )
 
 # Lost records can be resent only while the queue keeps them, so a loss must be detected soon.
@@ -144,10 +147,10 @@ class Forwarder:
     # `trust_backup` or `acked="resend"`.
     _restored = False
     _unverified: tuple[str, ...] = ()  # What check() could not verify.
-    # The exception types that mean a requested stop, such as SIGTERM. run() checks the sink once
-    # more before it re-raises one of them. After one of them or SinkLost, run() clears the saved
-    # count of unreported losses, because its caller shows that count to the user. After any other
-    # exception, the count stays in the state file for the next run to report.
+    # The exception types that indicate a requested stop, such as SIGTERM. If one of them is raised,
+    # run() checks the sink once more and re-raises it. The caller then shows the count of lost
+    # items to the user, so run() clears that count in the state file, as it does for SinkLost.
+    # After any other exception, the count stays in the file for the next run to report.
     _reported_after: tuple[type[BaseException], ...] = ()
     # Called just before run() collects its results and clears the counts that it reports.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
@@ -196,8 +199,8 @@ class Forwarder:
                 f"{queue.path}: only bytes can be forwarded; open the queue with raw=True"
             )
         self._queue = queue
-        self._sink = sink
-        self._pacer = Pacer(sink)
+        self._sink = adapt(sink)
+        self._pacer = Pacer(self._sink)
         self._heartbeat: Callable[[], object] = lambda: None
         self._name = name
         self._batch = batch
@@ -207,7 +210,8 @@ class Forwarder:
         self._wait = wait
         self._strict = strict
         self._acked = acked
-        # Maps each problem that needed the operator's --acked choice to whether it has been logged.
+        # The problems that required the operator's --acked choice. Each value is true once the
+        # problem has been logged.
         self._problems: dict[str, bool] = {}
         self._trust_backup = trust_backup
         self._warn = on_warning or (lambda text: log.warn("%s", text))
@@ -216,11 +220,10 @@ class Forwarder:
         if queue._encode is not None:
             self._records = DecryptedRecords(self._offsets, queue)
         self._backoff = Backoff()
+        # Whether a connection has ever succeeded. Until then, a failure is not retried by default.
         self._reached = False
         self._connected = False  # Whether the current run has connected at least once.
-        # The sink's `_check_progress` at the last failure. It changes while a long check is making
-        # progress, and each change restarts `retry_timeout`.
-        self._check_progress = 0
+        self._check_progress = 0  # The sink's `_check_progress` at the last failure.
         self._failing_since: float | None = None
         self._last_error = ""
         self._writes_failing = False  # The sink accepts connections, but writes fail.
@@ -266,8 +269,7 @@ class Forwarder:
             )
             sequencer.rejected_up_to = file.state.rejected
             feed = Feed(consumer, sequencer, self._records, self._batch, self._batch_bytes)
-            if hasattr(self._sink, "prefetch"):
-                self._sink.prefetch = feed.prefetch
+            self._sink.prefetch = feed.prefetch
             dead_before = self._queue.stats().dead_items - self.dead
             reported = self._connected = False
             try:
@@ -286,7 +288,7 @@ class Forwarder:
                 try:
                     with closing(self._sink):
                         reconciler: Reconciler = self._reconciler(file)
-                        reconciler.limit = self._connecting
+                        reconciler.prober.limit = self._connecting
                         self._forward(feed, reconciler, file, once, interval)
                         self._report_replication_lag()
                     self._verified = True
@@ -347,7 +349,7 @@ class Forwarder:
             with closing(StateFile(self._queue)) as file, _checking(self._sink):
                 reconciler = self._reconciler(file)
                 found, self.missing = reconciler.check(renew=False)
-                self._unverified = tuple(reconciler.unverified)
+                self._unverified = tuple(reconciler.prober.unverified)
                 self.lost = self._reported_lost + file.state.unreported
             self._restored, self._lag = found.restored, self._await_replicas(nullcontext)
             inherited = found.bases and found.bases[-1].uuid
@@ -376,7 +378,8 @@ class Forwarder:
         If the shutdown interrupted a write, mark the records that reached the sink as confirmed.
         Nothing is resent.
         """
-        file.save(file.state)  # close() can reset the saved loss counts only after a save.
+        # Save the state now. Otherwise, file.close() could not mark the losses as reported.
+        file.save(file.state)
         reconciler = self._reconciler(file)
         # Allow more time if many records are unconfirmed, because the sink may have to read them
         # back. The NATS sink does so, and one of its writes has at most 4,096 records.
@@ -385,11 +388,11 @@ class Forwarder:
         allowed_s = self._stop_timeout_s * max(1, unconfirmed / 512)
         # The check opens a new connection, which takes dozens of round trips.
         deadline = time.monotonic() + max(allowed_s, min(3 * self._connect_s, _STOP_MAX_S))
-        reconciler.limit = lambda: self._interrupt_at(deadline)
+        reconciler.prober.limit = lambda: self._interrupt_at(deadline)
         try:
             with closing(self._sink):
                 reconciler.confirm_interrupted(reconciler.check(renew=True)[0])
-                self._report_replication_lag(reconciler.limit)
+                self._report_replication_lag(reconciler.prober.limit)
             self._verified = True
         except (SinkUnavailable, LoginFailed) as error:
             if isinstance(error, SinkChanged):
@@ -398,11 +401,11 @@ class Forwarder:
 
     def _await_replicas(self, limit: _Limit) -> str:
         """Wait for the replicas to catch up. Return "", or the reason why one may be behind."""
-        if not hasattr(self._sink, "_await_replicas"):
+        if not self._sink._rollback_risk:
             return ""
         try:
             with limit():
-                return str(self._sink._await_replicas(_REPLICA_WAIT_S))
+                return self._sink._await_replicas(_REPLICA_WAIT_S)
         except SinkError as error:
             return f"the replicas could not be checked ({error})"
 
@@ -417,11 +420,10 @@ class Forwarder:
         return StateFile(self._queue)
 
     def _reconciler(self, file: StateFile) -> Reconciler:
-        queue, sink, warn = self._queue, self._sink, self._warn
-        return Reconciler(
-            queue,
+        run = Run(
+            self._queue,
             self._offsets,
-            sink,
+            self._sink,
             file,
             name=self._name,
             strict=self._strict,
@@ -429,10 +431,11 @@ class Forwarder:
             on_choice=lambda problem: self._problems.setdefault(problem, False),
             on_removed=self._report_removed,
             trust_backup=self._trust_backup,
-            warn=warn,
+            warn=self._warn,
             heartbeat=lambda: self._heartbeat(),
             count_all=lambda records: sum(map(len, self._in_batches(records))),
         )
+        return Reconciler(run)
 
     def _report_removed(self, records: int) -> None:
         # Warn only once, because a capped stream can lose records at every check.
@@ -498,7 +501,7 @@ class Forwarder:
                         reconciler.save_missing(position_of(error._kept) or None)
                 feed.release()
                 self._sink.close()
-                if impatient and getattr(self._sink, "_never_works", False):
+                if impatient and self._sink._never_works:
                     raise
                 self._pause(error, interval)
                 self._heartbeat()
@@ -526,9 +529,9 @@ class Forwarder:
             if now - checked_at >= (_IDLE_CHECK_S if batch is None else busy_check_s):
                 self._verify(reconciler)
                 checked_at = time.monotonic()
-                # Slow checks are run less often, to leave time for sending. Use the faster of the
-                # last two checks as the measure. A single slow check may signal a failover, so it
-                # must not delay the next check.
+                # Run slow checks less often, to leave time for sending. Base the interval on the
+                # faster of the last two checks. A single slow check may be the sign of a failover,
+                # so it must not delay the next check.
                 before, took = took, checked_at - now
                 busy_check_s = max(_BUSY_CHECK_S, min(before, took) / _BUSY_CHECK_SHARE)
                 if batch is None:
@@ -538,7 +541,8 @@ class Forwarder:
                 self._deliver(feed, reconciler, batch)
                 wait = min(timeout, SYNC_S)  # If no batch follows, wake soon to flush the state.
                 continue
-            # Stop if the queue is poisoned. It cannot be recovered while this handle is open.
+            # Stop if a failed flush has poisoned the queue, because the queue cannot be recovered
+            # while this handle is open.
             if self._queue.stats().poisoned:
                 self._queue.flush()  # Raises Poisoned with the reason.
             if once and not feed.sequencer.await_postponed():
@@ -548,7 +552,7 @@ class Forwarder:
 
     def _pause(self, error: SinkUnavailable, interval: float) -> None:
         now = time.monotonic()
-        progress = getattr(self._sink, "_check_progress", 0)
+        progress = self._sink._check_progress
         if self._failing_since is None or progress != self._check_progress:
             self._failing_since, self._check_progress = now, progress
         if (timeout := self._retry_timeout) is None:
@@ -558,8 +562,8 @@ class Forwarder:
         if str(error) != self._last_error:
             self._last_error = str(error)
             self._warn(f"{self._sink.name}: {str(error).removesuffix('.')}; retrying")
-        # While sleeping, send a heartbeat every half `interval`. The other half allows for the
-        # connection attempt, which delays the following heartbeat.
+        # While sleeping, send heartbeats twice as often as `interval` requires. That leaves time
+        # for the next connection attempt, during which no heartbeat is sent.
         delay, step = min(self._backoff.next(), remaining), interval / 2
         while 0 < step < delay:
             time.sleep(step)
@@ -669,7 +673,7 @@ class Forwarder:
             self.lost = self._reported_lost + file.state.unreported
             if (lost := file.state.unreported - self._removed - unreported) > 0:
                 reconciler.report_loss(lost)
-            self.lost_is_exact &= reconciler.exact
+            self.lost_is_exact &= reconciler.report.total_exact
             if self.resent > resent:
                 self._report_resent(reconciler, self.resent - resent)
 
@@ -699,12 +703,10 @@ class Forwarder:
 
 
 @contextmanager
-def _checking(sink: Any) -> Iterator[None]:
+def _checking(sink: BaseSink) -> Iterator[None]:
     """During the block, tell the sink that it is opened for a check and not for sending."""
-    if supported := hasattr(sink, "_checking"):
-        sink._checking = True
+    sink._checking = True
     try:
         yield
     finally:
-        if supported:
-            sink._checking = False
+        sink._checking = False

@@ -11,33 +11,27 @@ For example, a sink with offset 10 loses records 1 to 5 and receives them again.
 to a replica that missed the resend. The offset is still 10, but the records are gone again. A sink
 that makes repairs must detect this case.
 
-A built-in sink can store its *omissions*: the list of items below its offset that were lost or
-dead-lettered (see `mpqueue._model.ledger.Omissions`). `_save_omissions(text)` saves the list as a
-string. `_load_omissions()` returns that string, or "" if none was saved. If a later write survives
-a crash or failover, the saved list must survive too.
-
-A sink that cannot store the list either defines neither method or returns None from
-`_load_omissions()`. It may instead define `_read_back(first)`, which yields the offsets of the
-records that the sink still has, starting at `first`.
-
 If a sink may have lost confirmed records, it calls `Source.acked()`. The call reports the possible
 loss and returns the operator's `--acked` choice, or None if no choice applies. The report normally
-covers only the records sent under the queue UUID and name with which the sink was opened. If the
-loss can affect every UUID and name that the queue has used, a built-in sink first sets its
-`_problem` attribute to a description of the loss.
+covers only the records sent under the queue UUID and name with which the sink was opened.
 
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.
+
+`Sink` is the public interface. The built-in sinks extend `BaseSink`, which adds private attributes.
+The forwarder wraps any other sink with `adapt()`, which supplies defaults for those attributes.
 """
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from importlib import import_module
-from typing import NamedTuple, Protocol, Self
+from typing import Any, NamedTuple, Protocol, Self, cast
 
+from mpqueue._model.ledger import Position
 from mpqueue._model.offset import Offset
 from mpqueue._util import log
 from mpqueue._util.extras import library, load_plugin
@@ -192,6 +186,123 @@ class Sink(Protocol):
         """Close the connection. This method must not raise."""
 
 
+class BaseSink(Sink):
+    """The base class of the built-in sinks, with a default for each optional attribute.
+
+    `Sink` documents the public attributes. The private ones are for the built-in sinks.
+    """
+
+    address: str | None = None
+    prefetch: Callable[[], Sequence[Record]] = list
+    write_timeout = math.inf
+
+    _is_base_sink = True
+    _checking = False  # Set by the forwarder while the sink is open for a check, not for sending.
+    _offset_is_exact = True  # False if records after the reported offset may have been stored.
+    # Whether a queue that is restored from a backup writes to the same place as its original,
+    # although it has a new UUID.
+    _shared_with_backups = False
+    # Describes an event that can make the sink lose its newest confirmed records, such as "a
+    # failover, because replication is asynchronous". It is "" if there is no such event.
+    _rollback_risk = ""
+    # The forwarder reads the next three attributes when the sink reports a possible loss by calling
+    # `Source.acked()`.
+    _problem = ""  # Describes the loss if it can affect every UUID and name of the queue.
+    # Whether the sink resets its offset as soon as that call returns "resend".
+    _resends_everything = False
+    # Whether the sink implements `_limit_resend()`, and so may reset its offset only partly.
+    _limits_resend = False
+
+    @property
+    def receipt(self) -> int | None:
+        return None
+
+    @property
+    def unverified(self) -> Sequence[str]:
+        return ()
+
+    @property
+    def _notes(self) -> str | None:
+        """The text to save for `Source.notes`, or None to keep the saved text."""
+        return None
+
+    @property
+    def _check_progress(self) -> int:
+        """A counter that grows as a long check proceeds. Each change restarts `retry_timeout`."""
+        return 0
+
+    @property
+    def _never_works(self) -> bool:
+        """Whether `run(once=True)` should give up, because many writes failed and none worked."""
+        return False
+
+    def _load_omissions(self) -> str | None:
+        """Return the sink's list of lost and dead-lettered items (`Omissions`), as JSON.
+
+        Return "" if no list was saved yet, and None if this sink cannot store one.
+        """
+        return None
+
+    def _save_omissions(self, text: str) -> None:
+        """Store the list of lost and dead-lettered items in the sink.
+
+        If a later write survives a crash or failover, this list must survive too.
+        """
+
+    def _read_back(self, first: Offset) -> Iterator[Offset]:
+        """Yield the offsets of the records that the sink still has, starting at `first`.
+
+        The forwarder calls this method only if `_load_omissions()` returns None.
+        """
+        return iter(())
+
+    def _limit_resend(
+        self, verify: Callable[[Iterator[Offset]], Position], records: Iterator[Record]
+    ) -> Position:
+        """Return the position up to which the stored records are intact and need no resend."""
+        return 0
+
+    def _await_replicas(self, seconds: float) -> str:
+        """Wait for the replicas to catch up. Return "", or the reason why one may be behind.
+
+        The forwarder calls this method only if `_rollback_risk` is set.
+        """
+        return ""
+
+
+def _delegated(name: str, default: object = None) -> Any:
+    """Return a property that forwards to the wrapped sink's attribute `name`.
+
+    If the sink lacks the attribute, reading gives `default` and assigning has no effect.
+    """
+
+    def assign(adapter: _Adapter, value: object) -> None:
+        if hasattr(adapter.sink, name):
+            setattr(adapter.sink, name, value)
+
+    return property(lambda adapter: getattr(adapter.sink, name, default), assign)
+
+
+class _Adapter(BaseSink):
+    """A wrapper for a third-party sink. It forwards only the attributes that `Sink` documents."""
+
+    name, address, receipt = _delegated("name"), _delegated("address"), _delegated("receipt")
+    open, close = _delegated("open"), _delegated("close")
+    last_offset, write = _delegated("last_offset"), _delegated("write")
+    prefetch, unverified = _delegated("prefetch"), _delegated("unverified", ())
+    write_timeout = _delegated("write_timeout", math.inf)
+
+    def __init__(self, sink: Sink) -> None:
+        self.sink = sink
+
+
+def adapt(sink: Sink) -> BaseSink:
+    """Return the sink itself if it has the interface of `BaseSink`, or else an adapter."""
+    # Do not use isinstance(). It would be false for a proxy that forwards every attribute to a
+    # built-in sink, and the adapter would then hide that sink's checks for lost records.
+    return cast(BaseSink, sink) if hasattr(sink, "_is_base_sink") else _Adapter(sink)
+
+
 class SinkOptions(NamedTuple):
     """The options that `open_sink()` passes to a sink along with its URL."""
 
@@ -232,8 +343,8 @@ def open_sink(
         ValueError: The URL or the timeout is invalid.
         ImportError: The sink's client library is not installed.
     """
-    if not timeout > 0:
-        raise ValueError(f"timeout must be greater than 0 seconds, not {timeout}")
+    if not 0 < timeout < math.inf:
+        raise ValueError(f"timeout must be finite and greater than 0 seconds, not {timeout}")
     options = SinkOptions(create, allow_weak, timeout)
     if on_warning is not None:
         options = options._replace(on_warning=on_warning)

@@ -366,9 +366,11 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
  * for the close, and the close would wait for the interrupted call to return. */
 MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
                                      const struct mpq_call *call, struct mpq_error *error);
-/* Makes all published items and the acks of this handle's consumer durable, under any policy. */
+/* Both make all published items durable under any policy. mpq_flush adds this handle's acks. */
 MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                  struct mpq_error *error);
+MPQ_CHECKED mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
+                                      struct mpq_error *error);
 /* Configures this thread's next blocking put. If `repeat` is true, the put is a retry and does not
  * increment the `full` statistic again, but it can still wait for space. If `yields` is true, it
  * leaves free space to a larger put that is waiting (see producer/starvation.c). */
@@ -744,8 +746,9 @@ MPQ_CHECKED mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq
  * handle fail too. Flushes keep working in that case, so that the consumer can finish the items of
  * the original queue. */
 MPQ_CHECKED mpq_status mpq_check_path(struct mpq_queue *queue, struct mpq_error *error);
-/* Returns the descriptor of the queue's directory, which the handle owns, or a negative value. */
-int mpq_directory_fd(struct mpq_queue *queue);
+/* Returns the descriptor of the queue's directory, which the handle owns. Reopens the directory if
+ * other code has closed the descriptor. If that fails, returns -1, which system calls reject. */
+int mpq_dir_fd(struct mpq_queue *queue);
 /* Calls mpq_check_path() if the handle has put items and has no consumer. */
 MPQ_CHECKED mpq_status mpq_check_producer_path(struct mpq_queue *queue, struct mpq_error *error);
 /* Returns MPQ_REMOVED if the control file was truncated, or MPQ_INTERNAL if it was overwritten.

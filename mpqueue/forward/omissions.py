@@ -1,0 +1,101 @@
+"""Read and update the list of lost and dead-lettered items that is stored in a sink.
+
+The list shows which items the sink lacks although it has later ones. See
+`mpqueue._model.ledger.Omissions`.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from typing import Any
+
+from mpqueue._core.forward_state import StateFile
+from mpqueue._core.queue import Queue
+from mpqueue._model.forward_file import NAME
+from mpqueue._model.ledger import MAX_OMISSIONS, Omissions, Position, offset_of
+from mpqueue._model.reconciliation import Range
+from mpqueue.exceptions import MpqueueError
+from mpqueue.forward import history
+from mpqueue.forward.sink import BaseSink
+
+
+class OmissionList:
+    """The forwarder's copy of a sink's list of lost and dead-lettered items."""
+
+    def __init__(self, queue: Queue[Any], sink: BaseSink, file: StateFile) -> None:
+        self._queue, self._sink, self._file = queue, sink, file
+        self.is_kept = False  # Whether the sink keeps such a list.
+        self.saved = Omissions()  # The list for the UUID and name with which the sink is open.
+        self.ranges: set[Range] = set()  # The listed items, under all UUIDs and names of the queue.
+        # `_failures` holds the last seen counters of lost, rejected, dead-lettered and corrupt
+        # items. Those items are assumed to have sequence numbers below `_failures_end`. If a batch
+        # skips higher numbers, they are harmless and are not added to the sink's list.
+        self._failures, self._failures_end = (0, 0, 0, 0), 0
+
+    def __contains__(self, position: Position) -> bool:
+        return any(after < position <= until for after, until in self.ranges)
+
+    def load(self, saved: Omissions | None, after: Position, until: Position) -> None:
+        """Remember `saved`, the list that was read from a newly opened sink.
+
+        `saved` is None if the sink keeps no list. (after, until] is the range of the records that
+        the sink has under the UUID and name with which it was opened.
+        """
+        self.is_kept, self.saved = saved is not None, saved or Omissions()
+        self.ranges.update(self.saved.between(after, until))
+
+    def restart(self) -> None:
+        """Forget which failures the sink was told about, because it may have been replaced."""
+        self._failures = 0, 0, 0, 0
+
+    def count_forgotten(self) -> int:
+        """Return an upper bound on the lost items that the queue's own count no longer includes.
+
+        Rolling the queue back to a snapshot also rolls back its count of lost items. The sink
+        stores a copy of that count, so the difference shows how many losses were forgotten.
+        """
+        ledger, forgotten = self._file.ledger, self.saved.lost - self._file.state.lost
+        if forgotten <= 0 or not (ranges := sorted(self.ranges)):
+            return 0
+        queued = (each for each in history.queued_until(self._queue, ranges[-1][1]) if each in self)
+        acked = ledger.write_off_ranges(ranges).lost - sum(map(ledger.was_sent, queued))
+        return min(forgotten, acked)
+
+    def note_skipped(self, ranges: list[Range], lookahead: int) -> None:
+        """Tell the sink which items the next batch skips, if they may be lost or dead-lettered.
+
+        `ranges` has the skipped positions. Most of them are harmless: recovery leaves sequence
+        numbers unused, and a delayed item is sent under a new number. Reporting those could cost an
+        extra request per batch. Skipped numbers are therefore reported only after an item has been
+        lost or rejected, and only for the next `lookahead` sequence numbers.
+        """
+        ledger, state, saved = self._file.ledger, self._file.state, self.saved.ranges
+        if ranges:
+            stats = self._queue.stats()
+            failures = state.lost, state.rejected, stats.dead_items, stats.loss_events
+            if failures != self._failures:
+                self._failures = failures
+                self._failures_end = min(stats.next_seq, offset_of(ledger.end)[1] + lookahead)
+            ranges = [each for each in ranges if offset_of(each[0])[1] < self._failures_end]
+        if ranges or (saved and saved[-1][1] > ledger.sink):
+            # If the list is too long, extended() merges the oldest ranges. For example, items 3 and
+            # 7 become 3 to 7, although the sink has 4 to 6. If a power cut then undid the acks of 4
+            # to 6, they would be sent twice, so make the acks durable first. Skip that step during
+            # a resend, because checkpoint() could reclaim the items that are still to be resent.
+            if len(saved) > MAX_OMISSIONS and ledger.sink >= ledger.confirmed:
+                with suppress(MpqueueError):
+                    self._queue.checkpoint()
+            self._save(self.saved.extended(ledger.sink, ranges, state.lost))
+
+    def note_lost_lines(self, position: Position) -> None:
+        """If logd has counted a new loss, list every record up to `position` as possibly missing.
+
+        Lines have no IDs, so logd can count lost lines without knowing which records they were.
+        """
+        if self._file.name != NAME and (lost := self._file.state.lost) > self.saved.lost:
+            self._save(Omissions(lost, [(0, position)]))
+
+    def _save(self, omissions: Omissions) -> None:
+        self.saved = omissions
+        self._sink._save_omissions(json.dumps(omissions))
