@@ -746,8 +746,7 @@ MPQ_CHECKED mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq
  * handle fail too. Flushes keep working in that case, so that the consumer can finish the items of
  * the original queue. */
 MPQ_CHECKED mpq_status mpq_check_path(struct mpq_queue *queue, struct mpq_error *error);
-/* Returns the descriptor of the queue's directory, which the handle owns. Reopens the directory if
- * other code has closed the descriptor. If that fails, returns -1, which system calls reject. */
+/* Returns the handle's directory descriptor, reopening it if other code closed it, or else -1. */
 int mpq_dir_fd(struct mpq_queue *queue);
 /* Calls mpq_check_path() if the handle has put items and has no consumer. */
 MPQ_CHECKED mpq_status mpq_check_producer_path(struct mpq_queue *queue, struct mpq_error *error);
