@@ -261,6 +261,7 @@ def test_get_skips_and_reports_a_corrupt_item(run: Run, path: str) -> None:
     run("get", path, code=1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("before", [1, 256, 260])
 def test_a_counted_get_reports_corruption_without_taking_items(
     run: Run, path: str, before: int
@@ -437,6 +438,7 @@ def test_get_waits_for_the_consumer_role(run: Run, path: str) -> None:
         assert later.returncode == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("line", "why"),
     [
@@ -475,6 +477,7 @@ def test_stats_does_not_count_itself_as_a_member(run: Run, path: str) -> None:
     assert [line.split()[-1] for line in lines if line.startswith("option capacity")] == ["none"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("args", [["--help"], ["--version"], ["put", "--help"]])
 def test_help_that_cannot_be_written_is_an_error(args: list[str]) -> None:
     with open("/dev/full", "wb") as full:

@@ -97,6 +97,7 @@ def test_a_pipe_moves_items_only_to_the_same_codec(
         assert (code, values(b), len(a)) == (0 if moved else 2, moved, 2 - len(moved))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("source", "target", "codec"),
     [("export", "import", "msgpack"), ("export", "import", None), ("get", "put", None)],

@@ -89,6 +89,7 @@ def test_bash_completes(tmp_path: Path) -> None:
         assert (set(done.stdout.split()), done.stderr) == (expected, ""), line
 
 
+@pytest.mark.extended
 def test_fish_completes(tmp_path: Path) -> None:
     (tmp_path / "spool.txt").touch()
     script = tmp_path / "mpqueue.fish"

@@ -227,6 +227,7 @@ def test_an_empty_key_variable_does_not_disable_encryption(run: Run, path: str) 
     assert not Path(path).exists()
 
 
+@pytest.mark.extended
 def test_dead_letters_outside_their_queue(run: Run, path: str, keys: str, tmp_path: Path) -> None:
     with mpqueue.Queue(path, codec=codecs.Aes(key_file=keys)) as q, q.consumer() as consumer:
         q.put(b"secret")
@@ -274,6 +275,7 @@ def key_path(tmp_path: Path) -> str:
     return str(file)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("inner", ["bytes", "bytes+zstd", "msgpack"])
 def test_logd_decodes_the_items_that_it_decrypts(
     run: Run, path: str, key_path: str, tmp_path: Path, inner: str

@@ -88,6 +88,7 @@ def test_a_signal_at_any_import_is_silent(path: str, subcommand: str) -> None:
             )
 
 
+@pytest.mark.extended
 def test_interrupts_that_are_ignored_stay_ignored(path: str) -> None:
     """A shell starts background jobs with SIGINT ignored so that Ctrl-C does not stop them."""
     code = _AT_IMPORT.replace(

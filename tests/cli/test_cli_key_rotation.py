@@ -27,6 +27,7 @@ def _put_with_new_key(path: Path) -> None:
         q.seal()
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("added", ADDED)
 @pytest.mark.parametrize(

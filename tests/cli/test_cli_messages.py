@@ -235,6 +235,7 @@ def test_error_for_an_oversized_line_suggests_remedies(
         assert arg in done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("policy", "code", "message"),
     [
@@ -290,6 +291,7 @@ def test_the_filesystem_of_a_relative_path_is_found(monkeypatch: pytest.MonkeyPa
     assert filesystem(Path(".")) == "proc"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["put", "import"])
 @pytest.mark.parametrize("invalid", [b"x\n", b'{"body": "x"}\n'])
 @pytest.mark.parametrize("valid", [0, 1])
@@ -301,6 +303,7 @@ def test_invalid_input_mentions_earlier_items_only_if_there_are_any(
     assert (done.returncode, b"before it were put" in done.stderr) == (2, bool(valid))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("words", [("stats", "spool"), ("work", "/spool", "builtins:print")])
 def test_a_deleted_working_directory_is_reported(tmp_path: Path, words: tuple[str, ...]) -> None:
     (release := tmp_path / "release").mkdir()
@@ -313,6 +316,7 @@ def test_a_lack_of_descriptors_is_not_attributed_to_stdout() -> None:
     assert "stdout" not in describe_error(OSError(errno.EMFILE, os.strerror(errno.EMFILE)))
 
 
+@pytest.mark.extended
 def test_no_file_is_read_with_the_default_encoding(open_queue: OpenQueue) -> None:
     strict = [sys.executable, "-Xwarn_default_encoding", "-Werror"]
     subprocess.run([*strict, "-m", "mpqueue", "verify", open_queue().path], check=True)

@@ -169,6 +169,7 @@ def test_set_with_an_unusual_value_exits_cleanly(name: str, tmp_path: Path) -> N
                 assert {k for k in before if view.options[k] != before[k]} <= {name, "interval"}
 
 
+@pytest.mark.extended
 def test_an_empty_path_is_refused_by_every_subcommand(tmp_path: Path) -> None:
     for subcommand in SUBCOMMANDS:
         if subcommand not in ("bench", "demo"):

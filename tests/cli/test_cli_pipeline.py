@@ -34,6 +34,7 @@ def socket_pair() -> tuple[int, int]:
     return reading.detach(), writing.detach()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("connect", "command", "options", "code"),
     [
@@ -73,6 +74,7 @@ def test_input_is_not_discarded_if_another_process_reads_the_pipe() -> None:
         assert other.read(4) == b"two\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("form", "command"),
     [
@@ -98,6 +100,7 @@ def test_a_mistaken_option_loses_nothing(tmp_path: Path, form: str, command: str
         assert (put.returncode, len(a), len(b)) == (2, 2, 0)
 
 
+@pytest.mark.extended
 def test_only_put_refuses_a_single_item_with_several_lines(tmp_path: Path) -> None:
     with mpqueue.Queue(tmp_path / "a") as a, mpqueue.Queue(tmp_path / "b") as b:
         a.put(b"one\ntwo")
@@ -242,6 +245,7 @@ def pipe_into(source: list[str], target: list[str]) -> int:
     return put.returncode
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "form"), [("put", "--lines"), ("import", "--frame=u32")])
 def test_headers_are_not_discarded(tmp_path: Path, name: str, form: str) -> None:
     with mpqueue.Queue(tmp_path / "a") as a, mpqueue.Queue(tmp_path / "b") as b:
@@ -252,6 +256,7 @@ def test_headers_are_not_discarded(tmp_path: Path, name: str, form: str) -> None
         assert [item.headers for item in b.consumer().drain(ack="on_read")] == [{}, {"tenant": "7"}]
 
 
+@pytest.mark.extended
 def test_decrypted_items_are_stored_as_plaintext_only_on_request(tmp_path: Path) -> None:
     pytest.importorskip("cryptography")
     (keys := tmp_path / "keys").touch(0o600)

@@ -79,6 +79,7 @@ def test_a_table_wraps_and_shows_item_content_literally(
     assert max(map(len, text.splitlines())) <= 80
 
 
+@pytest.mark.extended
 def test_redirected_output_does_not_load_rich(run_python: RunPython, tmp_path: Path) -> None:
     run_python(
         """

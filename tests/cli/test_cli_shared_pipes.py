@@ -55,6 +55,7 @@ def pipe_of_killed_writer(path: Path, body: bytes) -> tuple[int, int]:
     return reading, writing
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", OPTIONS)
 def test_concurrent_writers_keep_items_whole(tmp_path: Path, command: str) -> None:
     reading, writing = os.pipe()
@@ -73,6 +74,7 @@ def test_concurrent_writers_keep_items_whole(tmp_path: Path, command: str) -> No
     assert (first.returncode, second.returncode) == (0, 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", OPTIONS)
 def test_an_item_does_not_continue_a_truncated_one(tmp_path: Path, command: str) -> None:
     reading, writing = pipe_of_killed_writer(tmp_path / "a", b"a" * LARGE)
@@ -101,6 +103,7 @@ def test_short_lines_are_written_atomically(tmp_path: Path) -> None:
         assert set(map(len, pipe)) == {1001}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", OPTIONS)
 def test_writers_do_not_need_proc(tmp_path: Path, command: str) -> None:
     with start(command, tmp_path / "a", b"a" * LARGE, subprocess.PIPE, WITHOUT_PROC) as writer:
@@ -108,6 +111,7 @@ def test_writers_do_not_need_proc(tmp_path: Path, command: str) -> None:
     assert writer.returncode == 0
 
 
+@pytest.mark.extended
 def test_a_signal_after_a_complete_write_is_not_taken_for_a_truncation(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     assert start("get", tmp_path / "a", b"a" * 5000, writing, TERMINATED_AFTER_WRITE).wait()

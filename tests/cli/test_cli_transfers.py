@@ -82,6 +82,7 @@ def exec_into(*reader: str) -> None:
         forked.run(argv, stdout=put.stdin)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sealed", [False, True])
 def test_a_full_or_sealed_destination_costs_no_attempt(sealed: bool) -> None:
     fill(b"1")
@@ -129,6 +130,7 @@ def test_a_killed_reader_costs_no_attempt() -> None:
     assert bodies("a") == [b"1"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("reader", ["put b", "put b --jsonl", "import b"])
 def test_oversized_or_malformed_output_costs_an_attempt(reader: str) -> None:
     fill(b"x" * 2000)
@@ -143,6 +145,7 @@ def test_an_unterminated_last_line_is_stored(data: bytes, warns: bool) -> None:
     assert (b"may be truncated" in done.stderr, bodies("b")) == (warns, data.split())
 
 
+@pytest.mark.extended
 def test_an_empty_move_does_not_choose_the_codec() -> None:
     for values in [], [1]:
         fill(*values, codec="json")
@@ -164,6 +167,7 @@ def test_decrypted_output_is_stored_only_on_request(command: str) -> None:
     assert pipe(f"{command} --key-file key --allow-plaintext | put b") == 0
 
 
+@pytest.mark.extended
 def test_purged_items_can_be_imported_again() -> None:
     with mpqueue.Queue("a", key_window=8) as queue:
         queue.put(b"1")
@@ -217,6 +221,7 @@ def test_moving_an_item_does_not_use_up_an_attempt(writer: str, codec: str) -> N
         assert [consumer.take().attempts for _ in range(2)] == [2, 1]
 
 
+@pytest.mark.extended
 def test_moving_an_encrypted_item_does_not_use_up_an_attempt() -> None:
     pytest.importorskip("cryptography")
     Path("keys").write_text("1 " + "ab" * 32)

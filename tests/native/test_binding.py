@@ -48,4 +48,5 @@ def test_the_api_under_sanitizers(build: Path, tmp_path: Path) -> None:
         pytest.skip("an editable installation shadows the sanitized copy")
     # A sanitizer error kills the process, so pytest's fd-level capture would lose the report.
     options = ("-q", "-n0", "--capture=sys", "--assert=plain", "-p", "no:cacheprovider")
+    options += ("-m", "not exhaustive")
     run(*python, "-m", "pytest", *options, *(TESTS / suite for suite in SUITES))

@@ -329,6 +329,7 @@ def test_backup_is_consistent_while_held_items_change(
         assert delivered == [record.seq for record in records if not record.due_at]
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("way", ["dead-letter", "redrive"])
 @pytest.mark.parametrize("step", range(6))

@@ -43,6 +43,7 @@ def test_only_an_unchanged_item_keeps_its_id(spool: Path, tmp_path: Path, comman
     assert inbox.repeats == 3
 
 
+@pytest.mark.extended
 def test_a_new_id_does_not_reveal_an_encrypted_body(tmp_path: Path) -> None:
     pytest.importorskip("cryptography")
     line, ids = json.dumps({"id": "a" * 32 + ":1:1", "body": "secret"}).encode(), set()

@@ -388,6 +388,7 @@ def test_source_that_is_not_a_queue_is_rejected(run: Run, tmp_path: Path) -> Non
     assert os.listdir(tmp_path / "folder") == []
 
 
+@pytest.mark.extended
 def test_items_sharing_a_key_are_each_imported_once(run: Run, spool: Path, tmp_path: Path) -> None:
     given = [b"%d" % number for number in range(400)]
     with mpqueue.Queue(spool, key_window=64, durability="none") as queue:
@@ -546,6 +547,7 @@ def test_put_prints_the_seq_of_every_accepted_item(run: Run, spool: Path) -> Non
     assert done[:2] == (6, b"1\n2\n3\n")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("key", [None, b"a@b"])
 def test_an_item_can_return_to_a_queue(run: Run, tmp_path: Path, key: bytes | None) -> None:
     with mpqueue.Queue(tmp_path / "a", key_window=64, segment_size=1 << 16) as queue:
@@ -598,6 +600,7 @@ def test_encryption_is_not_dropped_by_accident(
     assert run("import", tmp_path / "plain", stdin=data)[0] == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("key_window", [None, 2, 100])
 def test_the_printed_remedy_loses_nothing_after_acks_in_the_source(
     run: Run, spool: Path, monkeypatch: pytest.MonkeyPatch, key_window: int | None
@@ -754,6 +757,7 @@ def test_put_stores_the_items_before_a_refused_one(
     assert [row[0] for row in drained(spool)] == [b"a", b"b", b"c"]
 
 
+@pytest.mark.extended
 @FORMATS
 def test_a_backup_and_its_source_export_the_same_items(
     run: Run, spool: Path, exported: list[bytes], tmp_path: Path, form: list[str]

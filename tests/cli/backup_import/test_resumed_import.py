@@ -11,6 +11,7 @@ import mpqueue
 from forked_cli import run_cli
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("key", [None, "order-17"])
 def test_a_dead_letter_is_imported_again_only_if_it_has_a_key(spool: Path, key: str | None) -> None:
     with mpqueue.Queue(spool, key_window=10) as source:

@@ -75,6 +75,7 @@ def test_default_is_five_attempts(rig: Rig) -> None:
     assert rig.dead_letters() == [(b"never", "exit status 3: no luck", 5)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("own", "attempts"), [(None, 2), (1, 1), (2, 2), (7, 2)])
 def test_lower_max_attempts_of_queue_and_command_line_applies(
     rig: Rig, own: int | None, attempts: int
@@ -130,6 +131,7 @@ def test_a_read_loop_receives_every_line(rig: Rig) -> None:
     assert rig.lines("ran") == ["<one>", "<>", "<two>", "<lines>", "<ended>", "<\u00fc\tx>"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("body", [b"\x08*", b"\0\0line", b"caf\xe9"])
 def test_a_body_that_is_not_text_needs_an_explicit_format(rig: Rig, body: bytes) -> None:
     rig.q.put_many([body, b"text"])
@@ -201,6 +203,7 @@ def test_item_in_backoff_does_not_block_other_items(rig: Rig) -> None:
     assert never.due_at is not None and never.due_at > never.enqueued_at + 3000
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit", ["queue", "command line"])
 def test_a_command_that_kills_exec_takes_no_other_item_with_it(rig: Rig, limit: str) -> None:
     options = ["--max-attempts", 1]
@@ -243,6 +246,7 @@ def test_the_largest_item_becomes_a_dead_letter_after_max_item_is_lowered(rig: R
     assert [(letter.body, letter.headers) for letter in rig.q.dead] == [(body, headers)]
 
 
+@pytest.mark.extended
 def test_timeout_kills_the_subprocesses_in_every_process_group(rig: Rig) -> None:
     rig.q.put_many([b"deaf", b"obeys"])
     command = """
@@ -299,6 +303,7 @@ def _assert_still_queued(rig: Rig, item_attempts: int = 0) -> None:
         assert item.attempts == item_attempts
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("args", "text"),
     [
@@ -353,6 +358,7 @@ def test_an_unrunnable_item_does_not_block_the_others(rig: Rig, status: int) -> 
     assert rig.dead_letters() == [(b"exit %d" % status, f"exit status {status}", 2)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("line", "option"), [("missing", "-j3"), ("-S missing -x", "--batch=2"), ("sh\r", "-j1")]
 )
@@ -367,6 +373,7 @@ def test_a_missing_interpreter_stops_the_run(rig: Rig, line: str, option: str) -
     _assert_still_queued(rig)
 
 
+@pytest.mark.extended
 def test_a_missing_program_stops_the_run_unless_a_header_may_name_it(rig: Rig) -> None:
     rig.q.put(b"x", headers={"program": "missing"})
     rig.run("--max-attempts=1", "--", "sh", "-c", "$MPQUEUE_H_PROGRAM", code=9)
@@ -392,6 +399,7 @@ def test_headers_too_large_for_the_environment_fail_only_their_item(rig: Rig) ->
     assert rig.lines("ran") == ["y"]
 
 
+@pytest.mark.extended
 def test_command_receives_only_the_descriptors_that_the_worker_inherited(rig: Rig) -> None:
     rig.q.put(b"x")
     reading, writing = os.pipe()
@@ -420,6 +428,7 @@ def test_corrupt_item_is_skipped_and_sets_the_exit_code(rig: Rig) -> None:
     assert "2 done" in stderr
 
 
+@pytest.mark.extended
 def test_full_dead_letter_queue_stops_the_worker_after_the_other_items(rig: Rig) -> None:
     """The item stays in the queue, and its command does not run again in the meantime."""
     rig.q.put(b"first")
@@ -448,6 +457,7 @@ def test_an_item_past_max_attempts_is_counted_only_if_it_was_moved(rig: Rig) -> 
     assert len(rig.q) == 1
 
 
+@pytest.mark.extended
 def test_decrypted_items_are_not_imported_into_a_plain_queue(tmp_path: Path) -> None:
     pytest.importorskip("cryptography.hazmat.primitives.ciphers.aead")
     keys = tmp_path / "keys"
@@ -492,6 +502,7 @@ def test_an_encrypted_queue(tmp_path: Path) -> None:
     mpqueue.destroy(path)
 
 
+@pytest.mark.extended
 def test_timeout_is_enforced_while_stderr_is_blocked(rig: Rig) -> None:
     rig.q.put(b"x")
     args = ["--timeout", "1s", "--max-attempts", 1, "--", "sh", "-c", "yes >&2"]
@@ -508,6 +519,7 @@ def test_timeout_is_enforced_while_stderr_is_blocked(rig: Rig) -> None:
     assert len(reason) < 450
 
 
+@pytest.mark.extended
 def test_blocked_stderr_does_not_cause_unbounded_buffering(rig: Rig) -> None:
     """The worker stops starting commands when its stderr buffer is full."""
     rig.q.put_many([b"x"] * 40)
@@ -536,6 +548,7 @@ def test_worker_message_starts_on_a_new_line(rig: Rig) -> None:
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["closed", "gone"])
 def test_closed_or_broken_stderr_is_tolerated(rig: Rig, how: str) -> None:
     rig.q.put_many([b"x"] * 3)
@@ -549,6 +562,7 @@ def test_closed_or_broken_stderr_is_tolerated(rig: Rig, how: str) -> None:
     assert len(rig.q) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["cat /dev/tty", "stty -echo </dev/tty"])
 def test_a_command_that_opens_the_terminal_fails(rig: Rig, command: str) -> None:
     rig.q.put(b"x")

@@ -143,6 +143,7 @@ def _refuse(pattern: str, runs: int) -> list[str]:
     return ["--batch", "20", "--max-attempts", "1", "--", "sh", "-c", script]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("pattern", "jobs"), [("7", 1), ("7|15", 4)])
 def test_items_with_status_75_do_not_block_their_batch(rig: Rig, pattern: str, jobs: int) -> None:
     _put(rig, 20)
@@ -151,12 +152,14 @@ def test_items_with_status_75_do_not_block_their_batch(rig: Rig, pattern: str, j
     assert "20 done, 0 failed attempts" in stderr
 
 
+@pytest.mark.extended
 def test_an_outage_does_not_multiply_the_commands(rig: Rig) -> None:
     _put(rig, 20)
     stderr = rig.run("--backoff", "5ms", *_refuse(".*", 60))
     assert stderr.count("retrying in") >= 25
 
 
+@pytest.mark.extended
 def test_a_split_after_status_75_keeps_strict_order(rig: Rig) -> None:
     _put(rig, 30)
     script = """
@@ -172,6 +175,7 @@ def test_a_split_after_status_75_keeps_strict_order(rig: Rig) -> None:
     assert "item 7: exit status 75; pausing for 1 s" in stderr
 
 
+@pytest.mark.extended
 def test_a_thread_limit_does_not_count_as_an_attempt(rig: Rig, run_python: RunPython) -> None:
     _put(rig, 2)
     script = """

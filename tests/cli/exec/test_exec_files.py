@@ -36,6 +36,7 @@ def _limit_file_size() -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 30, 1 << 30))
 
 
+@pytest.mark.extended
 def test_a_full_file_keeps_the_item_and_none_of_its_output(rig: Rig) -> None:
     rig.q.put_many([b"one", b"two"])
     with (rig.where / "out").open("a+b") as out:
@@ -47,6 +48,7 @@ def test_a_full_file_keeps_the_item_and_none_of_its_output(rig: Rig) -> None:
     assert (len(rig.q), rig.dead_letters()) == (1, [])
 
 
+@pytest.mark.extended
 def test_an_item_is_kept_if_its_background_output_cannot_be_written(rig: Rig) -> None:
     # The subshell writes only after the command has exited.
     rig.q.put(b"(while grep -qv ') Z' /proc/$$/stat; do :; done; echo late) &")
@@ -79,6 +81,7 @@ def test_an_unread_item_causes_one_warning(rig: Rig, command: list[str], warning
     assert (stderr.count("without reading"), len(rig.q)) == (warnings, 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "command",
     [

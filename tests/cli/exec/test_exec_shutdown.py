@@ -53,6 +53,7 @@ def test_first_signal_waits_for_running_commands_and_starts_no_more(
         assert (item.seq, item.attempts, len(rig.q)) == (3, 1, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", SHUTDOWN_SIGNALS)
 def test_second_signal_kills_commands_without_counting_attempts(
     rig: Rig, barrier: Barrier, number: signal.Signals
@@ -101,6 +102,7 @@ def test_idle_worker_exits_on_sigterm(rig: Rig) -> None:
     assert len(rig.q) == 0
 
 
+@pytest.mark.extended
 def test_signals_that_are_ignored_stay_ignored(rig: Rig, barrier: Barrier) -> None:
     """Ignored signals are inherited from nohup, or from a shell that starts a background job."""
     rig.q.put(b"x")
@@ -231,6 +233,7 @@ def test_items_dead_lettered_by_the_queue_are_reported(rig: Rig) -> None:
     assert b"1 dead letter" in done.stderr
 
 
+@pytest.mark.extended
 def test_a_signal_stops_the_dead_lettering_of_unusable_items(rig: Rig) -> None:
     rig.q.put_many([b"\x01"] * 1000)
     process = rig.start("--", "cat")

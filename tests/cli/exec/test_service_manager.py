@@ -75,6 +75,7 @@ def test_status_is_updated_without_a_watchdog(rig: Rig, manager: socket.socket) 
     assert process.wait() == 0
 
 
+@pytest.mark.extended
 def test_ready_is_sent_only_after_acquiring_the_consumer_role(
     rig: Rig, manager: socket.socket
 ) -> None:

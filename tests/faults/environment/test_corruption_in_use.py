@@ -24,6 +24,7 @@ def outcome(action):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", ["group", "sync"])
 @pytest.mark.parametrize("removed", ["control", "meta", "directory"])
 def test_durable_calls_detect_removed_files(tmp_path: Path, durability: str, removed: str) -> None:
@@ -50,6 +51,7 @@ send(outcome(lambda: q.put(b"x")), outcome(lambda: item.ack(durable=True)),
     assert reported == ["QueueRemoved QueueRemoved QueueRemoved ok"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(4))
 def test_every_call_terminates_when_the_control_file_is_overwritten(
     tmp_path: Path, seed: int

@@ -119,6 +119,7 @@ HANDLES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", HANDLES)
 def test_python_writer_continues_without_using_a_reused_descriptor(spool: Path, kind: str) -> None:
     if kind == "lmdb":
@@ -199,6 +200,7 @@ send(intact(files))
     assert run(PRELUDE + "import mpqueue.stores" + script, spool) == ["True", "True"]
 
 
+@pytest.mark.extended
 def test_rocksdb_refuses_calls_in_a_daemon_and_loses_nothing(spool: Path) -> None:
     pytest.importorskip("rocksdict")
     from mpqueue.stores import RocksdbStore, StoreQueue

@@ -160,6 +160,7 @@ q.close()
     )
 
 
+@pytest.mark.extended
 def test_slow_and_failing_items_do_not_block_a_queue_on_a_full_disk(disk: Path) -> None:
     """All items share one segment, so draining frees no block."""
     run(
@@ -198,6 +199,7 @@ for boot in range(2):
     )
 
 
+@pytest.mark.extended
 def test_creation_on_a_full_disk_is_atomic(disk: Path) -> None:
     """With any amount of free space, creation either succeeds or can be retried cleanly."""
     run(
@@ -325,6 +327,7 @@ for n in range(0, 60, 20):
     )
 
 
+@pytest.mark.extended
 def test_corruption_on_a_full_disk_is_skipped_without_quarantine(disk: Path) -> None:
     """The consumer counts the corrupt region that it could not save, and continues."""
     path = disk / "spool"
@@ -413,6 +416,7 @@ while True:
     assert not [name for name in os.listdir(path) if name.startswith("preparing")]
 
 
+@pytest.mark.extended
 def test_a_few_delayed_items_do_not_fill_the_disk(disk: Path) -> None:
     """The disk holds far fewer segments than max_segments allows."""
     with mpqueue.Queue(disk / "q", segment_size=1 << 20) as q, q.consumer() as c:
@@ -456,6 +460,7 @@ with mpqueue.Queue(args[0], segment_size=1 << 20, keep_segments=0) as q, q.consu
     )
 
 
+@pytest.mark.extended
 def test_full_and_the_statistics_consider_the_disk(disk: Path) -> None:
     with mpqueue.Queue(disk / "spool", segment_size=1 << 20, durability="none") as q:
         assert q.stats().free_bytes < SIZE
@@ -472,6 +477,7 @@ def test_full_and_the_statistics_consider_the_disk(disk: Path) -> None:
     mpqueue.destroy(disk / "spool")
 
 
+@pytest.mark.extended
 def test_doctor_reports_a_put_that_is_too_large_for_the_disk(disk: Path) -> None:
     (disk / "filler").write_bytes(bytes(SIZE // 2))
     with mpqueue.Queue(disk / "spool", segment_size=1 << 16) as q:
@@ -485,6 +491,7 @@ def test_doctor_reports_a_put_that_is_too_large_for_the_disk(disk: Path) -> None
     mpqueue.destroy(disk / "spool")
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("command", ["logd", "get"])
 def test_an_undecodable_item_stays_queued_without_blocking_others(
@@ -546,6 +553,7 @@ def test_retained_items_do_not_fill_the_disk(disk: Path) -> None:
     run(FILL + RETAINED + "pass_items(50); assert retained() >= 16, retained()", disk / "spool")
 
 
+@pytest.mark.extended
 def test_the_oldest_retained_items_are_deleted_first_after_a_rebuild(disk: Path) -> None:
     script = """
 pass_items(30)
@@ -561,6 +569,7 @@ assert retained() > 12
     run(FILL + RETAINED + script, disk / "spool")
 
 
+@pytest.mark.extended
 def test_retained_items_are_deleted_for_a_put_that_was_refused(disk: Path) -> None:
     script = """
 pass_items(20)
@@ -573,6 +582,7 @@ q.put(bytes(450000))
     run(FILL + RETAINED + script, disk / "spool")
 
 
+@pytest.mark.extended
 def test_retention_resumes_after_a_put_that_can_never_fit(disk: Path) -> None:
     script = """
 pass_items(12)
@@ -586,6 +596,7 @@ assert seqs[-20:] == list(range(13, 33)), seqs
     run(FILL + RETAINED + script, disk / "spool")
 
 
+@pytest.mark.extended
 def test_a_file_size_limit_does_not_delete_retained_items(disk: Path) -> None:
     script = """
 import contextlib, resource
@@ -599,6 +610,7 @@ assert (len(q), retained()) == (0, 12), retained()
     run(FILL + RETAINED + script, disk / "spool")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("when", ["during the run", "between runs"])
 def test_a_log_listener_saves_its_progress_on_a_full_disk(disk: Path, when: str) -> None:
     script = """

@@ -108,6 +108,7 @@ def _take_more(path: Path) -> tuple[list[bytes], int, mpqueue.Stats]:
         return got, sum(loss.lost_items for loss in reported), q.stats()
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("control", ["kept", "another boot", "missing"])
 @pytest.mark.parametrize("how", FAULTS)
@@ -165,6 +166,7 @@ def test_loss_of_unknown_size_is_counted_as_one_item(tmp_path: Path) -> None:
     assert _take_all(path)[1] == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("control", ["kept", "another boot", "missing"])
 @pytest.mark.parametrize("durability", ["none", "interval", "group", "sync"])
 def test_deleting_fully_acked_segments_is_not_a_loss(
@@ -214,6 +216,7 @@ def _corrupt(files: list[Path], how: str) -> None:
         middle.write_bytes(first.read_bytes())
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("durability", ["none", *exhaustive("interval", "group")])
 @pytest.mark.parametrize("how", ["cut", "cut inside", "overwritten", "swapped", "doubled"])
@@ -235,6 +238,7 @@ def test_corruption_without_a_reboot_counts_items_as_lost_not_torn(
     assert reported == (0 if repaired else lost)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", ["none", "interval", "group"])
 def test_repair_dry_run_includes_the_acks_of_a_killed_consumer(
     tmp_path: Path, durability: str
@@ -257,6 +261,7 @@ def test_repair_dry_run_includes_the_acks_of_a_killed_consumer(
     assert mpqueue.repair(path).items == 10
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("repaired", [False, True])
 @pytest.mark.parametrize("reboots", [1, 2])

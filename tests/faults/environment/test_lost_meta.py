@@ -152,6 +152,7 @@ def test_opening_a_queue_completes_an_interrupted_key_rotation(spool: Path) -> N
         assert consumer.take().value == b"second"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("deleted", ["meta control cursor", "control cursor", "control", "cursor"])
 def test_repair_says_if_it_cannot_count_the_lost_items(spool: Path, deleted: str) -> None:
     with mpqueue.Queue(spool, segment_size=1 << 16) as queue:

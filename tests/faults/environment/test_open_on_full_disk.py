@@ -92,6 +92,7 @@ def test_an_upgrade_ignores_a_control_file_from_an_earlier_boot(path: Path) -> N
     assert deliveries(path) == [(seq, 1) for seq in range(1, 101)]
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("key_window", [None, 100])
 @pytest.mark.parametrize("case", ["repair", "reboot", "header", "tail", "copied", "lost keys"])

@@ -173,6 +173,7 @@ HARMLESS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("path", "change"), [*(("q", change) for change in HARMLESS), ("/proc/self/cwd/q", "chdir")]
 )

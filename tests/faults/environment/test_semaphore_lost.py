@@ -148,6 +148,7 @@ SHMS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("shm", [*list(SHMS)[:1], *exhaustive(*list(SHMS)[1:])])
 def test_unusable_dev_shm_warns_once_and_loses_no_items(tmp_path: Path, shm: str) -> None:
     path = tmp_path / "spool"
@@ -185,6 +186,7 @@ for text in records:
     _check(bodies[3:], items=1000)
 
 
+@pytest.mark.extended
 def test_header_lock_is_exclusive_across_different_dev_shm_mounts(tmp_path: Path) -> None:
     """Half of the producers open a different semaphore that has the same name."""
     path = tmp_path / "spool"

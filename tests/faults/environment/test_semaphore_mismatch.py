@@ -88,6 +88,7 @@ def _assert_advice(text: str, path: Path | None) -> None:
     assert path is None or str(path) in text
 
 
+@pytest.mark.extended
 def test_only_the_process_with_a_different_dev_shm_warns(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     with contextlib.ExitStack() as stack:

@@ -99,6 +99,7 @@ def test_consumer_role_of_a_dead_parent_is_free(
     assert q.stats().members_alive == 2  # This process and the child that put an item.
 
 
+@pytest.mark.extended
 @pytest.mark.crash
 def test_standby_gets_the_role_of_a_dead_parent(
     open_queue: OpenQueue, families: list[Family]
@@ -148,6 +149,7 @@ def _stop_in_put(q: mpqueue.Queue, pid: int) -> None:
         os.kill(pid, signal.SIGCONT)
 
 
+@pytest.mark.extended
 @pytest.mark.crash
 @pytest.mark.parametrize("durability", ["none", "group"])
 def test_unfinished_put_of_a_dead_parent_becomes_a_gap(

@@ -152,6 +152,7 @@ def test_timeout_applies_to_writes_larger_than_the_socket_buffers(
         broker.resume()
 
 
+@pytest.mark.extended
 def test_lost_response_causes_no_duplicates(
     broker: Broker, open_queue: OpenQueue, forward: Forward
 ) -> None:
@@ -244,6 +245,7 @@ def test_rollback_between_batches_is_detected(
     assert bodies(broker, q) == [b"1", b"2", *more]
 
 
+@pytest.mark.extended
 def test_new_items_after_a_power_failure_are_not_skipped_as_duplicates(
     broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, spool: Path, tmp_path: Path
 ) -> None:
@@ -274,6 +276,7 @@ def test_new_items_after_a_power_failure_are_not_skipped_as_duplicates(
     assert bodies(broker, q) == [*numbers(0, 30), b"later"]
 
 
+@pytest.mark.extended
 def test_original_queue_is_refused_after_its_copy_was_forwarded(
     broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, spool: Path, tmp_path: Path
 ) -> None:
@@ -294,6 +297,7 @@ def test_original_queue_is_refused_after_its_copy_was_forwarded(
     assert bodies(broker, q) == [*numbers(0, 20), b"of the copy"]
 
 
+@pytest.mark.extended
 def test_restored_backup_is_a_separate_source(
     broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
@@ -310,6 +314,7 @@ def test_restored_backup_is_a_separate_source(
     assert bodies(broker, q) == [b"1", b"2", b"3"]
 
 
+@pytest.mark.extended
 def test_oversized_record_is_dead_lettered_without_blocking_others(
     broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
@@ -381,6 +386,7 @@ def test_rolled_back_queue_can_be_forwarded_under_a_new_name(
     assert sorted(record.body for record in broker.stored(q.uuid)) == [b"1", b"2", b"A", b"B"]
 
 
+@pytest.mark.extended
 def test_backup_forwarded_under_a_new_name_is_sent_in_full(
     broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:

@@ -155,6 +155,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", LOSSES)
 def test_skip_does_not_answer_a_second_question(case: str) -> None:
     world = play(LOSSES[case])

@@ -36,6 +36,7 @@ class Offsets(list[tuple[int, int]]):
         return len(batch)
 
 
+@pytest.mark.extended
 def test_an_offset_from_the_epoch_of_a_copy_requires_a_choice(tmp_path: Path) -> None:
     sink = Offsets()
 
@@ -67,6 +68,7 @@ def test_an_offset_from_the_epoch_of_a_copy_requires_a_choice(tmp_path: Path) ->
     forward("original", "second", 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", ["same epoch", "summary", "earlier loss"])
 def test_an_offset_that_the_ledger_does_not_list_requires_a_choice(case: str) -> None:
     with simulation({"retain": 3600}) as world:
@@ -132,6 +134,7 @@ def test_which_offsets_may_be_foreign(offset: tuple[int, int], expected: bool) -
     assert ledger.may_be_foreign(position_of(offset)) == expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("later", [0, 1], ids=["same epoch", "later epoch"])
 def test_a_reboot_does_not_clear_the_refusal_of_a_record_from_a_copy(later: int) -> None:
     with simulation({"retain": 3600}) as world:

@@ -22,6 +22,7 @@ __all__ = ["broker", "forward_once"]  # fixtures
 ITEMS = [b"a", b"b", b"c", b"d"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("corrupt", [0, 1, 2])
 def test_offsets_increase_after_a_segment_header_is_zeroed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, corrupt: int

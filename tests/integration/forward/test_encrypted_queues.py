@@ -67,6 +67,7 @@ def test_a_copied_dead_letter_queue_stops_the_forwarder(
         assert (len(copy), len(copy.dead)) == (1, 0)
 
 
+@pytest.mark.extended
 def test_a_command_cannot_put_decrypted_items_by_accident(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:

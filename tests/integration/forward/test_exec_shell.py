@@ -31,6 +31,7 @@ def q(open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     return queue
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "cause"),
     [
@@ -74,6 +75,7 @@ def test_an_unsafe_command_is_refused(
     assert (cause in text, "secret" in text, len(q)) == (True, False, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "command",
     [
@@ -111,6 +113,7 @@ def test_a_similar_safe_command_is_run(
     assert "item" in Path("out").read_text()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "cause"),
     [

@@ -619,6 +619,7 @@ def test_a_running_restored_queue_resends_what_the_original_sent(idle: bool) -> 
         assert [record.body for record in world.broker.stream] == world.accepted
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("backup", [False, True])
 def test_an_older_state_file_does_not_hide_a_loss_from_a_backup_or_a_run(backup: bool) -> None:
     with simulation({"retain": 3600}) as world:
@@ -679,6 +680,7 @@ def test_a_loss_stays_unreported_if_the_run_fails() -> None:
             assert world.lost == 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kept", ["none", "header", "journal"])
 @pytest.mark.parametrize("records", [0, 1000], ids=["queue only", "queue and broker"])
 def test_a_power_cut_that_truncates_the_ledger_loses_nothing(kept: str, records: int) -> None:

@@ -399,6 +399,7 @@ def test_metrics_include_forwarding_counters(open_queue: OpenQueue, spool: Path)
     assert found["forward_sink_lost"] == lost.lost == 19 - lost.resent > 0
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize(
     ("error", "code"), [(Terminated, 5), (forward.SinkRefused, 7)], ids=["SIGTERM", "sink error"]
@@ -534,6 +535,7 @@ class Paper:
     assert output == "paper://desk True\none two\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("package", "scheme", "extra"),
     [("redis", "redis", "redis"), ("psycopg", "postgresql", "postgres"), ("nats", "nats", "nats")],

@@ -116,6 +116,7 @@ def test_each_confirmed_record_is_stored_missing_or_counted_once(data: st.DataOb
         assert {each for each in UNIVERSE if ledger.was_sent(each)} == members(ledger.spans)
 
 
+@pytest.mark.extended
 @given(st.sets(st.sampled_from(UNIVERSE), min_size=1), st.integers(0, 5), st.integers(0, 39))
 def test_a_summary_never_undercounts_or_lets_an_item_be_skipped(
     sent: set[int], keep: int, index: int
@@ -165,6 +166,7 @@ def test_the_file_stays_small_across_short_runs(
     assert sum(span.records for span in file.ledger.spans) == 300
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fault", "message"),
     [

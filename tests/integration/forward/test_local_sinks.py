@@ -303,6 +303,7 @@ def test_sink_offset_is_taken_from_the_last_line(
     assert bodies == list("0123" if change == "checkpoint deleted" else "123")
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("size", [1, 200_000], ids=["fits in the pipe", "larger than the pipe"])
 @pytest.mark.parametrize("command", ["true", "read -r line"])
@@ -316,6 +317,7 @@ def test_a_command_that_leaves_input_unread_confirms_nothing(
     assert "2 sent" in forward_once("exec:cat /dev/stdin >/dev/null")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("choice", "resent"), [("resend", 2), ("skip", 0)])
 def test_a_file_that_was_emptied_without_a_copy_requires_a_choice(
     open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, choice: str, resent: int
@@ -331,6 +333,7 @@ def test_a_file_that_was_emptied_without_a_copy_requires_a_choice(
     assert "0 resent, 0 lost" in forward_once(url)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("how", ["copytruncate", "compressed", "renamed", "overwritten"])
 @pytest.mark.parametrize("first_line", ["foreign", "torn"])
@@ -428,6 +431,7 @@ def test_a_choice_applies_only_to_the_first_connection(
         running.run(once=True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["forward", "logd"])
 @pytest.mark.parametrize("state", ["kept", "lost"])
 def test_corruption_is_reported_by_the_next_run_if_a_run_fails(
@@ -458,6 +462,7 @@ def test_a_command_is_not_on_the_command_line_of_its_shell(
     assert "secret" not in text
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize(("command", "code"), [('cat "x', 7), ("false", 74)])
 def test_once_gives_up_on_a_command_that_never_works(
@@ -511,6 +516,7 @@ def skip_and_fail(feed: Feed, *_: object) -> None:
     raise OSError(errno.EIO, "failed")
 
 
+@pytest.mark.extended
 def test_a_rejected_dead_letter_stops_the_forwarder_with_a_remedy(
     open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:

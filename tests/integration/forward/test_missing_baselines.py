@@ -89,6 +89,7 @@ def test_purged_messages_of_an_unconfirmed_batch_are_resent_if_there_is_no_consu
     assert sorted(each.body for each in nats.stored(q.uuid)) == ITEMS
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("complete", [True, False])
 def test_output_files_are_checked_after_a_switch_to_another_sink_and_back(
     open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, complete: bool
@@ -188,6 +189,7 @@ def test_a_snapshot_of_the_queue_does_not_hide_a_later_loss_of_acked_items(
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("acked", "code"), [(1, 7), (len(ITEMS), 0)])
 def test_a_purge_of_a_new_stream_is_compared_with_its_first_consumer(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, acked: int, code: int
@@ -199,6 +201,7 @@ def test_a_purge_of_a_new_stream_is_compared_with_its_first_consumer(
     assert ("missed at least 9" in forward_once(nats.url, code=code)) == bool(code)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "config", [{"storage": "memory"}, {"retention": "workqueue"}], ids=["memory", "workqueue"]
 )
@@ -215,6 +218,7 @@ def test_allow_weak_does_not_hide_a_purge(
     assert "10 resent" in forward_once(nats.url, "--allow-weak", "--acked=resend")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("retention", ["limits", "workqueue"])
 def test_an_accepted_limit_may_discard_unread_messages(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, retention: str

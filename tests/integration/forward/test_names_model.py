@@ -123,6 +123,7 @@ def test_earlier_streams_are_checked_until_they_are_abandoned(case: str) -> None
     assert (world.lost, world.questions) == (0, questions)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", ["older name", "same name", "no journal", "torn journal"])
 def test_an_outdated_state_file_does_not_drop_a_former_name(case: str) -> None:
     with simulation({}, NamesWorld) as world:

@@ -47,6 +47,7 @@ def take_snapshot(nats: Nats) -> Callable[[], None]:
     return lambda: nats.call(restore)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("when", ["between runs", "before a check", "before a batch"])
 def test_other_queues_and_a_purge_do_not_hide_a_restore(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, when: str
@@ -83,6 +84,7 @@ def test_other_queues_and_a_purge_do_not_hide_a_restore(
     assert {b"1", b"2"} <= {each.body for each in nats.stored(q.uuid)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("keep", [0, 1])
 def test_a_purge_and_a_rollback_of_the_queue_do_not_hide_a_loss(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, keep: int
@@ -103,6 +105,7 @@ def test_a_purge_and_a_rollback_of_the_queue_do_not_hide_a_loss(
     assert sorted(bodies(nats, q)) == [b"1", b"2", b"3", b"4"]
 
 
+@pytest.mark.extended
 def test_an_unfinished_resend_and_a_rollback_of_the_queue_do_not_hide_a_loss(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
@@ -165,6 +168,7 @@ def test_a_restore_that_loses_nothing_needs_no_choice(
     assert bodies(nats, q) == [b"1"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("obstacle", ["permission", "limit"])
 def test_a_stream_is_refused_if_a_restore_would_go_unnoticed(
     open_queue: OpenQueue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch, obstacle: str
@@ -224,6 +228,7 @@ def test_a_check_does_not_use_up_the_warning_about_a_removal(
     assert "cannot verify" in forward_once(nats.url)
 
 
+@pytest.mark.extended
 def test_a_later_message_does_not_shorten_the_search_for_corruption() -> None:
     times = {1: "09:00", 2: "10:00", 4: "10:01", 6: "11:00"}
 

@@ -68,6 +68,7 @@ def connection_error(listener: socket.socket, handle: Callable[[socket.socket], 
     return str(caught.value)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("trusted", [True, False])
 def test_a_failed_login_names_its_cause(
     listener: socket.socket,

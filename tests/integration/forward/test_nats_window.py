@@ -111,6 +111,7 @@ def test_permanently_rejected_items_are_dead_lettered(nats: Nats, open_queue: Op
     assert [letter.body for letter in q.dead] == [b"wordy", b"wordy", bytes(5000)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("before", "refused"), [("nothing", b"1"), ("expired", b"1"), ("lost", b"1"), ("lost", b"2")]
 )

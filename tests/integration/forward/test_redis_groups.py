@@ -263,6 +263,7 @@ def test_groups_are_credited_with_their_own_ranges(server: Any, script: str, los
         assert Deployment(server, client).run(f"create A 0, process A 2, check, {script}") == lost
 
 
+@pytest.mark.extended
 def test_a_handover_between_two_checks_is_not_a_loss(server: Any) -> None:
     with server.client() as client:
         deployment = Deployment(server, client)
@@ -276,6 +277,7 @@ def test_a_handover_between_two_checks_is_not_a_loss(server: Any) -> None:
         assert "at least 2 items" in deployment.run_sink(None)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("extra", [{}, {"redis_starts": {KEY: {b"B".hex(): 10}}}])
 def test_notes_in_the_previous_formats_are_read(server: Any, extra: dict[str, Any]) -> None:
     with server.client() as client:
@@ -328,6 +330,7 @@ def test_a_start_that_was_saved_in_the_previous_format_is_kept(server: Any) -> N
         assert deployment.run("trim 10") == 5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("steps", ["", "check,", "check, destroy A, create B 0,"])
 def test_an_entry_that_is_pending_again_is_not_credited(server: Any, steps: str) -> None:
     with server.client() as client:
@@ -337,6 +340,7 @@ def test_an_entry_that_is_pending_again_is_not_credited(server: Any, steps: str)
         assert deployment.run(f"setid A 5, read A 5, {steps} trim 5") == 5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("steps", "lost"),
     [("", 2), ("check,", 2), ("destroy A, create B 0,", 0), ("create A 0,", 0)],
@@ -391,6 +395,7 @@ def test_a_skip_that_the_server_would_hide_is_unknown(
         assert deployment.unknown == unknown
 
 
+@pytest.mark.extended
 def test_a_deletion_that_a_group_has_passed_is_unknown(server: Any) -> None:
     with server.client() as client:
         deployment = Deployment(server, client)

@@ -97,6 +97,7 @@ TWELVE = ("put", ["now"] * 12, 20_000)
 REVERT = event("revert_disk", st.integers(0, 12), BATCHES, st.integers(0, 3), st.just(0) | RECORDS)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "examples",
     [3, pytest.param(size(20, full=100), marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])],
@@ -131,6 +132,7 @@ def test_only_the_omitted_items_are_sent_again(dead: int, records: int) -> None:
         assert (sorted(world.stored()), world.lost) == (world.accepted, 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("dead", "records"), [(3, 0), (0, 11)], ids=["dead letters", "loss"])
 def test_a_custom_sink_receives_the_unconfirmed_items_again(dead: int, records: int) -> None:
     with simulation(SMALL, SnapshotWorld) as world:
@@ -152,6 +154,7 @@ def test_a_custom_sink_receives_the_confirmed_items_that_it_later_lost() -> None
         assert (set(world.stored()), world.lost) == (set(world.accepted), 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("damage", ["end", "middle", "emptied twice"])
 def test_logd_writes_the_queued_items_that_the_log_later_lost(damage: str) -> None:
     with simulation({}, LogWorld) as world:
@@ -194,6 +197,7 @@ def test_a_forgotten_loss_of_acked_items_is_reported_once() -> None:
             assert world.lost == 12 - len(world.stored())
 
 
+@pytest.mark.extended
 def test_merged_omissions_lose_nothing() -> None:
     with simulation({}, SnapshotWorld) as world:
         world.put(["now", "bad"] * (MAX_OMISSIONS + 5) + ["now"], 10)
@@ -201,6 +205,7 @@ def test_merged_omissions_lose_nothing() -> None:
         world.verify()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("step", range(10, 19, 2))
 @pytest.mark.parametrize("has_progress", [False, True])
 def test_a_power_cut_after_a_rejection_causes_no_duplicates(step: int, has_progress: bool) -> None:

@@ -238,6 +238,7 @@ CASES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", CASES)
 def test_a_change_of_destination_does_not_hide_a_loss(case: str) -> None:
     assert play(CASES[case]).lost == 0

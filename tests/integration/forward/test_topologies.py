@@ -90,6 +90,7 @@ def refused(q: mpqueue.Queue, forward_once: ForwardOnce) -> Refused:
     return run
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("url", "code", "why"),
     [
@@ -172,6 +173,7 @@ def test_redis_client_does_not_reconnect_without_the_checks(redis: RedisRoles) -
             sink.write([Record((1, 1), b"item", {}, 1e9)])
 
 
+@pytest.mark.extended
 @given(
     st.sampled_from(["redis+sentinel", "redis+cluster", "nats", "postgresql"]),
     st.lists(st.sampled_from([*"@,:/?#[]%=&. 1", "nats://", "secret"]), max_size=6).map("".join),
@@ -457,6 +459,7 @@ def test_the_forwarder_leaves_a_primary_that_the_sentinels_have_replaced(
     assert [node.run("XLEN", key) for node in (deposed.old, deposed.new)] == [1, 3]
 
 
+@pytest.mark.extended
 def test_a_failover_during_a_check_is_detected_before_the_next_write(
     deposed: DeposedPrimary, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -277,6 +277,7 @@ def test_another_signal_interrupts_work_if_its_handler_raises(open_queue: Any, n
             assert len(q) == left
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("opener", ["mpqueue.Queue(sys.argv[1])", "StoreQueue(MemoryStore())"])
 def test_a_caught_cancellation_causes_a_retry_without_any_signal(
     run_python: RunPython, spool: Path, opener: str
@@ -328,6 +329,7 @@ def test_a_thread_can_drain_the_queue_after_sigterm_despite_an_unrelated_executo
         assert len(q) == 0
 
 
+@pytest.mark.extended
 def test_a_greenlet_that_catches_its_kill_does_not_ack(run_python: RunPython, spool: Path) -> None:
     script = """
         import sys, warnings, gevent, mpqueue

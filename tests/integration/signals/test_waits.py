@@ -326,6 +326,7 @@ q.close()
     assert (stats.claim_gaps, stats.fault, stats.poisoned) == (0, False, False)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("call", CALLS)
 def test_handler_may_close_the_handle_of_the_interrupted_call(
     open_queue: OpenQueue, victims: Callable[..., Victim], call: str

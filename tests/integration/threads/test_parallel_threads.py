@@ -89,6 +89,7 @@ def test_items_are_created_and_freed_in_parallel(open_queue: OpenQueue) -> None:
     assert len(queue) == THREADS
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("round_", range(10))
 def test_close_races_with_other_calls(open_queue: OpenQueue, round_: int) -> None:
     queue = open_queue(durability="none")
@@ -140,6 +141,7 @@ def test_a_codec_does_not_block_other_threads(open_queue: OpenQueue) -> None:
     assert len(queue) == 2
 
 
+@pytest.mark.extended
 def test_fork_and_exit_while_threads_use_the_queue(run_python: RunPython, spool: Path) -> None:
     """A thread that stops at a fork or at exit must not keep the extension locked."""
     script = """

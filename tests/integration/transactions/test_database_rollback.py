@@ -178,6 +178,7 @@ def test_an_uncommitted_counter_is_not_copied(sqlite: Backend, open_queue: OpenQ
             raise LookupError
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kept", [0, 2])
 def test_a_running_inbox_stops_until_the_loss_is_accepted(
     backend: Backend, open_queue: OpenQueue, kept: int, monkeypatch: pytest.MonkeyPatch

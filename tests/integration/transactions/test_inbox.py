@@ -155,6 +155,7 @@ def test_an_unfinished_statement_is_not_reported_as_a_commit(q: mpqueue.Queue) -
     connection.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", ["commit", "rollback", "ROLLBACK", "again"])
 def test_ending_the_transaction_inside_the_block_is_detected(
     backend: Backend, q: mpqueue.Queue, end: str
@@ -270,6 +271,7 @@ def test_inbox_rows_are_pruned_after_all_items_queued_at_the_time_are_acked(
     assert inbox.pruned == 3
 
 
+@pytest.mark.extended
 def test_a_row_is_kept_while_a_copy_of_its_item_is_queued(backend: Backend, spool: Path) -> None:
     connection, snapshot = backend.connect(), spool.with_name("snapshot")
     with mpqueue.Queue(spool, segment_size=1 << 20) as q, q.consumer() as c:
@@ -458,6 +460,7 @@ def test_pruning_is_automatic(
     assert sqlite.effects() == list(range(11))
 
 
+@pytest.mark.extended
 def test_inboxes_that_are_never_closed_remove_expired_rows(
     sqlite: Backend, q: mpqueue.Queue
 ) -> None:
@@ -513,6 +516,7 @@ def test_table_name_may_include_a_schema(postgres: Backend, q: mpqueue.Queue) ->
         assert postgres.count(f"{schema}.marks") == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["nack", "release", "dead_letter", "park", "requeue"])
 def test_rejecting_an_item_rolls_back(backend: Backend, q: mpqueue.Queue, how: str) -> None:
     connection = backend.connect()

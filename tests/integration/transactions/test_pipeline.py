@@ -191,6 +191,7 @@ def test_item_forwarded_twice_is_applied_once(pair: Pair, sqlite: Backend) -> No
     assert sqlite.effects() == [1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("batch", [1, 3])
 def test_an_inbox_reports_a_duplicate_with_a_different_body(
     pair: Pair, backend: Backend, batch: int, caplog: pytest.LogCaptureFixture

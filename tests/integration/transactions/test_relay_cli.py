@@ -63,6 +63,7 @@ def test_relay_runs_until_it_receives_a_signal(sqlite: Backend, q: mpqueue.Queue
         assert stderr == "mpqueue: 3 relayed, 0 skipped, 0 refused\n"
 
 
+@pytest.mark.extended
 def test_exit_codes(sqlite: Backend, q: mpqueue.Queue, tmp_path: Path) -> None:
     until = "--sqlite", sqlite.place, "--until-empty"
     code, _, stderr = _relay(q.path, "--sqlite", tmp_path / "absent")
@@ -83,6 +84,7 @@ def test_exit_codes(sqlite: Backend, q: mpqueue.Queue, tmp_path: Path) -> None:
     assert (code, "not a database" in stderr, "Traceback" in stderr) == (74, True, False)
 
 
+@pytest.mark.extended
 def test_unreachable_server_is_reported_without_a_traceback(
     postgres: Backend, q: mpqueue.Queue, tmp_path: Path
 ) -> None:
@@ -97,6 +99,7 @@ def test_a_refused_row_is_a_failure(sqlite: Backend, open_queue: OpenQueue) -> N
     assert "10 relayed, 0 skipped, 1 refused" in text
 
 
+@pytest.mark.extended
 def test_a_row_that_the_codec_cannot_decode_stays_in_the_table(
     backend: Backend, open_queue: OpenQueue
 ) -> None:

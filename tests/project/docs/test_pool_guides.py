@@ -62,6 +62,7 @@ def test_the_handler_retries_while_the_database_is_locked(pools: Project, tmp_pa
         assert "Retry: the database is locked" in pool.stderr.readline()
 
 
+@pytest.mark.extended
 def test_deploying_new_code(pools: Project, tmp_path: Path) -> None:
     pools.write("versions.py", "def old(n): print('old', n)\ndef new(n): print('new', n)\n")
     with (
@@ -78,6 +79,7 @@ def test_deploying_new_code(pools: Project, tmp_path: Path) -> None:
             assert new.stdout.readline() == "new 2\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "method",
     ["fork", *(pytest.param(m, marks=pytest.mark.exhaustive) for m in ("spawn", "forkserver"))],
@@ -93,6 +95,7 @@ def test_collecting_results_from_a_process_pool(method: str, tmp_path: Path) -> 
     assert project.run("python -W error squares.py").stdout == ""
 
 
+@pytest.mark.extended
 def test_the_process_pool_example_ends_if_a_worker_dies(tmp_path: Path) -> None:
     project = Project("process_pools.md", tmp_path)
     source = (tmp_path / "squares.py").read_text()

@@ -180,6 +180,7 @@ def test_format_1_is_upgraded_once(
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("written", [1, 2, 3, 4])
 @pytest.mark.parametrize("case", ["v1/retried", "v1/rolled"])
 def test_an_interrupted_upgrade_is_completed(

@@ -174,6 +174,7 @@ def test_cancelled_queue_close_still_closes_the_handle(
     asyncio.run(main())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", ["none", "interval", "group", "sync"])
 @pytest.mark.parametrize("body", [b"x", b"x" * 100_000])
 def test_puts_waiting_for_a_flush_succeed_when_the_queue_closes(

@@ -208,6 +208,7 @@ for number in range(int(sys.argv[3])):
 """
 
 
+@pytest.mark.extended
 def test_a_thousand_tasks_consume_items_from_other_processes(open_queue: OpenQueue) -> None:
     names, each = ("p", "q", "r"), 3000
     q = open_queue(durability="none")
@@ -258,6 +259,7 @@ for number in range(rounds):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", ["none", "group"])
 def test_no_wakeup_is_lost(open_queue: OpenQueue, durability: str, seed: int) -> None:
     """Each put races with rearming the notification fd. A lost wakeup hangs both processes."""
@@ -286,6 +288,7 @@ def test_no_wakeup_is_lost(open_queue: OpenQueue, durability: str, seed: int) ->
     assert producer.wait() == 0
 
 
+@pytest.mark.extended
 def test_repeated_waits_start_no_additional_threads(open_queue: OpenQueue) -> None:
     def threads() -> int:
         return len(os.listdir("/proc/self/task"))

@@ -30,6 +30,7 @@ def next_attempts(path: Path) -> list[int]:
         return [item.attempts for item in items]
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:.*dropped without ack:RuntimeWarning")
 @pytest.mark.parametrize("block", [True, False])
 @pytest.mark.parametrize(

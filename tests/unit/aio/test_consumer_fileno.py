@@ -232,6 +232,7 @@ def test_interpreter_exits_while_the_watcher_thread_runs(
     assert run_python(script, tmp_path / "spool", int(armed)) == "end\n"
 
 
+@pytest.mark.extended
 def test_cleanup_in_a_forked_child_does_not_signal_the_fd(
     run_python: RunPython, spool: Path
 ) -> None:

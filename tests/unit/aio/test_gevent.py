@@ -67,6 +67,7 @@ def test_greenlets_unblock_each_other(run_python: RunPython, tmp_path: Path, imp
     run_python(_script(body, imports), tmp_path / "q")
 
 
+@pytest.mark.extended
 @_cooperative
 def test_every_wait_ends_as_it_does_in_a_thread(run_python: RunPython, tmp_path: Path) -> None:
     body = """
@@ -115,6 +116,7 @@ def test_every_wait_ends_as_it_does_in_a_thread(run_python: RunPython, tmp_path:
     run_python(_script(body), tmp_path / "q")
 
 
+@pytest.mark.extended
 def test_a_wait_that_cannot_switch_warns_once(run_python: RunPython, tmp_path: Path) -> None:
     body = """
         gevent.sleep(0)
@@ -128,6 +130,7 @@ def test_a_wait_that_cannot_switch_warns_once(run_python: RunPython, tmp_path: P
     run_python(_script(body, "monkey.patch_all(thread=False); import mpqueue"), tmp_path / "q")
 
 
+@pytest.mark.extended
 @_cooperative
 def test_a_put_takes_the_space_of_a_larger_put_instead_of_timing_out(
     run_python: RunPython, tmp_path: Path

@@ -165,6 +165,7 @@ def run_pool(path: Path, handler: Any, initializer: Any, *values: bytes) -> int:
         return pool.run(until_empty=True).done
 
 
+@pytest.mark.extended
 def test_a_traced_wait_does_not_hide_a_failed_executor_call(tmp_path: Path) -> None:
     def trace_wait() -> None:
         def wait(futures: Any, **options: Any) -> Any:
@@ -189,6 +190,7 @@ def test_a_traced_wait_does_not_hide_a_failed_executor_call(tmp_path: Path) -> N
     assert run_pool(tmp_path, handler, trace_wait, b"job") == 0
 
 
+@pytest.mark.extended
 def test_a_wrapped_job_is_canceled_when_a_callback_exits(tmp_path: Path) -> None:
     async def handler(value: bytes) -> None:
         assert len(asyncio.all_tasks()) == 1

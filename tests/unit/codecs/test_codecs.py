@@ -98,6 +98,7 @@ def test_values_round_trip(name: str, examples: int) -> None:
     check()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("examples", [25, *exhaustive(100)])
 def test_arrays_round_trip_read_only_with_dtype_and_shape(examples: int) -> None:
     @settings(no_deadline, max_examples=examples)
@@ -224,6 +225,7 @@ DECODERS: dict[str, codecs.Codec[Any]] = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", DECODERS)
 @no_deadline
 @given(body=st.binary() | st.sampled_from(NPY) | st.builds(_npy, st.binary(), st.binary()))

@@ -412,6 +412,7 @@ def _flip_bit(path: Path, offset_in_body: int, rehash: bool) -> int:
     return record.seq
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("place", [0, 4, 8, 24, 36, -1])
 def test_flipped_bit_raises_corrupt_or_codec_error_if_the_checksum_matches(
     spool: Path, place: int

@@ -495,6 +495,7 @@ def test_raw_mode_bypasses_the_codec(open_queue: OpenQueue) -> None:
     assert [raw.get(), raw.get()] == [b"1", b"2"]
 
 
+@pytest.mark.extended
 def test_the_command_line_works_on_bytes(run_python: RunPython, spool: Path) -> None:
     run_python(
         """

@@ -34,6 +34,7 @@ def test_floor_passes_the_skipped_sequence_numbers(drained: Path) -> None:
             queue.put(b"new")
 
 
+@pytest.mark.extended
 def test_forwarder_reports_the_acked_items_that_the_sink_lacks(drained: Path) -> None:
     sink = drained.with_name("sink")
     command = "forward", drained, sink.as_uri(), "--once", "--create"
@@ -109,6 +110,7 @@ def test_a_dead_letter_per_boot_does_not_take_a_whole_segment(
             assert disk_bytes(spool / "dead") < queue.options.segment_size + (1 << 20)
 
 
+@pytest.mark.extended
 def test_retained_short_segments_count_by_their_size(
     spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

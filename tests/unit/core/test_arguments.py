@@ -72,6 +72,7 @@ def _argument_error(call: Callable[[], object]) -> BaseException | None:
     return raised
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", CALLS)
 def test_edge_values_are_accepted_or_rejected_cleanly(open_queue: OpenQueue, name: str) -> None:
     q = open_queue(durability="none")

@@ -43,6 +43,7 @@ def test_a_batch_does_not_read_nanoseconds_as_seconds(queue: Any) -> None:
     assert len(queue) == 0
 
 
+@pytest.mark.extended
 def test_a_float32_age_does_not_round_the_clock(
     queue: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -41,6 +41,7 @@ def drain(path: Path) -> None:
             item.ack()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", ["group", "none"])
 @pytest.mark.parametrize("count", [1, 25])
 def test_a_producer_prefetches_a_reused_segment(
@@ -53,6 +54,7 @@ def test_a_producer_prefetches_a_reused_segment(
         fill(path, 3_000_000, [body] * count)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("operation", [drain, mpqueue.repair])
 @pytest.mark.parametrize("body_size", [1000, 1_000_000])
 def test_readers_prefetch_items(tmp_path: Path, operation, body_size: int) -> None:

@@ -408,6 +408,7 @@ def test_a_block_may_yield_a_constant(q: Any) -> None:
     assert len(q) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["item", "batch", "store", "task_done", "get", "signal"])
 def test_an_exit_on_a_sentinel_is_reported(run_python: RunPython, spool: Path, how: str) -> None:
     script = """

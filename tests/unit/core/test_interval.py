@@ -79,6 +79,7 @@ def test_a_forked_child_starts_its_own_timer(spool: Path, run_python: RunPython)
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_a_multiprocessing_child_flushes_at_exit(
     spool: Path, run_python: RunPython, method: str

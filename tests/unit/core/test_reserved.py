@@ -168,6 +168,7 @@ def test_an_array_outlives_ack_reclaim_consumer_queue_and_files(
     assert (array == records).all()
 
 
+@pytest.mark.extended
 def test_interpreter_exit_with_live_arrays_is_clean(run_python: RunPython, spool: Path) -> None:
     """Views that survive until interpreter shutdown are safe, and unacked items stay queued."""
     script = """
@@ -446,6 +447,7 @@ def test_an_item_with_a_released_view_has_a_repr(q: mpqueue.Queue) -> None:
         assert f"seq={item.seq}" in repr(item)
 
 
+@pytest.mark.extended
 def test_a_concurrent_put_cannot_make_a_batch_exceed_max_bytes(
     run_python: RunPython, tmp_path: Path
 ) -> None:

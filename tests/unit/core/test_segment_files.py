@@ -35,6 +35,7 @@ def _put_and_consume(q: mpqueue.Queue, c: mpqueue.Consumer, segments: int) -> No
             c.checkpoint()
 
 
+@pytest.mark.extended
 def test_a_ring_in_steady_use_keeps_its_files_and_mappings(open_queue: OpenQueue) -> None:
     q = open_queue(segment_size=SEGMENT, max_segments=4, keep_segments=4)
     with q.consumer() as c:
@@ -67,6 +68,7 @@ def test_full_ring_reuses_a_freed_file_for_the_next_put(open_queue: OpenQueue) -
         assert len(list(Path(os.fsdecode(q.path)).glob("segment-*"))) <= 4
 
 
+@pytest.mark.extended
 def test_deleted_files_are_unmapped(open_queue: OpenQueue) -> None:
     q = open_queue(segment_size=SEGMENT, max_segments=64, keep_segments=0)
     with q.consumer() as c:
@@ -82,6 +84,7 @@ def test_deleted_files_are_unmapped(open_queue: OpenQueue) -> None:
         assert not [place for place, deleted in _mapped(q.path).items() if deleted]
 
 
+@pytest.mark.extended
 def test_a_freed_segment_costs_one_write_of_each_cursor_slot(open_queue: OpenQueue) -> None:
     q = open_queue(segment_size=1 << 20, durability="none")
     with q.consumer() as c:

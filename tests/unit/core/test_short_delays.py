@@ -22,6 +22,7 @@ def q(request: pytest.FixtureRequest, open_queue: OpenQueue) -> Iterator[Any]:
         yield queue
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", ["nack", "release", "extend_lease"])
 def test_returning_an_item_repeatedly_is_throttled(q: Any, method: str) -> None:
     q.put(b"job")
@@ -54,6 +55,7 @@ with mpqueue.Queue(sys.argv[1]) as queue:
 """
 
 
+@pytest.mark.extended
 def test_a_retry_without_a_delay_is_throttled(run_python: RunPython, spool: Path) -> None:
     run_python(RETRY, str(spool))
 

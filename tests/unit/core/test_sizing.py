@@ -24,6 +24,7 @@ def _fill(q: mpqueue.Queue, *sizes: int) -> mpqueue.Full:
     return full.value
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sizes", [(1000,), (17_000, 50_000), *exhaustive((25_000,), (50_000,))])
 def test_max_bytes_is_reached_before_max_segments(spool: Path, sizes: tuple[int, ...]) -> None:
     with mpqueue.Queue(spool, max_bytes=MIB, segment_size=64 * KIB, durability="none") as q:

@@ -168,6 +168,7 @@ def test_values_are_matched_by_identity(opener: Open) -> None:
             assert len(q) == left
 
 
+@pytest.mark.extended
 def test_get_pauses_so_that_a_busy_pool_acks(opener: Open, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_tasks, "PAUSE_SECONDS", 60)
     monkeypatch.setattr(_tasks, "PAUSE_MAX_SECONDS", 60)
@@ -655,6 +656,7 @@ def test_interrupted_work_is_redelivered_when_it_blocks_the_queue(opener: Open) 
         assert len(q) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", ["q.close()", "pass"])
 @pytest.mark.parametrize("queue", ["Queue(sys.argv[1])", "StoreQueue(MemoryStore())"])
 def test_an_unacked_sentinel_is_reported_once(open_queue: OpenQueue, queue: str, end: str) -> None:

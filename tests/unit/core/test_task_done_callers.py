@@ -372,6 +372,7 @@ def test_a_worker_thread_is_not_affected_by_a_later_failure_of_its_task(q: Any) 
     assert left(q) == (2, 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runner", ["anyio on asyncio", "anyio on trio", "trio"])
 def test_a_function_in_a_worker_thread_sees_the_awaiting_coroutine(q: Any, runner: str) -> None:
     to_thread = pytest.importorskip(f"{runner.split()[0]}.to_thread")
@@ -409,6 +410,7 @@ def test_an_executor_call_sees_a_coroutine_that_waits_indirectly(q: Any, wait: A
     assert left(q) == (0, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("guard", [asyncio.shield, wait_for, lambda c: wait_for(asyncio.shield(c))])
 @pytest.mark.parametrize("threaded", [False, True])
 def test_a_guarded_cleanup_sees_the_awaiting_coroutine(q: Any, guard: Any, threaded: bool) -> None:

@@ -51,6 +51,7 @@ def test_workers_that_all_wait_for_space_raise(
         assert isinstance(next(as_completed(puts, 30)).exception(), mpqueue.UnfinishedTasks)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", ["signal", "handled signal", "signal, then join", "return"])
 def test_jobs_that_fail_during_the_exit_after_ctrl_c_stay_queued(spool: Path, end: str) -> None:
     script = """

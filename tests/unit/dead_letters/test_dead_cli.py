@@ -106,6 +106,7 @@ def test_retry_and_drop(queue_path: Path) -> None:
         assert len(q.dead) == 0
 
 
+@pytest.mark.extended
 def test_destroy_requires_confirmation_if_dead_letters_exist(queue_path: Path) -> None:
     """Confirmation is required even when the queue itself is empty."""
 
@@ -157,6 +158,7 @@ def test_exit_codes_for_a_missing_queue_and_for_no_dead_letters(spool: Path) -> 
     assert not (spool / "dead").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "line", ["drop --keep 1 --older 1h", "drop --keep 9", "drop --older 1h", "retry --reason x"]
 )
@@ -169,6 +171,7 @@ def test_a_corrupt_dead_letter_is_reported_once(queue_path: Path, line: str) -> 
     assert (done.returncode, done.stderr.count(b"is corrupt")) == (exit_codes.CORRUPT, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("line", ["get", "get -n all", "get --follow", "logd --file {}.log"])
 @pytest.mark.parametrize("others", [0, 1])
 @pytest.mark.each_value
@@ -216,6 +219,7 @@ def test_a_queue_named_like_a_label_does_not_select_from_the_default_queue(
     assert len(run("list", queue_path).splitlines()) == 3
 
 
+@pytest.mark.extended
 def test_concurrent_retry_names_a_remedy_that_applies(queue_path: Path) -> None:
     script = (
         "import sys, mpqueue.cli, mpqueue._core.dead_letters as dead\n"

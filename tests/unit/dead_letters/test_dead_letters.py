@@ -330,6 +330,7 @@ def test_corrupt_dead_letter_does_not_block_the_others(
         )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["dead list spool", "dead retry spool --all", "backup spool b"])
 def test_commands_report_a_corrupt_dead_letter(tmp_path: Path, command: str) -> None:
     with mpqueue.Queue(tmp_path / "spool", segment_size=65536) as q:

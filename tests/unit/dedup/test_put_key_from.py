@@ -44,6 +44,7 @@ def test_key_from_a_line_prefix(keyed: Path) -> None:
     assert run("get", keyed, "-n", "all").stdout == "4:four\n5:five\n"
 
 
+@pytest.mark.extended
 def test_purged_items_can_be_put_again_but_acked_items_cannot(keyed: Path) -> None:
     assert run("put", keyed, "--key-from", ":", stdin="1:a\n2:b\n").stderr == ""
     assert run("get", keyed).stdout == "1:a\n"
@@ -53,6 +54,7 @@ def test_purged_items_can_be_put_again_but_acked_items_cannot(keyed: Path) -> No
     assert run("get", keyed, "-n", "all").stdout == "2:b\n3:c\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["put", "import"])
 def test_a_json_field_that_would_be_discarded_is_refused(keyed: Path, command: str) -> None:
     lines = '{"body": "one"}\n{"body": "two", "to": "ann"}\n'
@@ -132,6 +134,7 @@ def test_an_item_is_not_dropped_as_a_duplicate_of_itself(keyed: Path, options: s
         assert "duplicate of itself" in error
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("form", "field", "edit"),
     [("--lines", ":", True), ("--lines", ":", False), ("--jsonl", "key", True)],

@@ -232,6 +232,7 @@ def damage(q: Any, part: str, body: bytes, *, last: bool = True) -> None:
         file.write(b"????")
 
 
+@pytest.mark.extended
 @files_only
 @pytest.mark.parametrize("finder", ["consumer", "consumer before a reboot", "repair"])
 @pytest.mark.parametrize(

@@ -153,6 +153,7 @@ def test_due_items_count_as_ready(spool: Path, consumer: str) -> None:
             assert not handle.empty()
 
 
+@pytest.mark.extended
 def test_scattered_delayed_items_never_fill_a_nearly_empty_queue(small: mpqueue.Queue) -> None:
     expected = {}
     with small.consumer() as c:

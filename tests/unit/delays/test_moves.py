@@ -167,6 +167,7 @@ def test_maximum_size_headers_survive_requeue_retry_and_redrive(open_queue: Open
         assert (item.id, item.attempts, item.headers) == (first.id, 1, headers)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ahead", [2, 1500])
 def test_peek_many_does_not_change_the_delivery_order(open_queue: OpenQueue, ahead: int) -> None:
     q = open_queue(segment_size=1 << 16)

@@ -91,6 +91,7 @@ def test_nacking_an_item_forever_without_a_delay_does_not_spin(consume: Any) -> 
     assert time.monotonic() - started >= 0.05
 
 
+@pytest.mark.extended
 def test_postponed_items_share_one_turn_per_1000_other_items(consume: Any) -> None:
     consumer, deliveries = consume(3020), Counter[int]()
     while len(consumer.queue) > 10:
@@ -140,6 +141,7 @@ def test_a_rewind_loop_in_strict_order_does_not_spin(consume: Any) -> None:
     assert time.monotonic() - start >= 0.1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [1, 5, 100])
 @pytest.mark.parametrize("arrivals", [0, 1])
 @pytest.mark.parametrize("on_error", ["close", "nack and close", "nack"])
@@ -167,6 +169,7 @@ def test_a_periodic_consumer_finishes_all_but_the_bad_items(
     assert unfinished == bad
 
 
+@pytest.mark.extended
 def test_a_backlog_of_retries_still_fills_most_batches(consume: Any) -> None:
     consumer, batches = consume(1000), 0
     for _ in range(3):
@@ -198,6 +201,7 @@ def test_retries_with_and_without_a_delay_do_not_starve_each_other(
     assert item.seq == 2
 
 
+@pytest.mark.extended
 def test_reserve_array_separates_a_bad_item(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put_many([bytes([number]) for number in range(10)])

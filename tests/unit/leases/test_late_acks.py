@@ -144,6 +144,7 @@ def test_a_release_loop_is_logged(q: Any, caplog: pytest.LogCaptureFixture) -> N
     assert "item 1 was released 1000 times in a row" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_release_loop_lets_other_items_go_first(q: Any, size: int) -> None:
     q.put_many([b"job"] * (size - 1) + [b"other"] * size)

@@ -75,6 +75,7 @@ listener.stop()
     mpqueue.destroy("spool")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("call", ["basicConfig(force=True)", "config.dictConfig({'version': 1})"])
 def test_a_handler_can_stop_its_listener_while_logging_is_reconfigured(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_python: RunPython, call: str

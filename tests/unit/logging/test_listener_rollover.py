@@ -122,6 +122,7 @@ def _shift_and_fail(directory: Path) -> None:
     _write_partly("", str(directory / "log.1"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("hook", ["doRollover", "rotator", "timed", "base"])
 @pytest.mark.parametrize("folder", [".", "archive"])
 def test_a_rollover_that_cannot_be_undone_is_not_retried(

@@ -405,6 +405,7 @@ def test_delayed_and_redriven_items_are_written(spool: Path, tmp_path: Path) -> 
     assert sorted(_lines(file)) == ["dead letter", "delayed", "last", "plain"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("copy", [mpqueue.backup, shutil.copytree])
 def test_copies_of_a_queue_can_share_a_file(
     spool: Path, tmp_path: Path, copy: Callable[..., object]
@@ -504,6 +505,7 @@ def test_lost_lines_are_rewritten(spool: Path, tmp_path: Path, loss: str, change
     assert list(_lines(logs / "out")) == list("01234")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("change", ["another log", "another queue"])
 def test_lost_lines_that_are_not_in_the_ledger_are_counted(
     spool: Path, tmp_path: Path, change: str, capsys: pytest.CaptureFixture[str]

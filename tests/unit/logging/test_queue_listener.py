@@ -321,6 +321,7 @@ def test_a_killed_listener_loses_nothing(
     assert out.read_text().split() == ["0", "1", "2", "2", "3", "4"]
 
 
+@pytest.mark.extended
 def test_a_forked_child_has_no_listener(spool: Path, tmp_path: Path, run_python: RunPython) -> None:
     """stop() and exit in the child neither hang nor end the parent's listener."""
     out = tmp_path / "out"
@@ -357,6 +358,7 @@ def test_a_forked_child_has_no_listener(spool: Path, tmp_path: Path, run_python:
     assert out.read_text().split() == ["before", "child", "after"]
 
 
+@pytest.mark.extended
 def test_listener_does_not_block_other_greenlets(spool: Path, run_python: RunPython) -> None:
     """gevent turns the listener thread into a greenlet, so a blocking call would hang them all."""
     pytest.importorskip("gevent")
@@ -460,6 +462,7 @@ def test_a_record_that_a_disconnected_target_filters_out_is_acked(open_queue: Op
     assert (len(q), len(q.dead)) == (0, 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("status", "left"), [(204, 0), (400, 1), (401, 1), (308, 1), (503, 1)])
 def test_an_http_error_status_is_an_outage(open_queue: OpenQueue, status: int, left: int) -> None:
     q = open_queue()

@@ -40,6 +40,7 @@ def drain(spool: Path, boots: str) -> tuple[list[int], int]:
         return [loss.lost_items for loss in losses], q.stats().lost_items
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("then", ["consume", "reboot", "repair", "restore"])
 @pytest.mark.parametrize("boots", ["xx.", ".x.", ".xxx", "x.xx."])

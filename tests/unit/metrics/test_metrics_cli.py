@@ -104,6 +104,7 @@ def test_metrics_are_printed_to_stdout(open_queue: OpenQueue, spool: Path) -> No
     assert values(done.stdout, "mpqueue_depth", parse_openmetrics) == {str(spool): 7}
 
 
+@pytest.mark.extended
 def test_stdout_is_utf8_in_any_locale(open_queue: OpenQueue, spool: Path) -> None:
     open_queue().close()
     path = spool.rename(spool.with_name("spo\u00f6l"))
@@ -154,6 +155,7 @@ def test_textfile_is_replaced_atomically(open_queue: OpenQueue, spool: Path) -> 
     assert set(os.listdir(spool.parent)) - before == {"mpqueue.prom"}
 
 
+@pytest.mark.extended
 def test_a_reader_never_sees_half_a_file(open_queue: OpenQueue, spool: Path) -> None:
     open_queue()
     target = spool.parent / "mpqueue.prom"
@@ -180,6 +182,7 @@ def test_a_reader_never_sees_half_a_file(open_queue: OpenQueue, spool: Path) -> 
         assert reads.result() > 0
 
 
+@pytest.mark.extended
 def test_failed_write_preserves_the_textfile(open_queue: OpenQueue, spool: Path) -> None:
     open_queue()
     target = spool.parent / "mpqueue.prom"
@@ -230,6 +233,7 @@ def test_server_logs_each_outage_once(spool: Path, listen: Listen) -> None:
     assert first == second
 
 
+@pytest.mark.extended
 def test_server_survives_malformed_requests(
     open_queue: OpenQueue, spool: Path, listen: Listen
 ) -> None:
@@ -283,6 +287,7 @@ def test_a_port_that_is_taken_is_an_error(spool: Path) -> None:
     run(spool, "--listen", "no.such.host.invalid:0", code=74)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signal_stops_the_server_quietly(
     open_queue: OpenQueue, spool: Path, listen: Listen, number: int
@@ -301,6 +306,7 @@ def test_listen_names_the_missing_extra(
     assert "mpqueue[prometheus]" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 def test_queue_is_created_and_destroyed_while_serving(spool: Path, listen: Listen) -> None:
     """An error is logged once instead of on every scrape."""
     server = listen(spool, "--listen", "0")

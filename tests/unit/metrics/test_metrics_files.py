@@ -113,6 +113,7 @@ SCENARIOS = {  # The values of each metric at one-minute intervals, and the aler
 }
 
 
+@pytest.mark.extended
 def test_the_rules_raise_exactly_the_expected_alerts(tmp_path: Path) -> None:
     promtool = shutil.which("promtool")
     if promtool is None:

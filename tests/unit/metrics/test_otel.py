@@ -303,6 +303,7 @@ def test_custom_queue_name(q: mpqueue.Queue, recorded: Recorder) -> None:
     assert (span.attributes or {})["messaging.destination.name"] == "orders"
 
 
+@pytest.mark.extended
 def test_wrapper_works_without_an_sdk(spool: Path, run_python: RunPython) -> None:
     run_python(
         """

@@ -162,6 +162,7 @@ def test_killed_members_are_shown_as_dead(open_queue: OpenQueue, spool: Path) ->
     assert " dead " in line
 
 
+@pytest.mark.extended
 def test_errors_are_reported_per_queue(
     open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

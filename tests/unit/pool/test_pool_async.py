@@ -69,6 +69,7 @@ def test_nested_generators_are_closed_without_a_garbage_collection(rig: Rig) -> 
     assert run(rig, handle).done == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ending", [mpqueue.Retry(delay=0), KeyError(), SystemExit()], ids=repr)
 def test_a_client_outlives_the_failed_job_that_created_it(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, ending: BaseException
@@ -89,6 +90,7 @@ def test_a_client_outlives_the_failed_job_that_created_it(
     assert run(rig, handle).done == 1 + isinstance(ending, mpqueue.Retry)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["task", "gather", "canceled", "gathered thread"])
 def test_the_work_of_a_failed_job_ends_before_its_retry(rig: Rig, kind: str) -> None:
     async def fail() -> None:
@@ -123,6 +125,7 @@ def test_the_work_of_a_failed_job_ends_before_its_retry(rig: Rig, kind: str) -> 
     assert rig.run(handle, processes=1, start_method="fork") == mpqueue.Summary(done=1, failed=1)
 
 
+@pytest.mark.extended
 def test_failed_jobs_wait_only_once_for_a_task_that_never_ends(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,6 +176,7 @@ def test_a_failed_job_does_not_break_a_shared_client(
     assert run(rig, handle).done == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("event", ["nothing", "stop", "exit"])
 def test_background_tasks_run_while_the_worker_is_idle(rig: Rig, event: str) -> None:
     async def later(steps: int, function: Any) -> None:
@@ -208,6 +212,7 @@ def test_the_tasks_of_a_failed_job_run_while_the_worker_is_idle(
     assert pool.run().dead_lettered == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("state", ["unstarted", "waiting", "nested"])
 def test_a_canceled_task_may_hold_an_unstarted_coroutine(rig: Rig, state: str) -> None:
     async def limited(coroutine: Any) -> None:
@@ -237,6 +242,7 @@ def test_a_canceled_task_may_hold_an_unstarted_coroutine(rig: Rig, state: str) -
     assert "never awaited" in rig.dead()[1].last_failure
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("removed_in", ["async job", "sync job", "initializer"])
 def test_a_worker_disregards_a_signal_after_its_handler_is_removed(

@@ -47,6 +47,7 @@ def test_only_the_failing_jobs_are_charged(rig: Rig, start_method: Any, seed: in
     assert (len(rig.q), summary.exit_code) == (0, 9)
 
 
+@pytest.mark.extended
 def test_retry_and_reject_work_inside_an_exception_group(rig: Rig) -> None:
     rig.put("retry in group", "reject in group", "mixed group")
     rig.run(max_attempts=2)
@@ -84,6 +85,7 @@ def test_the_limits_of_the_queue_apply(rig: Rig) -> None:
     assert (rig.attempts(), rig.dead()[0].attempts) == ({0: [1, 2, 3]}, 3)
 
 
+@pytest.mark.extended
 def test_retries_use_the_jitter_of_the_queue(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     rig.q.set_options(max_attempts=2, backoff=(0.1,), backoff_jitter=1)
     rig.put(*["fail"] * 20)
@@ -144,12 +146,14 @@ def test_a_worker_that_never_started_its_job_does_not_charge_it(rig: Rig) -> Non
     assert (process.wait(), rig.attempts()) == (0, {0: [1, 1]})
 
 
+@pytest.mark.extended
 def test_a_worker_that_is_killed_while_starting_is_replaced(rig: Rig) -> None:
     rig.put("ok")
     initializer, marker = pool_jobs.killed_once_initializer, rig.directory / "killed"
     assert rig.run(processes=1, initializer=initializer, initargs=[marker]).done == 1
 
 
+@pytest.mark.extended
 def test_workers_that_do_not_quit_are_killed(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mpqueue._pool.scheduler.QUIT_SECONDS", 0.01)
     rig.put("thread", "thread")
@@ -209,12 +213,14 @@ def test_encrypted_items_reach_spawned_workers(rig: Rig, tmp_path: Path) -> None
         assert (process.wait(), rig.attempts()) == (0, {0: [1]})
 
 
+@pytest.mark.extended
 def test_a_returned_generator_is_a_failure(rig: Rig) -> None:
     rig.put("ok")
     rig.run(lambda value: pool_jobs.generator(value), max_attempts=1, start_method="fork")
     assert "never run" in rig.dead()[0].reason
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -258,6 +264,7 @@ def test_an_anonymous_file_falls_back_to_dev_shm(
         assert not os.get_inheritable(descriptor)
 
 
+@pytest.mark.extended
 def test_the_pool_works_without_memfd_create(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("os.memfd_create", raising=False)
     rig.put("ok")
@@ -265,6 +272,7 @@ def test_the_pool_works_without_memfd_create(rig: Rig, monkeypatch: pytest.Monke
     assert rig.attempts() == {0: [1]}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["thread", "async"])
 def test_a_put_warns_if_its_job_might_continue(rig: Rig, how: str) -> None:
     rig.q.set_options(capacity=1)
@@ -280,6 +288,7 @@ def test_one_put_raises_if_every_job_waits_for_space(rig: Rig) -> None:
     assert "every running job of its worker pool is waiting" in letter.last_failure
 
 
+@pytest.mark.extended
 def test_a_put_waits_for_a_slow_job(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     check, checks = Scheduler.must_refuse_put, []
 
@@ -296,6 +305,7 @@ def test_a_put_waits_for_a_slow_job(rig: Rig, monkeypatch: pytest.MonkeyPatch) -
     assert rig.run(max_attempts=1) == mpqueue.Summary(done=3)
 
 
+@pytest.mark.extended
 def test_retries_of_dead_lettering_do_not_starve_the_supervisor(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -319,6 +329,7 @@ def test_retries_of_dead_lettering_do_not_starve_the_supervisor(
     assert max(failures) <= 2
 
 
+@pytest.mark.extended
 def test_retries_of_dead_lettering_are_limited_in_rate(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -341,6 +352,7 @@ def test_retries_of_dead_lettering_are_limited_in_rate(
         assert consumer.next_delay() > 60
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("crash", [False, True])
 def test_the_supervisor_reaps_the_orphans_that_it_inherits(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, crash: bool
@@ -384,6 +396,7 @@ class ResponseError(Exception):
         return None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [FrozenError, ResponseError])
 def test_an_unusual_exception_does_not_kill_the_worker(rig: Rig, kind: type[Exception]) -> None:
     def handle(value: object) -> None:

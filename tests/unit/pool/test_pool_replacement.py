@@ -48,6 +48,7 @@ def make_pool(
     return mpqueue.WorkerPool(rig.q, initializer=initialize, start_method="fork", **options)
 
 
+@pytest.mark.extended
 def test_a_pool_retries_with_a_backoff(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     def handle(is_last: bool) -> None:
         assert mpqueue.current_job().attempts == 1
@@ -157,6 +158,7 @@ def test_one_failure_among_the_first_workers_stops_the_pool(rig: Rig) -> None:
         make_pool(rig, {1}, processes=2).run()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("serial", [0, pytest.param(1, marks=pytest.mark.extended)])
 def test_a_slow_start_is_reported_but_not_interrupted(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, serial: int

@@ -116,6 +116,7 @@ def test_a_crash_in_a_batch_does_not_condemn_a_job_on_its_last_attempt(
         assert consumer.take().body == b"healthy"
 
 
+@pytest.mark.extended
 def test_a_job_that_reads_the_terminal_is_not_stopped(rig: Rig) -> None:
     rig.put("read")
     primary, terminal = pty.openpty()
@@ -162,6 +163,7 @@ def test_a_signal_ends_the_program_after_the_shutdown(rig: Rig, number: int, cod
     assert (process.wait(), len(rig.q)) == (code, 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("immediate", [False, True])
 def test_another_thread_can_stop_the_pool(rig: Rig, immediate: bool) -> None:
     rig.put("block", "ok")
@@ -176,6 +178,7 @@ def test_another_thread_can_stop_the_pool(rig: Rig, immediate: bool) -> None:
     assert rig.charged() == ({0: 0, 1: 0} if immediate else {1: 0})
 
 
+@pytest.mark.extended
 def test_an_immediate_stop_lets_idle_workers_exit(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,6 +224,7 @@ def test_a_crash_keeps_the_output_of_earlier_jobs(rig: Rig) -> None:
     assert process.stdout.read() == "output\n"
 
 
+@pytest.mark.extended
 def test_a_failed_initializer_is_a_usage_error(rig: Rig) -> None:
     process = rig.start("--initializer", "pool_jobs:broken_initializer")
     text = process.stderr.read()
@@ -229,6 +233,7 @@ def test_a_failed_initializer_is_a_usage_error(rig: Rig) -> None:
     assert process.wait() == 2
 
 
+@pytest.mark.extended
 def test_progress_is_shown_on_a_terminal(rig: Rig) -> None:
     rig.put("block", "reject")
     primary, terminal = pty.openpty()
@@ -274,6 +279,7 @@ def test_workers_finish_their_output(rig: Rig, method: str) -> None:
     assert sorted(path.read_text().split()) == ["0", "1", "2", "atexit", "supervisor"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("thread", ["executor", "daemon"])
 def test_workers_exit_cleanly_if_another_thread_runs_the_pool(
     run_python: RunPython, tmp_path: Path, thread: str
@@ -374,6 +380,7 @@ def test_ctrl_c_does_not_leave_a_closed_wakeup_descriptor(
     assert (set_wakeup_fd(-1), shutdown.signal) == (-1, signal.SIGINT)
 
 
+@pytest.mark.extended
 def test_a_job_can_terminate_a_child_that_it_has_just_forked(
     tmp_path: Path, run_python: RunPython
 ) -> None:
@@ -430,6 +437,7 @@ def test_a_forked_child_of_the_supervisor_has_the_handlers_of_the_application(
     assert run_python(script, tmp_path / "spool", moment) == f"{signal.SIGTERM:d} set()\n"
 
 
+@pytest.mark.extended
 def test_a_forked_worker_disregards_sigterm_while_it_starts(
     tmp_path: Path, run_python: RunPython
 ) -> None:

@@ -17,6 +17,7 @@ from pool_rig import rig as rig
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("group", [None, 0])
 def test_a_crash_does_not_destroy_the_work_of_an_acked_job(
     rig: Rig, tmp_path: Path, group: int | None

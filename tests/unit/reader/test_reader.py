@@ -578,6 +578,7 @@ def test_a_huge_range_of_missing_items_is_counted_without_iterating(image: Image
     assert verify(image.write()).counts.lost == (1 << 45) - 1
 
 
+@pytest.mark.extended
 def test_random_bytes_never_break_the_reader(image: Image, seed: int) -> None:
     """With arbitrary file contents, the reader raises only FormatError or NotAQueue."""
     segment = image.segment()

@@ -258,6 +258,7 @@ def test_one_flipped_bit_in_a_mark_keeps_the_item_held(
         flip(segment, held[0].offset + bit // 8, bit % 8)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("chunk", [1 << 17, 1 << 20])
 def test_delayed_items_are_counted_across_chunks(
     tmp_path: Path, seed: int, chunk: int, monkeypatch: pytest.MonkeyPatch

@@ -99,6 +99,7 @@ def test_a_slow_caller_does_not_chase_the_end_of_a_busy_queue(spool: Path) -> No
     assert seqs == sorted(set(seqs))
 
 
+@pytest.mark.extended
 def test_items_that_move_faster_than_the_scan_are_reported(
     spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

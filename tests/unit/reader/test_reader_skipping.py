@@ -53,6 +53,7 @@ def test_skipping_changes_no_result(tmp_path: Path, seed: int, rebooted: bool) -
         assert 0 < unchecked < len(seqs)
 
 
+@pytest.mark.extended
 def test_doctor_and_peek_skip_most_of_a_backlog(
     tmp_path: Path, rebooted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -78,6 +79,7 @@ def test_doctor_and_peek_skip_most_of_a_backlog(
     assert "the file is missing" in lost.text
 
 
+@pytest.mark.extended
 def test_peek_skips_held_items_and_still_counts_lost_ones(
     tmp_path: Path, rebooted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

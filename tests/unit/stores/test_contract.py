@@ -604,6 +604,7 @@ def test_settled_item_allows_only_a_repeat_of_its_own_ack(open_one: Open) -> Non
     assert len(q) == len(q.dead) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("failure", ["nack", "lease"])
 def test_repeated_failures_take_turns_after_the_waiting_items(open_one: Open, failure: str) -> None:
     q = open_one(backoff=(0, 1e-6), lease_timeout=60)
@@ -628,6 +629,7 @@ def test_repeated_failures_take_turns_after_the_waiting_items(open_one: Open, fa
         assert [item.seq for item in c.drain(ack="on_read")] == [2, 1]
 
 
+@pytest.mark.extended
 def test_a_repeated_failure_waits_for_at_most_1000_items(open_one: Open) -> None:
     q = open_one(backoff=(0, 1e-6))
     put(q, 1100)

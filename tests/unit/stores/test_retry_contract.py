@@ -12,6 +12,7 @@ from test_contract import Open, crash_with, put
 from test_contract import open_one as open_one
 
 
+@pytest.mark.extended
 def test_drain_includes_items_that_need_no_backoff_after_repeated_crashes(open_one: Open) -> None:
     put(open_one(backoff=(0, 0, 0, 60)), 2)
     for _ in range(3):
@@ -88,6 +89,7 @@ def test_drain_waits_for_an_unfinished_put_and_warns_once(
         assert caplog.text.count("drain() is waiting") == 1
 
 
+@pytest.mark.extended
 def test_the_delay_of_a_released_suspect_survives_a_close(open_one: Open) -> None:
     put(open_one(max_attempts=1), 2)
     crash_with(open_one(max_attempts=1), 2)
@@ -121,6 +123,7 @@ def test_a_redriven_item_does_not_release_the_key_of_a_new_item(
         assert q.put(b"corrected", key="k") > seq
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 def test_an_item_that_peek_many_omits_is_not_discarded(open_one: Open) -> None:
     put(open_one(max_attempts=1), 2)
@@ -165,6 +168,7 @@ def test_items_that_are_always_postponed_do_not_starve_newer_items(open_one: Ope
     assert order == [1, 1, 2, 2, 3, 1, 2]
 
 
+@pytest.mark.extended
 def test_a_postponed_item_does_not_starve_short_lived_consumers(open_one: Open) -> None:
     put(open_one(), 2)
     with open_one().consumer() as consumer:

@@ -188,6 +188,7 @@ def test_delayed_items_count_as_ready_only_when_due(clock: Clock, reader: str) -
         assert [item.seq for item in consumer.drain(ack="on_read")] == [1, 2, 3, 4]
 
 
+@pytest.mark.extended
 def test_items_that_become_due_during_a_scan_stay_in_order() -> None:
     with StoreQueue(MemoryStore()) as queue, queue.consumer() as consumer:
         for step in range(100):

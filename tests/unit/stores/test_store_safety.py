@@ -66,6 +66,7 @@ def test_the_recorded_codec_is_the_default() -> None:
         assert q.get() == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("action", ["pass", "store.close()"])
 def test_a_forked_child_leaves_rocksdb_alone(
     spool: Path, run_python: RunPython, action: str

@@ -53,6 +53,7 @@ def unpark(queue: Any) -> Calls:
         yield lambda: consumer.unpark([next(letters)])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "scenario",
     [

@@ -86,6 +86,7 @@ def test_a_deferred_handler_ends_a_wait(wait: Any) -> None:
             assert interrupt(25, wait, q, c)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "opener", ["SqliteStore('store')", "Relay(sqlite3.connect('db'), Queue('q'))"]
 )
