@@ -49,9 +49,10 @@ _unchecked: dict[int, weakref.ref[CodeType]] = {}
 
 
 def _new_offsets(code: CodeType) -> set[int] | None:
-    """Return an empty set for the bytecode offsets of a function's get() calls, or None.
+    """Return a new, empty set if the function needs checking, or None if it does not.
 
-    None means that the function needs no checking. `TaskFlow.record_get()` lists those that do.
+    `TaskFlow.record_get()` adds the bytecode offsets of the function's get() calls to the set. Its
+    docstring explains which functions need checking.
     """
     flags, name = code.co_flags, code.co_name
     if flags & _GENERATOR or name in _NEXT or not _INTERRUPTS.isdisjoint(code.co_names):

@@ -252,8 +252,8 @@ class QueueListener(logging.handlers.QueueListener):
         """
         with contextlib.closing(self._watch), self._consumer:
             self._consumer._supervise(0)
-            # Deliver records strictly in order only if one that keeps crashing the process is
-            # eventually dead-lettered. Otherwise, that record would block all later ones forever.
+            # Enforce strict order only if the queue has max_attempts. Without that limit, a record
+            # that always crashes the process would block all later records forever.
             if self._max_crashes < math.inf:
                 self._consumer._keep_order()
             listeners[threading.get_ident()] = self._watch

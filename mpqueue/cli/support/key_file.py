@@ -74,9 +74,10 @@ def require_key_in_job(args: argparse.Namespace) -> None:
     """Raise UsageError if this process has no key and belongs to a job of an encrypted queue."""
     if args.key_file is None and os.environ.get(_DECRYPTED):
         raise exit_codes.UsageError(
-            f"{args.path}: data from a job of an encrypted queue would be stored as plaintext; use "
-            "an encrypted queue and --key-file, or pass --allow-plaintext to `exec` or `work`. In "
-            f"an exec: sink of `forward`, unset {_DECRYPTED} to allow plaintext"
+            f"{args.path}: this command was started to process decrypted items, but it has no key, "
+            "so they would be stored as plaintext. Use an encrypted queue and pass --key-file. To "
+            "allow plaintext, pass --allow-plaintext to the parent `mpqueue exec` or `mpqueue "
+            f"work`. If the parent is `mpqueue forward`, unset {_DECRYPTED} in the sink's command"
         )
 
 

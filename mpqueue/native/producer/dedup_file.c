@@ -212,8 +212,9 @@ static mpq_status release(struct mpq_queue *queue, const uint64_t hash[2], uint6
 {
     uint64_t position;
     const uint64_t number = mpq_dedup_find(queue, hash, seq, lookback_of(queue), &position);
-    /* The compare-and-swap fails if a producer has reused the slot. A key that is already released
-     * is written again, because the earlier write may have failed. */
+    /* If a producer has reused the key's slot, the compare-and-swap fails and there is nothing to
+     * release. If the key is already released in memory, still update the `keys` file, because the
+     * previous write to that file may have failed. */
     if (number == 0 || !atomic_compare_exchange_strong(&mpq_dedup_slot_at(queue, number)->position,
                                                        &position, MPQ_DEDUP_RELEASED))
         return MPQ_OK;
