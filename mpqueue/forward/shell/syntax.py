@@ -7,10 +7,15 @@ has already checked the syntax.
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-_HERE_DOCUMENT = re.compile(r"""(?ms)(?<!<)<<-? *['"\\]?(\w+)['"]?([^\n]*)\n.*?^\t*\1$""")
+_HERE_DOCUMENT = re.compile(r"""(?ms)(?<!<)<<-? *(['"\\]?)(\w+)['"]?([^\n]*)\n(.*?)^\t*\2$""")
+_NESTED_SHELL = re.compile(
+    r"""(?:^|[ /])((?:ba|da)?sh [-\w ]*c|(?:flock|su|runuser) (?:(?!\S*sh )\S+ )*?-c) +"""
+    r"""((?:'[^']*'|\\.|"(?:\\.|[^"\\])*")+)"""
+)
 _SPACE = r"(?:[ \t]|\\\n|#[^\n]*)*"
 _WORD_END = r"(?![^\s;&|()<>])"
 _LIST_END = rf"\Z|\)|;;&?|;&|(?:then|elif|else|fi|do|done|esac|\}}){_WORD_END}"
@@ -29,6 +34,10 @@ class Node:
     The `parts` of a simple command are its substitutions. Its `text` omits their contents and the
     contents of single quotes, whereas its `source` is complete. `only_assigns` is true if it sets
     variables without running a program.
+
+    A command such as `sh -c SCRIPT` has a last part of the kind "shell", whose `text` is the shell
+    and its options. The first part of a `case` or `for` expands its words. The `text` of a `case`
+    is its last pattern.
     """
 
     kind: str
@@ -53,7 +62,7 @@ class _Parser:
     """A recursive descent parser that replaces each function call with the function's body."""
 
     def __init__(self, command: str) -> None:
-        self._rest = _HERE_DOCUMENT.sub(r"\2", command)
+        self._rest = _HERE_DOCUMENT.sub(_replace_here_document, command)
         self._functions: dict[str, Node] = {}
 
     def _take(self, pattern: str) -> str:
@@ -102,17 +111,18 @@ class _Parser:
         if not node.kind:
             node = self._words()
             body = self._functions.get(node.text.partition(" ")[0])
-            return Node("(", [body]) if body else node
+            return Node("call", [body]) if body else node
         if node.kind == "case":
-            # Skip to the end of each pattern. The first match includes "WORD in".
-            while self._token(r"(?!esac\b)(?:\$\([^)]*\)|[^)])*\)"):
+            node.parts.append(parse("true " + self._token(rf"(?:{_PARENTHESES}|.)*?\sin\s")))
+            while pattern := self._token(r"(?!\s*esac\b)[^)]*\)"):
+                node.text = pattern.strip("() \t\n")
                 node.parts.append(self.sequence())
                 self._take(";;&?|;&")
                 self._skip_separators()
             self._take("esac")
         else:
-            if node.kind == "for":
-                self._token(_ARITHMETIC)
+            if node.kind == "for" and not self._token(_ARITHMETIC):
+                self._rest = "true " + self._rest  # The loop variable is not a program.
             node.parts.append(self.sequence())
             while self._take(_LIST_END) not in ("", _CLOSERS[node.kind]):
                 node.parts.append(self.sequence())
@@ -146,7 +156,15 @@ class _Parser:
         node.text = node.text.strip()
         node.source = start.removesuffix(self._rest).strip()
         node.only_assigns = bool(re.fullmatch(_ASSIGNMENTS, node.text))
+        if re.search(r" -\w*c ", node.text) and (nested := _NESTED_SHELL.search(node.source)):
+            node.parts.append(Node("shell", [parse(shlex.split(nested[2])[0])], nested[1]))
         return node
+
+
+def _replace_here_document(document: re.Match[str]) -> str:
+    """Return the rest of the document's first line, after the substitutions that it runs."""
+    quote, _, rest, body = document.groups()
+    return " ".join([*([] if quote else re.findall(rf"\${_PARENTHESES}", body)), rest])
 
 
 def parse(command: str) -> Node:

@@ -1,0 +1,245 @@
+"""Simulate a shell script in which one program fails, to find out whether it can still exit with 0.
+
+The simulation follows the shell's rules for lists, conditions, loops and the options errexit and
+pipefail. It does not know the values of variables, so it follows both outcomes of a test. It
+assumes that all other programs succeed, except that a retry of the failed program fails again.
+
+A script may ignore a failure on purpose with `|| true` or `else true`, or take responsibility for
+all later failures with `set +e`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from mpqueue.forward.shell.syntax import Node
+
+_ASSIGNED = r"(?:\w+=\S* )*"
+# The exit status of these commands is an answer rather than an error.
+_TEST = re.compile(
+    rf"\[|\(\(|{_ASSIGNED}"
+    r"(?:test|read|[ef]?grep|cmp|command -v|type|which|pgrep|kill -0|jq -e)(?![^ ])"
+)
+_COMPARES_STATUS = re.compile(r"""(?:\[+|test) .*\S (==?|-eq|!=|-ne) "?(0|2\d\d)"?(?: \]+)?""")
+_SETS_FLAG = re.compile(r"\w+=[1-9]\d*")
+_CANNOT_FAIL = re.compile(
+    r"(?:exit|return|break|continue|set|true|false|export|local|umask|trap|sleep|:)(?: .*)?"
+    r"|(?:echo|printf)(?: (?:[^>]|>&2)*)?"
+)
+# A substitution may ignore the exit status of these programs, which send nothing and rarely fail.
+_UTILITY = re.compile(
+    rf"{_ASSIGNED}(?:(?:/usr)?/bin/)?"
+    r"(?:base64|basename|cat|cut|date|dirname|head|hostname|id|jobs|md5sum|mktemp|nproc"
+    r"|openssl rand|printenv|pwd|readlink|realpath|seq|sha\d+sum|tail|tr|uname|uuidgen|wc"
+    r"|whoami)(?![^ ])|<"
+)
+# These commands end the handling of a failure. The last one saves the item in a file.
+_ACCEPTS_FAILURE = re.compile(r"""true|:|(?:echo|printf \S+) "?\$\{?\w+\}?"? ?>>.*""")
+_ENABLES_ERREXIT = re.compile(r"set (?:.* )?-(?:\w*e|o errexit)")
+DISABLES_ERREXIT = re.compile(r"set .*\+(?:\w*e|o errexit)")
+
+
+class _State(NamedTuple):
+    ok: bool = True  # Whether the last exit status is 0.
+    lost: bool = False  # Whether the program has failed, and the script has not accepted that.
+    saved: bool = False  # Whether a variable records that failure, as after `status=$?`.
+    jump: str = ""  # The exit, return, break or continue that is skipping commands, if any.
+
+
+@dataclass(frozen=True)
+class _Shell:
+    """The options of a shell, and the program that fails in it."""
+
+    failing: Node
+    errexit: bool = True
+    pipefail: bool = True
+    inherit_errexit: bool = True  # Whether errexit stays in effect inside `$(...)`.
+    last_only: bool = False  # Whether the user has chosen to ignore failures within pipelines.
+
+    def run(self, node: Node, states: set[_State]) -> set[_State]:
+        """Return the possible states after `node`, given the possible states before it."""
+        results = set()
+        for state in states:
+            results |= {state} if state.jump else self._run(node, state)
+        return results
+
+    def _test(self, node: Node, states: set[_State]) -> set[_State]:
+        """Run a condition, in which the shell suspends errexit."""
+        return replace(self, errexit=False).run(node, states)
+
+    def _subshell(self, node: Node, state: _State) -> set[_State]:
+        return {each._replace(jump="", saved=state.saved) for each in self.run(node, {state})}
+
+    def _run(self, node: Node, state: _State) -> set[_State]:
+        parts, states = node.parts, {state}
+        match node.kind:
+            case ";" | "{":
+                for part in parts:
+                    states = self.run(part, states)
+                return states
+            case "&&" | "||":
+                done, failed = _split(self._test(parts[0], states), node.kind == "&&")
+                handled = self.run(parts[1], failed)
+                return done | (_accept(handled, state, *parts) if node.kind == "||" else handled)
+            case "!":
+                tested = self._test(parts[0], states)
+                return {each._replace(ok=each.ok == bool(each.jump)) for each in tested}
+            case "if":
+                return self._if(parts, state)
+            case "case":
+                states = self.run(parts[0], states)
+                unmatched = states if node.text != "*" else self.run(parts[-1], states)
+                # After a failure, only the default pattern matches a status or an output.
+                intact = {each for each in states if not each.lost}
+                return unmatched.union(*(self.run(part, intact) for part in parts[1:]))
+            case "for" | "while" | "until":
+                return self._loop(node, state)
+            case "function":
+                return {state._replace(ok=True)}
+            case "&":  # `checks` ensures that the script waits for the command or kills it.
+                return {
+                    state._replace(ok=True),
+                    *(s for s in self._subshell(parts[0], state) if s.ok),
+                }
+            case "redirected":
+                return self.run(parts[0], self._substitute(parts[1:], state))
+            case "call":
+                states = {_catch(each, "return") for each in self.run(parts[0], states)}
+            case "(":
+                states = self._subshell(parts[0], state)
+            case "|":
+                states = set(self._pipeline(node, state))
+            case _:
+                states = {
+                    s for each in self._substitute(parts, state) for s in self._command(node, each)
+                }
+        stops = {each for each in states if self.errexit and not (each.ok or each.jump)}
+        return (states - stops) | {each._replace(jump="exit") for each in stops}
+
+    def _if(self, parts: list[Node], state: _State) -> set[_State]:
+        if len(parts) < 2:  # Only the `else` branch, if any, is left.
+            return self.run(parts[0], {state}) if parts else {state._replace(ok=True)}
+        others, true = _split(self._test(parts[0], {state}), True)
+        results = self.run(parts[1], true)
+        if parts[0].parts[-1:] and parts[0].parts[-1].kind == "!":
+            results = _accept(results, state, parts[0], parts[1])
+        for each in others:
+            rest = {each} if each.jump else self._if(parts[2:], each)
+            results |= _accept(rest, state, parts[0], parts[2]) if len(parts) == 3 else rest
+        return results
+
+    def _loop(self, node: Node, state: _State) -> set[_State]:
+        results, seen, starts = set(), set[_State](), {state}
+        while starts:
+            seen |= starts
+            ended = entered = self._test(node.parts[0], starts)
+            if node.kind != "for":
+                ended, entered = _split(entered, node.kind == "while")
+            after = {_catch(each, "continue") for each in self.run(node.parts[-1], entered)}
+            # The status of a loop is that of its last iteration, which may have succeeded.
+            for each in ended | {each for each in after if each.jump}:
+                leaves = each.jump in ("exit", "return")
+                results.add(each if leaves else each._replace(ok=True, jump=""))
+            starts = {each for each in after if not each.jump} - seen
+        return results
+
+    def _pipeline(self, node: Node, state: _State) -> Iterator[_State]:
+        for left in {state} if self.last_only else self._subshell(node.parts[0], state):
+            for right in self._subshell(node.parts[1], left._replace(ok=state.ok)):
+                yield right._replace(ok=right.ok and (left.ok or not self.pipefail))
+
+    def _substitute(self, parts: list[Node], state: _State) -> set[_State]:
+        """Run the substitutions and nested shells of a command, and keep the last exit status."""
+        states = {state}
+        for part in parts:
+            shell = replace(self, errexit=self.errexit and self.inherit_errexit)
+            if part.kind == "shell":
+                shell = _start(self.failing, part.parts[0], part.text)
+            states = {s for each in states for s in shell._subshell(part.parts[0], each)}
+        return states
+
+    def _command(self, node: Node, state: _State) -> set[_State]:
+        """Run a simple command whose substitutions have already run."""
+        name, _, argument = node.text.partition(" ")
+        succeeded, failed = state._replace(ok=True), state._replace(ok=False)
+        if node is self.failing or (state.lost and program(node) == program(self.failing)):
+            return {failed._replace(lost=True)}
+        if name in ("exit", "return"):
+            if argument not in ("", "$?"):
+                state = state._replace(ok=not state.saved if "$" in argument else argument == "0")
+            return {state._replace(jump=name)}
+        if name in ("break", "continue"):
+            return {succeeded._replace(jump=name)}
+        if DISABLES_ERREXIT.match(node.text) and not state.lost:
+            return set()
+        if node.parts and (node.only_assigns or node.parts[-1].kind == "shell"):
+            return {state}
+        sees_failure = "$?" in node.text and not state.ok
+        if state.lost and node.only_assigns and (sees_failure or _SETS_FLAG.fullmatch(node.text)):
+            return {succeeded._replace(saved=True)}
+        # After a failure, a saved exit status is not 0, and an HTTP status is not 2xx.
+        comparison = state.lost and _COMPARES_STATUS.fullmatch(node.text)
+        if comparison and (comparison[2] != "0" or state.saved or sees_failure):
+            return {succeeded if comparison[1] in ("!=", "-ne") else failed}
+        if _TEST.match(node.text):
+            return {succeeded, failed}
+        return {failed if name == "false" else succeeded}
+
+
+def _split(states: set[_State], ok: bool) -> tuple[set[_State], set[_State]]:
+    """Return the states that skip a branch, and those that enter it because they match `ok`."""
+    entering = {each for each in states if each.ok == ok and not each.jump}
+    return states - entering, entering
+
+
+def _catch(state: _State, jump: str) -> _State:
+    return state._replace(jump="") if state.jump == jump else state
+
+
+def _accept(states: set[_State], before: _State, condition: Node, handler: Node) -> set[_State]:
+    """Forget a failure in `condition` if `handler` accepts it explicitly."""
+    # In `send | grep ERROR || true`, the handler is meant for grep and not for send.
+    searches = any(each.kind == "|" and _TEST.match(each.edge(-1)) for each in condition.walk())
+    if searches or not _ACCEPTS_FAILURE.fullmatch(handler.edge(-1)):
+        return states
+    return {each._replace(lost=before.lost) for each in states}
+
+
+def _start(failing: Node, script: Node, command: str) -> _Shell:
+    """Return the shell that a command such as `bash -ec` starts for a script."""
+    settings = ["set " + command.partition(" ")[2]]
+    settings += [part.text for part in script.parts[:2] if part.text.startswith("set ")]
+    last_only = any(re.search(r"\+\w*o pipefail", each) for each in settings)
+    return _Shell(
+        failing,
+        errexit=any(map(_ENABLES_ERREXIT.match, settings)),
+        pipefail=not last_only and any("pipefail" in each for each in settings),
+        inherit_errexit=not command.startswith("bash") or "inherit_errexit" in command,
+        last_only=last_only,
+    )
+
+
+def program(command: Node) -> str:
+    """Return the name of the program that a simple command runs."""
+    return re.sub(f"^{_ASSIGNED}", "", command.text).partition(" ")[0]
+
+
+def _programs(node: Node, substituted: bool = False) -> Iterator[Node]:
+    """Yield the simple commands whose failure may mean that items were not sent."""
+    harmless = _TEST.match(node.text) or _CANNOT_FAIL.fullmatch(node.text) or node.only_assigns
+    if not (node.kind or harmless or (substituted and _UTILITY.match(node.text))):
+        yield node
+    for part in node.parts:
+        yield from _programs(part, substituted or node.kind in ("$(", "<("))
+
+
+def find_hidden_failure(script: Node) -> Node | None:
+    """Return a command whose failure can leave the script with the exit status 0, if any."""
+    for command in _programs(script):
+        shell = _start(command, script, "sh -e -o pipefail")
+        if any(each.ok and each.lost for each in shell.run(script, {_State()})):
+            return command
+    return None
