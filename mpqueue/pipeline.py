@@ -177,7 +177,7 @@ def put(
     if key in item._outputs:
         raise ValueError(
             f"{queue.path}: item {item.id} already has an output with part={part!r}, so an inbox "
-            "would drop this one as a duplicate; give each output its own part, such as its index"
+            "would drop this one as a duplicate; give each output its own part, such as its ID"
         )
     carried = item.headers if headers is None else headers
     codec = queue._bound_codec
