@@ -308,7 +308,7 @@ def test_listen_names_the_missing_extra(
 
 @pytest.mark.extended
 def test_queue_is_created_and_destroyed_while_serving(spool: Path, listen: Listen) -> None:
-    """An error is logged once instead of on every scrape."""
+    """Each outage is logged once instead of on every scrape."""
     server = listen(spool, "--listen", "0")
     for _ in range(3):
         assert values(server.get(), "mpqueue_up") == {str(spool): 0}
@@ -317,7 +317,7 @@ def test_queue_is_created_and_destroyed_while_serving(spool: Path, listen: Liste
         assert values(server.get(), "mpqueue_depth") == {str(spool): 1}
     mpqueue.destroy(spool)  # This would fail if the server kept the queue open.
     assert values(server.get(), "mpqueue_up") == {str(spool): 0}
-    assert len(server.end().splitlines()) == 1
+    assert len(server.end().splitlines()) == 2
 
 
 @pytest.mark.crash
