@@ -11,6 +11,7 @@ from mpqueue.exceptions import MpqueueError
 
 if TYPE_CHECKING:
     from mpqueue._core.queue import Queue
+    from mpqueue._core.stdlib_compat import StdlibMixin
     from mpqueue._model.stats import Stats
 
 NO_CONSUMER_S = 10.0
@@ -84,3 +85,8 @@ def _obstacle(stats: Stats) -> str | None:
     if not stats.consumer_attached:
         return "no consumer is freeing space"
     return None if stats.depth else "the consumer has no items to remove"
+
+
+def out_of_space(queue: StdlibMixin[Any]) -> bool:
+    """Return whether the queue is full, or a producer is waiting for space."""
+    return queue._exhausted() or queue._producer_blocked()

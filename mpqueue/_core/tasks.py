@@ -38,7 +38,7 @@ from mpqueue._checks import blame, call_stack, executors, task_groups, uncommitt
 from mpqueue._checks.task_flow import TaskFlow, Verdict
 from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.kept_items import KeptItems, release_all
-from mpqueue._core.stall import item_due_soon
+from mpqueue._core.stall import item_due_soon, out_of_space
 from mpqueue._core.task_leases import SUSPENDED, lease_timeout, set_leases
 from mpqueue._core.task_matching import (
     NOT_ITS_OWN,
@@ -93,10 +93,6 @@ def warn_at_exit() -> None:
         tasks.ended_by_ctrl_c = isinstance(uncaught, KeyboardInterrupt)
         tasks.kept.retry_dead_letters()
         tasks.warn_unacked()
-
-
-def _out_of_space(queue: StdlibMixin[Any]) -> bool:
-    return queue._exhausted() or queue._producer_blocked()
 
 
 class Tasks(FastTasks):
@@ -687,7 +683,7 @@ class Tasks(FastTasks):
                     if queue._immediate_shutdown or stats.depth <= stats.reserved_items:
                         cause = "it is sealed" if stats.sealed else "this handle was shut down"
                         raise Sealed(f"{queue.path}: the queue has no more items because {cause}")
-                if self.kept.by_seq and _out_of_space(queue):
+                if self.kept.by_seq and out_of_space(queue):
                     self.kept.nack_all()
                     if (item := self.consumer.reserve(0)) is not None:
                         return item
@@ -721,7 +717,7 @@ class Tasks(FastTasks):
         continue once a delayed item becomes ready. A full queue then does not count as a stall.
         """
         withheld = stats.ready_items and self._at_limit()
-        full = not expects_item and _out_of_space(queue)
+        full = not expects_item and out_of_space(queue)
         if not (self._count and (withheld or full)) or self._relies_on_leases():
             self._stall = None
             return
@@ -782,12 +778,17 @@ class Tasks(FastTasks):
         return bool(others and others & threads.live_ids())
 
     def _report_suspended_leases(self) -> None:
-        """Warn once if a lease would have expired by now, had it not been suspended."""
-        if self._warned_of_leases or not self._deferred_calls:
-            return
-        if (lease := lease_timeout(self.consumer)) <= monotonic() - self._deferred_at:
+        """Warn once if a suspended lease is overdue. Raise if no thread can finish its item."""
+        with self._lock:
+            lease = lease_timeout(self.consumer) if self._deferred_calls else math.inf
+            if monotonic() - self._deferred_at < lease:
+                return
+            message = self._explain(SUSPENDED.format(lease))
+            if not (self._handed_off or self._others_working()):
+                raise UnfinishedTasks(message)
+        if not self._warned_of_leases:
             self._warned_of_leases = True
-            log.warn("%s", self._explain(SUSPENDED.format(lease)))
+            log.warn("%s", message)
 
     def _warn(self, problem: str) -> None:
         if not self._warned:

@@ -295,17 +295,14 @@ def test_a_slow_worker_is_not_an_error(opener: Open) -> None:
             q.get(timeout=0.01)
 
 
-def test_deferred_acks_do_not_cause_endless_redelivery(
-    opener: Open, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_deferred_acks_do_not_cause_endless_redelivery(opener: Open) -> None:
     with opener(lease_timeout=0.05) as q:
         q.put(b"fails once")
         assert q.get() == q.get()
         q.task_done()
-        with pytest.raises(mpqueue.Empty):
-            q.get(timeout=0.15)
+        with pytest.raises(mpqueue.UnfinishedTasks, match="lease"):
+            q.get()
         assert len(q) == 1
-        assert "without task_done(): 1, deferred acks: 1" in caplog.text
         q.task_done()
         assert len(q) == 0
 
