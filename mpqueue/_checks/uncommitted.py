@@ -364,25 +364,31 @@ def recorded(function: F) -> F:
 def _failure_state(reference: Callable[[], Any], kind: type, ignored: set[type]) -> object:
     """Return a true value if a task has ended with an unretrieved exception of this type.
 
-    If the task no longer exists, `ignored` has the type of the exception that `_keep()` last saw.
+    If `_keep()` has freed the task, `ignored` has the type of that exception.
     """
     if (task := reference()) is None:
         return kind in ignored and _ABANDONED
     return task._log_traceback and type(task._exception) is kind
 
 
-def _keep(task: Any, seconds: float = 0.01) -> None:
+def _keep(task: Any) -> None:
     """Keep a failed put's task alive until its exception is retrieved or about 10 seconds pass.
 
     The time is limited because asyncio logs an unretrieved exception only when the task is freed.
-    After that time, record the exception's type, so that the failure outlives the task.
     """
-    if not task._log_traceback:
-        return
-    if seconds < _KEEP_SECONDS:
-        task.get_loop().call_later(seconds, _keep, task, 2 * seconds)
-    else:
-        task._mpqueue_ignored.add(type(task._exception))
+    task.get_loop().call_soon(_release_later, [task], 0.01)
+
+
+def _release_later(holder: list[Any], seconds: float) -> None:
+    """Continue `_keep()`. The list lets this function drop the last reference to the task."""
+    task = holder.pop()
+    if task._log_traceback and seconds < _KEEP_SECONDS:
+        task.get_loop().call_later(seconds, _release_later, [task], 2 * seconds)
+    elif task._log_traceback:
+        alive, ignored, kind = weakref.ref(task), task._mpqueue_ignored, type(task._exception)
+        del task
+        if alive() is None:  # Otherwise, the application may still retrieve the exception.
+            ignored.add(kind)
 
 
 def _is_canceled(number: int) -> bool:

@@ -193,6 +193,25 @@ def test_the_failure_of_a_put_task_outlives_the_task(
     assert len(queue) == 1
 
 
+def test_the_exception_of_a_put_task_may_be_retrieved_late(
+    source: Any, out: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, reserved = source
+    out.seal()
+    monkeypatch.setattr(uncommitted, "_KEEP_SECONDS", 0)
+
+    async def main() -> None:
+        async with AsyncQueue(out) as target:
+            with reserved:
+                tasks = [asyncio.create_task(target.put(b"result"))]
+                await asyncio.wait(tasks)
+                await asyncio.sleep(0)
+                assert tasks.pop().exception()
+
+    asyncio.run(main())
+    assert len(queue) == 0
+
+
 @pytest.mark.parametrize("retrieved", [False, True])
 def test_the_exception_of_a_put_task_must_be_retrieved(
     source: Any, out: mpqueue.Queue, retrieved: bool
