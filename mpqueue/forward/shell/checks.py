@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 from itertools import pairwise, takewhile
 
-from mpqueue.forward.shell.simulation import DISABLES_ERREXIT, find_hidden_failure, program
+from mpqueue.forward.shell.simulation import DISABLES_ERREXIT, find_hidden_failure
 from mpqueue.forward.shell.syntax import Node, parse
 
 _RETURNS_STATUS = ("exit", "exit $?", "return", "return $?")
@@ -31,6 +31,7 @@ _HINTS = {  # The remedy for each kind of construct that can contain the program
     "shell": "Start a nested shell as 'bash -e -o pipefail -O inherit_errexit -c'",
     "|": "To test only the last command of a pipeline, start with 'set +o pipefail;'",
 }
+_WAITS_FOR_SEVERAL = "'wait $A $B' ignores a failure of process A. Write 'wait $A; wait $B'"
 _IGNORED_NOT = "in '! A; B', the shell ignores the result of A. Write '! A || exit 1; B'"
 _UNREADABLE_STATUS = (
     "the shell stops at the first failure, before the command can read '$?'. Write "
@@ -79,7 +80,7 @@ def _sequence_problems(node: Node) -> Iterator[str]:
 def _problems(tree: Node) -> Iterator[str]:
     if failing := find_hidden_failure(tree):
         # Show only a plain program name, because the rest of the command may contain secrets.
-        name = program(failing)
+        name = failing.text.partition(" ")[0]
         shown = f"'{name}'" if re.fullmatch(r"[\w./+-]+", name) else "one of its programs"
         around = {each.kind for each in tree.walk() if any(failing is it for it in each.walk())}
         yield ". ".join(
@@ -95,6 +96,8 @@ def find_problem(command: str) -> str | None:
     tree = parse(command)
     if _ignores_background_command(tree):
         return _BACKGROUND
+    if _mentions(tree, r"^wait \S*\$\S+ \S*\$"):
+        return _WAITS_FOR_SEVERAL
     for each in tree.walk():
         reads_batch = each.kind == "|" or (each is tree and len(tree.parts) == 1)
         if reads_batch and each.parts[-1].kind == "until":

@@ -2,7 +2,7 @@
 
 The simulation follows the shell's rules for lists, conditions, loops and the options errexit and
 pipefail. It does not know the values of variables, so it follows both outcomes of a test. It
-assumes that all other programs succeed, except that a retry of the failed program fails again.
+assumes that all other programs succeed, except that repeating the same command fails again.
 
 A script may ignore a failure on purpose with `|| true` or `else true`, or take responsibility for
 all later failures with `set +e`.
@@ -17,17 +17,22 @@ from typing import NamedTuple
 
 from mpqueue.forward.shell.syntax import Node
 
-_ASSIGNED = r"(?:\w+=\S* )*"
+_VALUE = r"""(?:"(?:\\.|[^"\\])*"|\$'(?:\\.|[^'\\])*'|\$\{[^{}]*\}|\\.|[^ ])*+"""
+_ASSIGNED = rf"(?:\w+={_VALUE} +)*+"
+_WRITES_NO_FILE = r"(?: (?:[^>]|>&|> ?/dev/null)*)?"
 # The exit status of these commands is an answer rather than an error.
 _TEST = re.compile(
-    rf"\[|\(\(|{_ASSIGNED}"
-    r"(?:test|read|[ef]?grep|cmp|command -v|type|which|pgrep|kill -0|jq -e)(?![^ ])"
+    rf"(?:\[|\(\().*|{_ASSIGNED}(?:test|read|[ef]?grep|cmp|jq -e|command -v|type|which|pgrep"
+    rf"|kill -0|mountpoint|klist|ping|systemctl is-active){_WRITES_NO_FILE}",
+    re.DOTALL,
 )
-_COMPARES_STATUS = re.compile(r"""(?:\[+|test) .*\S (==?|-eq|!=|-ne) "?(0|2\d\d)"?(?: \]+)?""")
-_SETS_FLAG = re.compile(r"\w+=[1-9]\d*")
+_COMPARES_STATUS = re.compile(
+    r"""(?:\[+|test) .*\S (==?|-eq|!=|-ne|-gt(?= "?0)) "?(0|2\d\d)"?(?: \]+)?"""
+)
+_RECORDS_FAILURE = re.compile(r"\w+=(?:[1-9]\d*|\$\(\( *\$?\w+ *\+ *1 *\)\))")
 _CANNOT_FAIL = re.compile(
     r"(?:exit|return|break|continue|set|true|false|export|local|umask|trap|sleep|:)(?: .*)?"
-    r"|(?:echo|printf)(?: (?:[^>]|>&2)*)?"
+    rf"|(?:echo|printf){_WRITES_NO_FILE}"
 )
 # A substitution may ignore the exit status of these programs, which send nothing and rarely fail.
 _UTILITY = re.compile(
@@ -36,8 +41,6 @@ _UTILITY = re.compile(
     r"|openssl rand|printenv|pwd|readlink|realpath|seq|sha\d+sum|tail|tr|uname|uuidgen|wc"
     r"|whoami)(?![^ ])|<"
 )
-# These commands end the handling of a failure. The last one saves the item in a file.
-_ACCEPTS_FAILURE = re.compile(r"""true|:|(?:echo|printf \S+) "?\$\{?\w+\}?"? ?>>.*""")
 _ENABLES_ERREXIT = re.compile(r"set (?:.* )?-(?:\w*e|o errexit)")
 DISABLES_ERREXIT = re.compile(r"set .*\+(?:\w*e|o errexit)")
 
@@ -165,8 +168,9 @@ class _Shell:
         """Run a simple command whose substitutions have already run."""
         name, _, argument = node.text.partition(" ")
         succeeded, failed = state._replace(ok=True), state._replace(ok=False)
-        if node is self.failing or (state.lost and program(node) == program(self.failing)):
-            return {failed._replace(lost=True)}
+        if node is self.failing or (state.lost and node.source == self.failing.source):
+            # A script that records a failure and continues may succeed with its next item.
+            return {failed._replace(lost=True), *([succeeded] if state.saved else [])}
         if name in ("exit", "return"):
             if argument not in ("", "$?"):
                 state = state._replace(ok=not state.saved if "$" in argument else argument == "0")
@@ -178,13 +182,14 @@ class _Shell:
         if node.parts and (node.only_assigns or node.parts[-1].kind == "shell"):
             return {state}
         sees_failure = "$?" in node.text and not state.ok
-        if state.lost and node.only_assigns and (sees_failure or _SETS_FLAG.fullmatch(node.text)):
-            return {succeeded._replace(saved=True)}
+        records = node.only_assigns and (sees_failure or _RECORDS_FAILURE.fullmatch(node.source))
+        if state.lost and (records or re.fullmatch(r"\w+=0", node.source)):
+            return {succeeded._replace(saved=bool(records))}
         # After a failure, a saved exit status is not 0, and an HTTP status is not 2xx.
         comparison = state.lost and _COMPARES_STATUS.fullmatch(node.text)
         if comparison and (comparison[2] != "0" or state.saved or sees_failure):
-            return {succeeded if comparison[1] in ("!=", "-ne") else failed}
-        if _TEST.match(node.text):
+            return {failed if comparison[1] in ("=", "==", "-eq") else succeeded}
+        if _TEST.fullmatch(node.text):
             return {succeeded, failed}
         return {failed if name == "false" else succeeded}
 
@@ -202,8 +207,8 @@ def _catch(state: _State, jump: str) -> _State:
 def _accept(states: set[_State], before: _State, condition: Node, handler: Node) -> set[_State]:
     """Forget a failure in `condition` if `handler` accepts it explicitly."""
     # In `send | grep ERROR || true`, the handler is meant for grep and not for send.
-    searches = any(each.kind == "|" and _TEST.match(each.edge(-1)) for each in condition.walk())
-    if searches or not _ACCEPTS_FAILURE.fullmatch(handler.edge(-1)):
+    searches = any(each.kind == "|" and _TEST.fullmatch(each.edge(-1)) for each in condition.walk())
+    if searches or handler.edge(-1) not in ("true", ":"):
         return states
     return {each._replace(lost=before.lost) for each in states}
 
@@ -222,14 +227,9 @@ def _start(failing: Node, script: Node, command: str) -> _Shell:
     )
 
 
-def program(command: Node) -> str:
-    """Return the name of the program that a simple command runs."""
-    return re.sub(f"^{_ASSIGNED}", "", command.text).partition(" ")[0]
-
-
 def _programs(node: Node, substituted: bool = False) -> Iterator[Node]:
     """Yield the simple commands whose failure may mean that items were not sent."""
-    harmless = _TEST.match(node.text) or _CANNOT_FAIL.fullmatch(node.text) or node.only_assigns
+    harmless = _TEST.fullmatch(node.text) or _CANNOT_FAIL.fullmatch(node.text) or node.only_assigns
     if not (node.kind or harmless or (substituted and _UTILITY.match(node.text))):
         yield node
     for part in node.parts:
