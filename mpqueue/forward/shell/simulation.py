@@ -19,11 +19,11 @@ from mpqueue.forward.shell.syntax import Node
 
 _VALUE = r"""(?:"(?:\\.|[^"\\])*"|\$'(?:\\.|[^'\\])*'|\$\{[^{}]*\}|\\.|[^ ])*+"""
 _ASSIGNED = rf"(?:\w+={_VALUE} +)*+"
-_WRITES_NO_FILE = r"(?: (?:[^>]|>&|> ?/dev/null)*)?"
+_WRITES_FILE = re.compile(r"[^[(].*?>(?!&|>? ?/dev/null)", re.DOTALL)
 # The exit status of these commands is an answer rather than an error.
 _TEST = re.compile(
     rf"(?:\[|\(\().*|{_ASSIGNED}(?:test|read|[ef]?grep|cmp|jq -e|command -v|type|which|pgrep"
-    rf"|kill -0|mountpoint|klist|ping|systemctl is-active){_WRITES_NO_FILE}",
+    r"|kill -0|mountpoint|klist|ping|systemctl is-active)(?: .*)?",
     re.DOTALL,
 )
 _COMPARES_STATUS = re.compile(
@@ -31,8 +31,8 @@ _COMPARES_STATUS = re.compile(
 )
 _RECORDS_FAILURE = re.compile(r"\w+=(?:[1-9]\d*|\$\(\( *\$?\w+ *\+ *1 *\)\))")
 _CANNOT_FAIL = re.compile(
-    r"(?:exit|return|break|continue|set|true|false|export|local|umask|trap|sleep|:)(?: .*)?"
-    rf"|(?:echo|printf){_WRITES_NO_FILE}"
+    r"(?:exit|return|break|continue|set|true|false|export|local|umask|trap|sleep|:|echo|printf)"
+    r"(?![^ ])"
 )
 # A substitution may ignore the exit status of these programs, which send nothing and rarely fail.
 _UTILITY = re.compile(
@@ -227,13 +227,16 @@ def _start(failing: Node, script: Node, command: str) -> _Shell:
     )
 
 
-def _programs(node: Node, substituted: bool = False) -> Iterator[Node]:
+def _programs(node: Node, substituted: bool = False, negated: bool = False) -> Iterator[Node]:
     """Yield the simple commands whose failure may mean that items were not sent."""
-    harmless = _TEST.fullmatch(node.text) or _CANNOT_FAIL.fullmatch(node.text) or node.only_assigns
-    if not (node.kind or harmless or (substituted and _UTILITY.match(node.text))):
+    harmless = _TEST.fullmatch(node.text) or _CANNOT_FAIL.match(node.text)
+    if _WRITES_FILE.match(node.text) and not negated:  # `grep X >>FILE` stores items.
+        harmless = None
+    ignored = harmless or node.only_assigns or (substituted and _UTILITY.match(node.text))
+    if not (node.kind or ignored):
         yield node
     for part in node.parts:
-        yield from _programs(part, substituted or node.kind in ("$(", "<("))
+        yield from _programs(part, substituted or node.kind in ("$(", "<("), node.kind == "!")
 
 
 def find_hidden_failure(script: Node) -> Node | None:
