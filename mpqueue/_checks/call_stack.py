@@ -52,6 +52,11 @@ class Stack:
         """The innermost function, or None in a thread that C code has started."""
         return self.frames[0].f_code if self.frames else None
 
+    @property
+    def place(self) -> object:
+        """Identifies the call site. It includes the caller's caller, in case of a wrapper."""
+        return [(id(frame.f_code), frame.f_lasti) for frame in self.frames[:2]]
+
 
 def capture(depth: int) -> Stack:
     """Return the current call stack, extended with any coroutines that await this thread.

@@ -366,8 +366,8 @@ class StdlibMixin(Generic[T]):
 
         Raises:
             ValueError: No item is unfinished, or `value` is not an unfinished item. Also raised if
-                a call without `value` follows a failed get() in the same thread, and could only
-                refer to another thread's item.
+                a call without `value` follows a failed get() or repeats an earlier call in the same
+                thread, and would therefore finish another thread's item.
             UnsettledItem: The caller is a generator or iterator that can yield between get() and
                 this call, so the item may not have been processed yet. Also raised if a `Batch`
                 that the caller appended to since get() is not committed. Nothing was acked.

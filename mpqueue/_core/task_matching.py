@@ -11,12 +11,6 @@ from weakref import WeakValueDictionary
 
 from mpqueue._util import threads
 
-NOT_ITS_OWN = (
-    "task_done() called too many times: the last get() in this thread raised an exception, and "
-    "the unfinished items belong to other threads. Nothing was acked. Call task_done() only after "
-    "get() has returned, or call task_done(value) to finish an item that another thread got"
-)
-
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class ThreadState:
@@ -31,6 +25,7 @@ class ThreadState:
     # The application's functions that were on the stack when the thread's last get() raised an
     # exception. It is None if that get() succeeded.
     failed_get: set[int] | None = None
+    finished_at: object = None  # The `Stack.place` of the thread's last task_done() call.
     # The number of interruptions, such as Ctrl-C, at the time of the thread's last get().
     interrupts: int | None = None
     # The process-wide count of started puts at the time of the thread's last get(). task_done()

@@ -8,9 +8,7 @@ Invariants:
     An item is acked only if it is passed to task_done() or every tracked item is finished.
     Until all are finished, each task_done() call without an argument is counted as a deferred ack.
     No lease of a tracked item expires while an ack is deferred; see task_leases.py.
-    If get() raises, and the same function then calls task_done() without an argument, that call
-        cannot finish another thread's item. This rule is not enforced in a thread that runs an
-        event loop.
+    A task_done() call that is recognizably surplus is not counted; see surplus_calls.py.
     A possibly interrupted item is not acked. While it is kept in flight, join() ignores it.
     An item whose work may have failed with an exception is dead-lettered instead of acked.
     No object in this module refers to the Queue, so dropping the Queue closes its consumer.
@@ -39,9 +37,9 @@ from mpqueue._checks.task_flow import TaskFlow, Verdict
 from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.kept_items import KeptItems, release_all
 from mpqueue._core.stall import item_due_soon, out_of_space
+from mpqueue._core.surplus_calls import SurplusCalls
 from mpqueue._core.task_leases import SUSPENDED, lease_timeout, set_leases
 from mpqueue._core.task_matching import (
-    NOT_ITS_OWN,
     Call,
     Delivery,
     PerThread,
@@ -136,6 +134,7 @@ class Tasks(FastTasks):
         self._task_items: WeakKeyDictionary[Any, deque[tuple[Any, int]]] = WeakKeyDictionary()
         self._handed_off = False  # Whether a thread without an item has ever called task_done().
         self._flow = TaskFlow()
+        self._surplus = SurplusCalls()
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
@@ -374,18 +373,6 @@ class Tasks(FastTasks):
         in_loop = call_stack.running_loop() is not None
         thread.failed_get = None if in_loop else call_stack.application_functions()
 
-    def _follows_failed_get(self, thread: ThreadState) -> bool:
-        """Return whether this thread has no item to finish, because its last get() raised.
-
-        The thread of an executor may run one caller's get() and then another caller's task_done().
-        The two calls therefore count as related only if the same application function is on the
-        stack during both.
-        """
-        stack = thread.failed_get
-        if not stack or thread in self._owed:
-            return False
-        return not stack.isdisjoint(call_stack.application_functions())
-
     def _reduce_owed(self, thread: ThreadState) -> None:
         if (owed := self._owed.pop(thread, 0)) > 1:
             self._owed[thread] = owed - 1
@@ -506,7 +493,8 @@ class Tasks(FastTasks):
                 if verdict is Verdict.PLAIN and not in_callback:
                     self._enter_fast_path(stack, thread)
             else:
-                items, failed = self._finish(value, found, thread)
+                items, failed = self._finish(value, found, thread, stack)
+            thread.finished_at = stack.place
             calls = self._deferred_calls
             interrupted = found and not items and (not calls or calls[-1].interrupted)
             if thread not in self._workers:
@@ -530,7 +518,11 @@ class Tasks(FastTasks):
                 self.finished += 1
 
     def _finish(
-        self, value: object, found: unwinding.Unwinding | None, thread: ThreadState
+        self,
+        value: object,
+        found: unwinding.Unwinding | None,
+        thread: ThreadState,
+        stack: call_stack.Stack,
     ) -> tuple[list[Any], dict[Any, str]]:
         """Record a task_done() call, and return the items to ack and the items to dead-letter.
 
@@ -544,8 +536,8 @@ class Tasks(FastTasks):
         if not self._count:
             raise ValueError(TOO_MANY)
         self._index_sole()
-        if value is ... and self._follows_failed_get(thread):
-            raise ValueError(NOT_ITS_OWN)
+        if value is ... and thread not in self._owed:
+            self._surplus.check(thread, stack, self._last_caller, self._owed, self._workers)
         if found is None or not found.count(-1):
             call = Call(thread.key, self.delivered, None)
         elif found.is_failure:

@@ -1,0 +1,71 @@
+"""A repeated task_done() does not ack another thread's item, but threads may share items."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from conftest import OpenQueue
+
+
+@pytest.fixture
+def q(open_queue: OpenQueue) -> Any:
+    return open_queue()
+
+
+@pytest.fixture
+def other() -> Iterator[ThreadPoolExecutor]:
+    with ThreadPoolExecutor(1) as executor:
+        yield executor
+
+
+def fetch(q: Any) -> Any:
+    return q.get()
+
+
+@pytest.mark.parametrize("earlier", [0, 3])  # Finishing an item opens the fast path.
+def test_a_second_call_for_one_item_raises(q: Any, other: Any, earlier: int) -> None:
+    def work(running: bool) -> None:
+        value = q.get()
+        if running:
+            return
+        try:
+            if value == b"skipped":
+                other.submit(work, running=True).result()
+                q.task_done()
+        finally:
+            q.task_done()
+
+    q.put_many([b"ordinary"] * earlier + [b"skipped", b"running"])
+    for _ in range(earlier):
+        work(running=False)
+    with pytest.raises(ValueError, match="already finished its item"):
+        work(running=False)
+    assert (len(q), q.unfinished_tasks) == (2, 1)
+    other.submit(q.task_done).result()
+    assert len(q) == len(q.dead) == 0
+
+
+def test_one_thread_may_finish_a_shared_batch(q: Any, other: Any) -> None:
+    def work(leader: bool) -> None:
+        q.get()
+        if leader:
+            other.submit(work, leader=False).result()
+            for _ in range(2):
+                q.task_done()
+
+    q.put_many([b"a", b"b"])
+    work(leader=True)
+    assert len(q) == 0
+
+
+def test_an_executor_may_run_any_call_in_any_thread(q: Any, other: Any) -> None:
+    q.put_many([b"a", b"b"])
+    other.submit(fetch, q).result()
+    fetch(q)
+    other.submit(lambda: q.task_done()).result()
+    other.submit(q.task_done).result()
+    assert len(q) == 0
