@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import functools
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from typing import Any
 
+from mpqueue._checks import call_stack
 from mpqueue._util import log
 
 ADVICE = "Put it with a different key or, if you have an Item, retry it with item.nack(delay=...)"
@@ -67,17 +69,22 @@ def is_current(read_id: object) -> bool:
     return read_id is _current.get()
 
 
+def suggests_retry(delayed: object) -> bool:
+    """Return whether a put has a delay or is made while an exception is being handled."""
+    return bool(delayed) or (sys.exception() or call_stack.capture(0).error) is not None
+
+
 def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, read_id: object) -> bool:
     """Return whether a put must raise because it has the same deduplication key as item `seq`.
 
-    Return True if the put has a delay and the caller is processing item `seq`. Such a put is meant
-    as a retry, and discarding it would lose the job. If it is unclear whether the put is a retry,
-    log a warning and return False.
+    Return True if the caller is processing item `seq` and suggests_retry() is true. Discarding such
+    a put would lose the job. If it is unclear whether the put is a retry, log a warning and return
+    False.
 
     `read_id` is the result of `record_read()` if item `seq` is in flight, and otherwise None.
     """
     is_job = isinstance(uuid, bytes) and job_id().split(":")[::2] == [uuid.hex(), str(seq)]
-    if delayed and (is_job or is_current(read_id)):
+    if (is_job or is_current(read_id)) and suggests_retry(delayed):
         return True
     if is_job or read_id or (delayed and seq <= _highest_read.get(uuid, 0)):
         warn_same_key(path)

@@ -165,7 +165,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 retries.check_put(self, body, headers)
             if key is not None:
                 seq = self._append_keyed([(body, extension)], [checked(key)], wait)[0]
-                if delay and self._is_retry([seq]):
+                if self._is_retry([seq]) and retries.suggests_retry(delay):
                     raise retries.same_key(self.path)
                 return seq
             return self._put([(body, extension)], wait).first
@@ -244,7 +244,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         bodies = _native.bodies_of(items, self._encode)
         wait = timeout if block else 0
         seqs = self._put_encoded(bodies, atomic=atomic, timeout=wait, keys=keys, delay=delay)
-        if delay and keys is not None and self._is_retry(cast(list[int], seqs)):
+        if keys is not None and self._is_retry(cast(Any, seqs)) and retries.suggests_retry(delay):
             raise retries.same_key(self.path, accepted=len(seqs))
         return seqs
 
@@ -381,8 +381,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         duplicates = [at for at, seq in enumerate(put.seqs) if seq < put.first]
         # The application may try to retry an item by putting it again with the same key, but that
         # put is dropped as a duplicate. Warn about each duplicate that might be such a retry. The
-        # callers of this method raise ValueError in the one certain case: a delayed put whose
-        # original is the item that the application is processing.
+        # callers of this method raise ValueError if the put is certainly a retry.
         for at in duplicates:
             seq, delayed = put.seqs[at], layout.EXT_NOT_BEFORE in extension.unpack(bodies[at][1])
             retries.check_duplicate(self.path, self.uuid, seq, delayed, self._read_id(seq))

@@ -187,6 +187,30 @@ def test_a_retry_is_not_discarded_as_a_duplicate(q: Any, style: str) -> None:
         assert len(q) == 1
 
 
+@pytest.mark.parametrize("how", ["put", "put_many", "to_thread", "async"])
+def test_a_retry_in_an_except_clause_raises(q: Any, how: str) -> None:
+    async def work() -> None:
+        value = q.get()
+        try:
+            raise ConnectionError
+        except ConnectionError:
+            if how == "put":
+                q.put(value, key="job")
+            elif how == "put_many":
+                q.put_many([value], keys=["job"])
+            elif how == "to_thread" or isinstance(q, StoreQueue):
+                await asyncio.to_thread(q.put, value, key="job")
+            else:
+                await AsyncQueue(q).put(value, key="job")
+        finally:
+            q.task_done()
+
+    q.put(b"job", key="job")
+    with pytest.raises(ValueError, match="discarded as a duplicate"):
+        asyncio.run(work())
+    assert len(q.dead) == 1
+
+
 def unrelated_thread() -> ThreadPoolExecutor:
     """Start a thread now, because on free-threaded Python it inherits the caller's context."""
     executor = ThreadPoolExecutor(1)
