@@ -375,6 +375,7 @@ def _keep(task: Any) -> None:
     """Keep a failed put's task alive until its exception is retrieved or about 10 seconds pass.
 
     The time is limited because asyncio logs an unretrieved exception only when the task is freed.
+    If the application still refers to the task then, it is kept until its item has been processed.
     """
     task.get_loop().call_soon(_release_later, [task], 0.01)
 
@@ -387,8 +388,11 @@ def _release_later(holder: list[Any], seconds: float) -> None:
     elif task._log_traceback:
         alive, ignored, kind = weakref.ref(task), task._mpqueue_ignored, type(task._exception)
         del task
-        if alive() is None:  # Otherwise, the application may still retrieve the exception.
+        if (task := alive()) is None:
             ignored.add(kind)
+        elif (inherited := _block.get()) and inherited[0].block is inherited[1]:
+            # The application may still retrieve the exception, or drop the task without doing so.
+            task.get_loop().call_later(seconds, _release_later, [task], seconds)
 
 
 def _is_canceled(number: int) -> bool:

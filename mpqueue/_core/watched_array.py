@@ -16,6 +16,15 @@ from numpy.typing import NDArray
 from mpqueue._native import BatchLoop
 
 
+class _WatchedList(list[Any]):
+    batch: object
+    code: CodeType | None
+
+    def __iter__(self) -> Any:
+        rows = super().__iter__()
+        return BatchLoop(self.batch, rows) if sys._getframe(1).f_code is self.code else rows
+
+
 class _WatchedArray(numpy.ndarray):  # type: ignore[type-arg, unused-ignore]
     batch: object = None
     code: CodeType | None = None
@@ -29,6 +38,11 @@ class _WatchedArray(numpy.ndarray):  # type: ignore[type-arg, unused-ignore]
     def __getitem__(self, key: Any) -> Any:
         part = numpy.asarray(self)[key]
         return watch(part, self.batch, self.code) if isinstance(key, str) else part
+
+    def tolist(self) -> Any:
+        rows = _WatchedList(numpy.asarray(self).tolist())
+        rows.batch, rows.code = self.batch, self.code
+        return rows
 
     def __array_wrap__(self, array: Any, *_: Any) -> Any:
         """Return the result of a computation as a plain array or scalar."""

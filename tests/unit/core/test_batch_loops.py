@@ -99,6 +99,13 @@ def test_leaving_a_loop_over_an_array_acks_nothing(c: mpqueue.Consumer, stop: in
     assert len(c.queue) == 2
 
 
+def test_leaving_a_loop_over_a_list_of_rows_acks_nothing(c: mpqueue.Consumer) -> None:
+    with pytest.raises(mpqueue.UnsettledItem), c.reserve_array(2, "u1") as batch:
+        for _ in batch.array.tolist():
+            break
+    assert len(c.queue) == 2
+
+
 @pytest.mark.parametrize(("stop", "processed"), [(0, 0), (0, 1), (1, 1), (1, 2)])
 def test_nacking_the_rest_allows_a_break(c: mpqueue.Consumer, stop: int, processed: int) -> None:
     with c.reserve_array(2, "u1") as batch:

@@ -174,8 +174,9 @@ def test_the_puts_of_other_tasks_do_not_prevent_the_ack(source: Any, out: mpqueu
     assert len(queue) == 0
 
 
+@pytest.mark.parametrize("held", [False, True])
 def test_the_failure_of_a_put_task_outlives_the_task(
-    source: Any, out: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
+    source: Any, out: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch, held: bool
 ) -> None:
     queue, reserved = source
     out.seal()
@@ -186,7 +187,11 @@ def test_the_failure_of_a_put_task_outlives_the_task(
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: freed.set())
         async with AsyncQueue(out) as target:
             with pytest.raises(mpqueue.UnsettledItem, match="retrieve"), reserved:
-                asyncio.create_task(target.put(b"result"))  # noqa: RUF006
+                tasks = [asyncio.create_task(target.put(b"result"))]
+                if held:
+                    await asyncio.wait(tasks)
+                    await asyncio.sleep(0)
+                tasks.clear()
                 await freed.wait()
 
     asyncio.run(main())
