@@ -41,8 +41,7 @@ class _Writer:
     """Writes encoded items, but holds back the last few bytes until finish() is called.
 
     An interrupted export then ends in the middle of an item, so its reader can tell that it is
-    incomplete. The format "full" also ends with a trailer. The other formats cannot have one,
-    because users filter and produce them with other programs.
+    incomplete. `export_format` describes how the reader detects a later cut between two items.
     """
 
     def __init__(self, out: BinaryIO) -> None:
@@ -69,9 +68,11 @@ class _Writer:
             self._out.write(part)
             self._out.flush()
 
-    def finish(self) -> None:
+    def finish(self, last_fields: bytes) -> None:
+        """Complete the last item, if there is one. `last_fields` precedes the withheld bytes."""
         self._flush()
-        self._out.write(self._pending)
+        if self._pending:
+            self._out.write(last_fields + self._pending)
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -124,7 +125,7 @@ def run(args: argparse.Namespace) -> int:
         if args.format == "full":
             # Also count the items that were left out, so that `import` reports them as missing.
             writer.write(export_format.trailer(found + view.unreadable))
-        writer.finish()
+        writer.finish(export_format.LAST if args.format == "jsonl" else b"")
         output.sync_stdout()  # Make the export durable, as the user may destroy the queue next.
         # This process holds a lock on the pipe, which tells the reader the format. Exiting would
         # release the lock, so wait until the output has been read.

@@ -84,6 +84,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
         f"printed, or N:{_UNCHECKED} if it was killed",
     )
     parser.add_argument(
+        "--partial",
+        action="store_true",
+        help="accept a JSON Lines export that lacks its last lines, as after head or grep",
+    )
+    parser.add_argument(
         "--allow-plaintext",
         action="store_true",
         help="allow items from an encrypted queue to be stored in an unencrypted one",
@@ -101,7 +106,8 @@ def run(args: argparse.Namespace) -> int:
     defaults: dict[str, Any] = {"key_window": export_format.KEY_WINDOW}
     batches: Iterator[list[framing.Entry]] = iter(())
     if foreign is None:
-        batches = export_format.read(sys.stdin.fileno(), args.format, _max_item(args.path))
+        max_item = _max_item(args.path)
+        batches = export_format.read(sys.stdin.fileno(), args.format, max_item, args.partial)
         if not queues.exists(args.path):
             if args.format == "u32":
                 defaults |= stdin_pipe.codec_options(sys.stdin.fileno())

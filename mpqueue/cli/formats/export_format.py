@@ -1,11 +1,13 @@
 """The formats that `export` writes and `import` reads, which carry each item's metadata.
 
-The default is JSON Lines. With `--frame full`, each item consists of a u32 frame length, a u32
-extension length, the extension (the item's encoded metadata) and the body. docs/reference/format.md
-describes extensions. The extension starts with the item's ID and a hash of the rest of the frame.
-The last frame is a trailer, which consists of `framing.TRAILER` and the u64 number of items,
-including any that could not be exported.
-Exports from earlier versions have neither hashes nor a trailer.
+The default is JSON Lines. Each line ends with the field `export_line`, which counts from 1, and the
+last one adds `export_last`. There is no header or trailer, so that every line is an item.
+
+With `--frame full`, each item consists of a u32 frame length, a u32 extension length, the extension
+(the item's encoded metadata) and the body. docs/reference/format.md describes extensions. The
+extension starts with the item's ID and a hash of the rest of the frame. The last frame is a
+trailer, which consists of `framing.TRAILER` and the u64 number of items, including any that could
+not be exported. Exports from earlier versions have neither hashes nor a trailer.
 
 Both commands also accept `--frame u32`, which carries only the bodies.
 """
@@ -14,6 +16,7 @@ from __future__ import annotations
 
 import base64
 import functools
+import itertools
 import re
 import struct
 import time
@@ -35,11 +38,19 @@ from mpqueue.reader.inspect import QueueRecord
 KEY_WINDOW = 100_000
 """The key_window of a queue that `import` creates, unless MPQUEUE_KEY_WINDOW is set."""
 
+LAST = b', "export_last": true'
+"""The final field of the last line of a JSON Lines export."""
+
 EXTENSION_MAX = 1 << 16
 _ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
 _LOCATION = re.compile(r"([0-9a-f]{32}:\d{1,20})?", re.ASCII)
 _SECONDS_MAX = (1 << 63) / 1e9
-_FIELDS = ("seq", "id", "key", "key_base64", "attempts", "failures", "location", "checksum")
+_FIELDS = (
+    *("seq", "id", "key", "key_base64", "attempts", "failures", "location", "checksum"),
+    *("export_line", "export_last"),
+)
+_LINE_END = re.compile(rb', "export_line": (\d+)(%s)?}\r?$' % LAST)
+_LINE_END_MAX = 80
 _NOT_FULL = "is corrupt, or is not in the format that `export --frame full` writes"
 _COPIED = (layout.EXT_HEADERS, layout.EXT_HISTORY)
 # A frame's hash occupies these offsets, counted from the end of the frame's length field. It
@@ -64,6 +75,8 @@ class _OrdinaryLine(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     body_base64: bytes | msgspec.UnsetType = msgspec.UNSET
     codec: str | None = None
     checksum: str = ""
+    export_line: int = 0
+    export_last: bool = False
 
 
 _decode_ordinary = msgspec.json.Decoder(_OrdinaryLine).decode
@@ -73,7 +86,11 @@ def encoder(form: str, locate: framing.Locator, codec: str) -> framing.Encoder:
     """Like `framing.encoder`, for the decrypted records of a queue with this codec."""
     if form == "full":
         return functools.partial(_full_frame, locate, codec)
-    return framing.encoder(form, locate, codec=codec)
+    encode, numbers = framing.encoder(form, locate, codec=codec), itertools.count(1)
+    if form == "u32":
+        return encode
+    line = b'%s, "export_line": %d}\n'
+    return lambda record, body: line % (encode(record, body)[:-2], next(numbers))
 
 
 def _full_frame(locate: framing.Locator, codec: str, record: QueueRecord, body: bytes) -> bytes:
@@ -154,6 +171,58 @@ class _FullReader:
         output.report(problem)
 
 
+class _LineReader:
+    """Parses JSON Lines, and detects whether one of the concatenated exports in it is truncated.
+
+    An export is truncated if its lines count up from 1 and end before the last one. If a number is
+    out of sequence, the user has selected or reordered lines, so nothing more is checked. Neither
+    is a line that a program such as jq has reformatted.
+    """
+
+    def __init__(self) -> None:
+        self._count = 0  # The number of lines in the current export, until its last one is read.
+        self._first = b""  # The `seq` and `id` of that export's first item.
+        self._repeated = False  # Whether the previous export had the same first item.
+        self._edited = False
+        self._truncated: list[int] = []  # The number of lines in each truncated export.
+
+    def read(self, descriptor: int, max_size: int) -> Iterator[list[framing.Entry]]:
+        """Yield all of the items, and then raise UsageError if an export was truncated."""
+        yield from framing.read_json_lines(descriptor, max_size, self._parse)
+        self._end_export()
+        if self._truncated:
+            raise UsageError(
+                f"the export is truncated after {count(self._truncated[0], 'item')}, so only the "
+                "items that it contains were put; import a complete export, or pass --partial if "
+                "you removed its last lines on purpose"
+            )
+
+    def _parse(self, line: bytes) -> framing.Entry | None:
+        entry = _from_line(line)
+        if entry and not self._edited:
+            self._follow(line)
+        return entry
+
+    def _follow(self, line: bytes) -> None:
+        found = _LINE_END.search(line[-_LINE_END_MAX:])
+        if found is None:
+            self._count = 0
+            return
+        number = int(found[1])
+        if number == 1:
+            first = line.partition(b'"enqueued_at"')[0]
+            if not (repeated := first == self._first):
+                self._end_export()
+            self._count, self._first, self._repeated = 0, first, repeated
+        self._edited = number != self._count + 1
+        self._count = 0 if self._edited or found[2] else number
+
+    def _end_export(self) -> None:
+        # A copy of an export's first line is not the start of another export.
+        if self._count > (1 if self._repeated else 0):
+            self._truncated.append(self._count)
+
+
 def _check_unhashed(frame: bytes) -> None:
     """Raise InvalidEntry unless a frame without a hash could come from an earlier version."""
     packed = frame[4 : 4 + int.from_bytes(frame[:4], "little")]
@@ -162,14 +231,21 @@ def _check_unhashed(frame: bytes) -> None:
         raise framing.InvalidEntry(_NOT_FULL)
 
 
-def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Entry]]:
-    """Like `framing.read_batches`, but also parse the metadata if `form` is not "u32"."""
+def read(
+    descriptor: int, form: str, max_size: int, partial: bool = False
+) -> Iterator[list[framing.Entry]]:
+    """Like `framing.read_batches`, but also parse the metadata if `form` is not "u32".
+
+    If `partial` is true, a JSON Lines export may lack its last lines.
+    """
     if form == "u32":
         return framing.read_batches(descriptor, form, max_size)
     if form == "full":
         frames = framing.read_frames(descriptor, form, max_size, overhead=EXTENSION_MAX + 4)
         return _FullReader().read(frames)
-    return framing.read_json_lines(descriptor, max_size, _from_line)
+    if partial:
+        return framing.read_json_lines(descriptor, max_size, _from_line)
+    return _LineReader().read(descriptor, max_size)
 
 
 def _from_json(value: Mapping[str, Any]) -> framing.Entry:

@@ -37,7 +37,7 @@ _FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
 _OUTPUT_FIELDS = _FIELDS | {
     *("seq", "id", "enqueued_at", "key", "key_base64", "attempts", "failures", "location"),
     *("reason", "dead_at", "first_failure", "first_failed_at", "last_failure", "last_failed_at"),
-    *("checksum", "peeked"),
+    *("checksum", "peeked", "export_line", "export_last"),
 }
 SEPARATORS = {"lines": b"\n", "null": b"\0"}
 Encoder = Callable[[Any, bytes], bytes]

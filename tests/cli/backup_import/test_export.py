@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import json
 import sys
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +15,8 @@ import pytest
 import mpqueue
 from forked_cli import run_cli
 from mpqueue.cli import main
+from mpqueue.cli.formats import export_format
+from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.reader.inspect import Inspection
 
 
@@ -36,3 +40,35 @@ def test_import_refuses_the_end_of_an_interrupted_export(
     done = run_cli("import", tmp_path / "copy", *form, stdin=(tmp_path / "export").read_bytes())
     assert done.returncode == 2
     assert b"truncated" in done.stderr or b"ends inside a frame" in done.stderr
+
+
+def export_lines(path: Path, name: str) -> list[bytes]:
+    with mpqueue.Queue(path / name) as q:
+        q.put_many([f"{name}{number}".encode() for number in (1, 2, 3)])
+    return list(run_cli("export", q.path).stdout.splitlines(keepends=True))
+
+
+@pytest.mark.extended
+def test_an_export_that_is_cut_between_lines_is_imported_and_reported(tmp_path: Path) -> None:
+    lines, target = export_lines(tmp_path, "a"), tmp_path / "copy"
+    done = run_cli("import", target, stdin=b"".join(lines[:2]))
+    assert (done.returncode, b"truncated after 2 items" in done.stderr) == (2, True)
+    with mpqueue.Queue(target) as q:
+        assert len(q) == 2
+        assert run_cli("import", target, "--partial", stdin=lines[0]).returncode == 0
+        assert run_cli("import", target, stdin=b"".join(lines)).returncode == 0
+        assert [item.body for item in q.consumer().drain("on_read")] == [b"a1", b"a2", b"a3"]
+
+
+def test_only_a_missing_end_counts_as_truncation(tmp_path: Path) -> None:
+    exported = export_lines(tmp_path, "a") + export_lines(tmp_path, "b")
+    lines = dict(zip("123abc", exported, strict=True)) | {"h": b'{"body": "by hand"}\n', "_": b"\n"}
+    lines["j"] = json.dumps(json.loads(lines["1"]), separators=(",", ":")).encode() + b"\n"  # jq
+    truncated = ["1", "12", "12_", "123a", "12abc", "h12", "12312"]
+    for case in [*truncated, "", "123abc", "h123h", "13", "2", "321", "1123", "1231", "1223", "j"]:
+        (file := tmp_path / "input").write_bytes(b"".join(lines[name] for name in case))
+        entries = []
+        with file.open() as data, pytest.raises(UsageError) if case in truncated else nullcontext():
+            for batch in export_format.read(data.fileno(), "jsonl", 100):
+                entries += batch
+        assert len(entries) == len(case.strip("_"))

@@ -179,7 +179,7 @@ def test_a_wrong_skip_is_refused(run: Run, spool: Path, tmp_path: Path) -> None:
         skip = skip_option(run("import", target.path, stdin=b"".join(lines[:2]) + b"{broken")[2])
         for options, given in [
             (skip, lines[1:]),  # The first item has been acked in the source.
-            (skip, lines[:1]),
+            ([*skip, "--partial"], lines[:1]),
             (["--skip", "3" + skip[1][1:]], lines),
             (["--skip", "5:unchecked"], lines),
         ]:
