@@ -29,13 +29,14 @@ from mpqueue._core.stall import Stall
 from mpqueue._model import extension
 from mpqueue._sinks.sql import database as _database
 from mpqueue._sinks.sql import sqlite_triggers
-from mpqueue._sinks.sql.database import Connection, Database, TransactionError, WeakDurability
+from mpqueue._sinks.sql.database import Connection, TransactionError, WeakDurability
 from mpqueue._sinks.sql.outbox_checks import (
     HIDDEN,
     INCOMPLETE,
     refuse_second_table,
-    require_supported_server,
+    require_safe_writes,
 )
+from mpqueue._sinks.sql.outbox_table import create_table
 from mpqueue._sinks.sql.postgres_triggers import ADD_CHANGE, BODY, FORMAT_CHANGE
 from mpqueue._util import log, state_file
 from mpqueue._util.deadlines import monotonic
@@ -62,21 +63,6 @@ _STATE_ROW_BYTES, _STATE_BYTES_MAX = 64, 4 << 20
 _IS_OUTBOX = "cannot watch {}, which is the outbox or shares its rows; name a table of your own"
 _WATCH_CHECK_S = 10.0
 _MIGRATION_S = 60.0  # How long a running relay waits for watch() after a table is recreated.
-
-
-def _create(database: Database, table: str) -> str:
-    require_supported_server(database)
-    name = database.table(table)
-    columns = {
-        "sqlite": "id INTEGER PRIMARY KEY AUTOINCREMENT, "
-        "key TEXT NOT NULL DEFAULT (lower(hex(randomblob(16)))), body BLOB NOT NULL",
-        "postgres": "id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY, "
-        "key TEXT NOT NULL DEFAULT gen_random_uuid()::text, body BYTEA NOT NULL",
-    }[database.kind]
-    statement = f"CREATE TABLE IF NOT EXISTS {name} ({columns}, headers TEXT, refused TEXT)"
-    # Without this index, each poll of the relay would read every refused row.
-    pending = f"{database.index(table, 'id')} WHERE refused IS NULL"
-    return database.create(table, statement, pending)
 
 
 class Outbox:
@@ -109,7 +95,8 @@ class Outbox:
         self._name = table
         self._database.table(table)
         _database.require_durable(self._database, allow_weak)
-        self._table = _create(self._database, table)
+        self._allow_weak = allow_weak
+        self._table = create_table(self._database, table)
 
     def durability(self) -> dict[str, str]:
         """Return the database settings that determine whether a commit survives a power cut."""
@@ -131,8 +118,11 @@ class Outbox:
             TransactionError: The connection is in autocommit mode and no transaction is open.
             TypeError: A header value is not a string.
             ValueError: The headers are too large, or two names collide, as 1 and "1" do.
+            WeakDurability: The database's settings are no longer durable. No row was added.
         """
         self._database.require_transaction()
+        if not self._allow_weak:  # The settings can change at any time.
+            _database.require_durable(self._database, allow_weak=False)
         text = json.dumps(dict(headers)) if headers else None
         if text:
             check_json_keys(text.encode())
@@ -448,7 +438,7 @@ class Relay:
         self._batch = batch
         self._database.table(table)
         refuse_second_table(self._database, table)
-        self._table = _create(self._database, table)
+        self._table = create_table(self._database, table)
         self._name = table if self._database.kind == "sqlite" else self._table
         self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
         self._locked_rows = 0  # The number of rows that the last step found locked.
@@ -487,6 +477,7 @@ class Relay:
         Raises:
             ValueError: `timeout` is negative.
             TransactionError: The connection is in a transaction. Nothing was put.
+            WeakDurability: The connection's settings let a crash corrupt the SQLite database.
             MpqueueError: A put or the flush failed, a watched table has had no triggers for 60
                 seconds, or a policy or trigger keeps the relay from reading or deleting rows.
         """
@@ -507,7 +498,9 @@ class Relay:
             "ORDER BY id LIMIT ?",
             [limit := self._batch + min(self._locked_rows, _LOCKED_ROWS_MAX)],
         )
-        if rows:  # A power cut must not undo a commit after its rows have been put.
+        if rows:
+            require_safe_writes(self._database)
+            # A power cut must not undo a commit after its rows have been put.
             _database.sync_visible_commits(self._database)
         if rows and self._saved is None:
             # Reserve space for the file that lists the rows already put. On a full disk, the relay

@@ -439,18 +439,19 @@ class Sqlite:
 
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
         """Implement `Database.read`."""
-        cursor = sqlite3.Cursor(self._connection)
         try:
-            return sqlite_locks.retry(
-                self._connection,
-                lambda: _fetch_all(cursor, sql, arguments),
-                self.lock_wait_ms,
-            )
+            return self._query(sql, arguments)
         finally:
-            cursor.close()
             if self._always_open and not self._inside and not has_written(self._connection):
                 # End the read transaction, so that the next query sees newer commits.
                 self._connection.commit()
+
+    def _query(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
+        """Like `read`, but never end the application's transaction."""
+        with contextlib.closing(sqlite3.Cursor(self._connection)) as cursor:
+            return sqlite_locks.retry(
+                self._connection, lambda: _fetch_all(cursor, sql, arguments), self.lock_wait_ms
+            )
 
     def table(self, name: str, max_length: int = _OWN_NAME_MAX) -> str:
         """Return the quoted name of a table in the main database.
@@ -479,7 +480,7 @@ class Sqlite:
 
     def _file(self) -> str:
         return next(
-            text(row[2]) for row in self.read("PRAGMA database_list") if text(row[1]) == "main"
+            text(row[2]) for row in self._query("PRAGMA database_list") if text(row[1]) == "main"
         )
 
     def try_relay_lock(self, table: str) -> Callable[[], object] | None:
@@ -505,8 +506,8 @@ class Sqlite:
 
     def settings(self) -> tuple[dict[str, str], str]:
         """Implement `Database.settings`."""
-        journal = text(self.read("PRAGMA main.journal_mode")[0][0])
-        level = int(self.read("PRAGMA main.synchronous")[0][0])
+        journal = text(self._query("PRAGMA main.journal_mode")[0][0])
+        level = int(self._query("PRAGMA main.synchronous")[0][0])
         found = {
             "file": self._file(),
             "journal_mode": journal,

@@ -1,6 +1,6 @@
 """Catalog queries that detect whether an outbox or its relay may miss changes or rows."""
 
-from mpqueue._sinks.sql.database import Database, text
+from mpqueue._sinks.sql.database import Database, WeakDurability, text
 
 # Older PostgreSQL servers do not report the setting that `Postgres.track_insert()` depends on. An
 # item could then be acked before its outbox rows are committed.
@@ -55,6 +55,24 @@ def require_supported_server(database: Database) -> None:
         raise ValueError(
             f"cannot use an outbox on PostgreSQL {version}; upgrade the server to version "
             f"{_POSTGRES_MIN} or later"
+        )
+
+
+def require_safe_writes(database: Database) -> None:
+    """Raise WeakDurability if a crash during a relay's write could corrupt a SQLite database.
+
+    The relay's commits need not be durable, because a row that reappears only causes a duplicate.
+    """
+    if database.kind != "sqlite":
+        return
+    found = database.settings()[0]
+    journal, level = found["journal_mode"], found["synchronous"]
+    if found["file"] and (level == "off" or journal in ("memory", "off")):
+        raise WeakDurability(
+            f"the relay's connection has synchronous={level} and journal_mode={journal}, so a "
+            "crash could corrupt the database and lose outbox rows; give the relay a connection "
+            "with the default settings",
+            found,
         )
 
 

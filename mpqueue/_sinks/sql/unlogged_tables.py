@@ -7,24 +7,34 @@ The transaction's locks show which tables it has written, even through views, tr
 Reading pg_locks briefly blocks other sessions, so it is read only if the session's statistics show
 an insert or update in an unlogged table. The statistics can include earlier transactions, so they
 are read before and after the block.
+
+A table can be created or made unlogged at any time, so the unlogged tables are listed again before
+each commit. That requires a scan of pg_class. If pg_class is large, pg_locks is cheaper to read, so
+only the tables that the transaction has locked are listed.
 """
 
 from __future__ import annotations
 
-import math
-
 from mpqueue._sinks.sql.database import Database, WeakDurability, text
-from mpqueue._util.deadlines import monotonic
 
-_REFRESH_S = 1.0  # Listing the unlogged tables scans pg_class, so the list is cached this long.
-_UNLOGGED = "SELECT oid FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'"
+_SCAN_PAGES_MAX = 64  # About 1,500 rows of pg_class.
 _CAN_READ_LOCKS = (
     "SELECT 1 WHERE has_table_privilege('pg_locks', 'SELECT') "
     "AND has_function_privilege('pg_lock_status()', 'EXECUTE')"
 )
-_ROW_COUNT = (
-    "SELECT sum(pg_stat_get_xact_tuples_inserted(id) + pg_stat_get_xact_tuples_updated(id)) "
-    "FROM unnest(?::oid[]) AS id HAVING current_setting('track_counts')::bool"
+_SHOULD_READ_LOCKS = (
+    f"{_CAN_READ_LOCKS} AND pg_relation_size('pg_class') / 8192 > {_SCAN_PAGES_MAX}"
+)
+# The number of rows that this session has written to a table, or NULL if statistics are disabled.
+_ROWS = (
+    "SELECT oid, CASE WHEN current_setting('track_counts')::bool THEN "
+    "pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updated(oid) END"
+)
+_ROWS_OF_KNOWN = f"{_ROWS} FROM unnest(?::oid[]) AS oid"
+_ROWS_OF_ALL = f"{_ROWS} FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'"
+_ROWS_OF_LOCKED = (
+    f"{_ROWS_OF_ALL} AND oid = ANY (ARRAY(SELECT relation FROM pg_locks "
+    "WHERE pid = pg_backend_pid()))"
 )
 # A partitioned table stores no rows, so it is left out if one of its partitions was written.
 _WRITTEN = (
@@ -44,17 +54,22 @@ class UnloggedTables:
     def __init__(self, database: Database, inbox_table: str, counter_table: str) -> None:
         self._database = database
         self._own = inbox_table, counter_table
-        self._oids: list[int] = []
-        self._listed_at = -math.inf
-        self._before: list[tuple[object, ...]] = []  # This is empty if statistics are disabled.
+        self._large = bool(database.read(_SHOULD_READ_LOCKS))
+        self._known = {oid for oid, _ in database.read(_ROWS_OF_ALL)}
+        self._before: dict[int, int | None] = {}
 
     def begin(self) -> None:
         """Read the statistics in the open transaction, before the application writes anything."""
-        read = self._database.read
-        if monotonic() - self._listed_at >= _REFRESH_S:
-            self._oids, self._listed_at = [oid for (oid,) in read(_UNLOGGED)], monotonic()
-        if self._oids:
-            self._before = read(_ROW_COUNT, [self._oids])
+        self._before = {}
+        if self._known:
+            self._before = dict(self._database.read(_ROWS_OF_KNOWN, [list(self._known)]))
+
+    def _may_have_written(self) -> bool:
+        """Return whether the transaction may have inserted or updated rows of an unlogged table."""
+        after = dict(self._database.read(_ROWS_OF_LOCKED if self._large else _ROWS_OF_ALL))
+        if not after.keys() <= self._known:
+            self._known = {oid for oid, _ in self._database.read(_ROWS_OF_ALL)}
+        return any(rows is None or rows != self._before.get(oid, 0) for oid, rows in after.items())
 
     def _names_if_all_unlogged(self) -> str:
         written = self._database.read(_WRITTEN, self._own)
@@ -64,9 +79,7 @@ class UnloggedTables:
 
     def check(self) -> None:
         """Raise WeakDurability if the open transaction may have written only unlogged tables."""
-        if not self._oids:
-            return
-        if self._before and self._before == self._database.read(_ROW_COUNT, [self._oids]):
+        if not self._may_have_written():
             return
         if not self._database.read(_CAN_READ_LOCKS):
             raise WeakDurability(

@@ -19,7 +19,7 @@ from conftest import OpenQueue
 from databases import Backend
 from instruments import exhaustive
 from mpqueue.inbox import Inbox, WeakDurability
-from mpqueue.outbox import Outbox
+from mpqueue.outbox import Outbox, Relay
 
 LEVELS = {"off": 0, "normal": 1, "full": 2, "extra": 3}
 STRONG = {
@@ -98,6 +98,41 @@ def test_settings_that_are_weakened_later_are_refused(backend: Backend, q: mpque
     assert (len(q), backend.count("mpqueue_inbox")) == (1, 0)
 
 
+def test_an_outbox_refuses_settings_that_are_weakened_later(backend: Backend) -> None:
+    box, sqlite = Outbox(connection := backend.connect()), backend.kind == "sqlite"
+    connection.execute("PRAGMA synchronous = OFF" if sqlite else "SET synchronous_commit = off")
+    with pytest.raises(WeakDurability, match="synchronous"):
+        box.add(b"result")
+    connection.commit()
+    assert backend.count("mpqueue_outbox") == 0
+
+
+@pytest.mark.parametrize("writer", ["add", "watch"])
+def test_a_commit_with_an_outbox_row_is_always_flushed(postgres: Backend, writer: str) -> None:
+    box = Outbox(connection := postgres.connect())
+    if writer == "watch":
+        box.watch("effects")
+        connection = postgres.connect()
+        connection.execute("INSERT INTO effects VALUES (1)")
+    else:
+        box.add(b"result")
+    connection.execute("SET synchronous_commit = off")
+    [(written,)] = connection.execute("SELECT pg_current_wal_insert_lsn()")
+    connection.commit()
+    query = "SELECT pg_current_wal_flush_lsn() > %s, current_setting('synchronous_commit')"
+    assert connection.execute(query, [written]).fetchone() == (True, "off")
+
+
+def test_a_relay_does_not_risk_corrupting_the_database(sqlite: Backend, q: mpqueue.Queue) -> None:
+    with (connection := sqlite.connect()), Relay(connection, q) as relay:
+        Outbox(connection).add(b"result")
+        connection.executescript("PRAGMA synchronous = OFF")
+        with pytest.raises(WeakDurability, match="corrupt"):
+            relay.step()
+        connection.execute("PRAGMA synchronous = NORMAL")
+        assert (len(q), relay.step(), len(q)) == (0, 1, 1)
+
+
 @pytest.mark.parametrize("kind", ["UNLOGGED", "TEMPORARY"])
 def test_unlogged_and_temporary_tables_are_rejected(
     postgres: Backend, q: mpqueue.Queue, kind: str
@@ -171,6 +206,32 @@ def test_an_effect_that_is_only_in_unlogged_tables_is_refused(
         with outcome, inbox.once(c.reserve()):
             connection.execute(sql)
     assert len(q) == refused
+
+
+@pytest.mark.parametrize("large", [False, True])
+@pytest.mark.parametrize(
+    "change", ["CREATE UNLOGGED TABLE new (n int)", "ALTER TABLE new SET UNLOGGED"]
+)
+def test_a_new_unlogged_table_is_noticed_at_once(
+    postgres: Backend,
+    open_queue: OpenQueue,
+    monkeypatch: pytest.MonkeyPatch,
+    change: str,
+    large: bool,
+) -> None:
+    if large:
+        monkeypatch.setattr("mpqueue._sinks.sql.unlogged_tables._SHOULD_READ_LOCKS", "SELECT 1")
+    connection, q = postgres.connect(autocommit=True), open_queue()
+    q.put_many([b"1", b"2"])
+    if "ALTER" in change:
+        connection.execute("CREATE TABLE new (n int)")
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        with inbox.once(c.reserve()):
+            connection.execute("INSERT INTO effects VALUES (1)")
+        connection.execute(change)
+        with pytest.raises(WeakDurability, match="only UNLOGGED"), inbox.once(c.reserve()):
+            connection.execute("INSERT INTO new VALUES (2)")
+    assert (len(q), postgres.count("new")) == (1, 0)
 
 
 @pytest.mark.parametrize("target", ["pg_locks", "FUNCTION pg_lock_status()"])
