@@ -39,7 +39,7 @@ from mpqueue._core import retries
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import Queue
 from mpqueue._model import extension, layout
-from mpqueue._native import BatchLoop, body_of, interrupts, xxh64
+from mpqueue._native import BatchLoop, body_of, interrupts
 from mpqueue._sinks.sql import database
 from mpqueue._sinks.sql.commit_counters import (
     CommitCounters,
@@ -65,7 +65,7 @@ from mpqueue.exceptions import (
     StaleItem,
     UnsettledItem,
 )
-from mpqueue.pipeline import _CHECK, _once_id, _stored_headers, identity
+from mpqueue.pipeline import _CHECK, _digest, _once_id, _stored_headers, identity
 
 __all__ = ["DatabaseRolledBack", "Inbox", "TransactionError", "WeakDurability"]
 
@@ -80,10 +80,13 @@ _PRUNE_SEQ = 997
 _ROLLBACK_PAUSE_S = 1.0
 # An item's row in the inbox table has this `seq` until the item's once() block has finished.
 _INCOMPLETE = -1
-# A `seq` of at least this value is a hash of the item's body. See _seq_column().
+# A `seq` of at least this value is a hash of the item's content. See _seq_column().
 _HASHED = 1 << 62
 # A `seq` from this value up to _HASHED is the time of the item's put. See _put_time().
 _TIMED = 1 << 61
+# These headers can change with each attempt of the producer, so they do not count as content.
+_TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
+_CONFLICT = "conflict"  # An element of `Item._outputs`, set by _dead_letter_conflict().
 _IDS_PER_DELETE = 500
 _EXPIRE_AT_ONCE = 10_000  # Limits the duration of prune() if many rows expire at the same time.
 
@@ -155,34 +158,46 @@ def _seq_column(item: Item[Any], queue: Queue[Any]) -> int:
     """Return the value for the `seq` column of an item's completed inbox row.
 
     Normally the value is the time of the put, which distinguishes items that have the same ID. For
-    an item from `pipeline.put()` or an outbox, it is a hash of the body, so that the inbox can warn
-    if a supposed duplicate has a different body. If the body is encrypted, the hash covers the
-    plaintext, and is keyed and salted so that the table reveals nothing about it. For any other
-    item with a `once-id`, the value is the sequence number.
+    an item from `pipeline.put()` or an outbox, it is a hash of the body and headers, so that the
+    inbox can tell if a supposed duplicate has different content. If the body is encrypted and the
+    key is available, the hash covers the plaintext, and is keyed and salted so that the table
+    reveals nothing about it. For any other item with a `once-id`, the value is the sequence number.
     """
     if identity(item) == item.id:
         return _put_time(item)
-    if _CHECK not in _stored_headers(item):
+    stored = _stored_headers(item)
+    if _CHECK not in stored:
         return item.seq
-    if not item._codec_name.endswith("+aes"):
-        return _HASHED | xxh64(item.body) >> 2
+    body = item.body
     if isinstance(codec := getattr(queue, "_bound_codec", None), _Bound):
         with contextlib.suppress(ValueError, MpqueueError):  # `item.value` reports these errors.
-            digest = hashlib.sha256(identity(item).encode() + codec.decrypt(item.body)).digest()
-            return _HASHED | xxh64(queue._cipher.encrypt_key(digest)) >> 2
-    return item.seq
+            digest = hashlib.sha256(identity(item).encode() + codec.decrypt(body)).digest()
+            body = queue._cipher.encrypt_key(digest)
+    headers = {name: value for name, value in stored.items() if name not in _TRACE_HEADERS}
+    return _HASHED | int(_digest(body, headers), 16) >> 2
 
 
-def _report_changed_body(item: Item[Any], queue: Queue[Any], applied: int) -> None:
-    """Warn if a duplicate has a different body. `applied` is the `seq` in the original's row."""
-    if applied >= _HASHED and _HASHED <= _seq_column(item, queue) != applied:
-        log.warn(
-            "item %s is skipped as a duplicate, although its body differs from that of the item "
-            "that was processed with the once-id %s. If it is new work and not a retry, produce it "
-            "again with a new part for pipeline.put()",
-            item.id,
-            identity(item),
-        )
+def _has_other_content(item: Item[Any], queue: Queue[Any], applied: int) -> bool:
+    """Return whether an item differs from the original, whose row has the `seq` `applied`."""
+    return applied >= _HASHED and _HASHED <= _seq_column(item, queue) != applied
+
+
+def _dead_letter_conflict(item: Item[Any]) -> None:
+    """Dead-letter an item that has the `once-id` of a processed item, but different content.
+
+    It may be new work or a retry that computed another result. Neither skipping nor applying it is
+    safe, so an operator must decide.
+    """
+    reason = "its content differs from that of the item that was processed with the same once-id"
+    item.dead_letter(reason)
+    item._outputs = getattr(item, "_outputs", set[str]()) | {_CONFLICT}
+    log.warn(
+        "item %s was dead-lettered because %s (%s). If it is new work, put it again without that "
+        "header, and give each output of pipeline.put() a part that identifies it",
+        item.id,
+        reason,
+        identity(item),
+    )
 
 
 class Inbox:
@@ -288,6 +303,8 @@ class Inbox:
         Yields:
             True if the block must apply the item's effect. False if an earlier delivery or a
             duplicate has already committed the effect, or a part of it. The block runs either way.
+            If the item comes from `pipeline.put()` or an outbox and its content differs from that
+            of the duplicate, it is dead-lettered instead of acked.
 
         Raises:
             ConsumerGone: The consumer is closed. The transaction was rolled back.
@@ -330,7 +347,8 @@ class Inbox:
                 Nothing was committed.
             WeakDurability: See `once()`.
         """
-        batch = list(items)
+        # An earlier step of this delivery may have dead-lettered an item.
+        batch = [item for item in items if _CONFLICT not in getattr(item, "_outputs", ())]
         for item in batch:
             if not item.settled and not self._consumer._owns(item):
                 raise ValueError(
@@ -403,17 +421,18 @@ class Inbox:
         queue = self._consumer.queue
         for item in list(batch):
             if (first := fresh.get(identity(item))) is not None:
-                _report_changed_body(item, queue, _seq_column(first, queue))
-                continue
-            if self._insert_row(item):
-                fresh[identity(item)] = item
-            elif (applied := self._read_row(item)) == _INCOMPLETE:
+                applied = _seq_column(first, queue)
+            elif self._insert_row(item):
+                fresh[identity(item)], applied = item, 0
+            else:
+                applied = self._read_row(item)
+            if applied == _INCOMPLETE:
                 self._dead_letter(item)
                 batch.remove(item)
-                continue
-            else:
-                _report_changed_body(item, queue, applied)
-            if item._blocks:
+            elif _has_other_content(item, queue, applied):
+                _dead_letter_conflict(item)
+                batch.remove(item)
+            elif item._blocks and first is None:
                 self._refuse_second_block(item)
 
     @contextlib.contextmanager

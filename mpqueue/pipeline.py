@@ -90,8 +90,8 @@ def _with_identity(key: str, body: bytes, headers: Mapping[str, str]) -> dict[st
 def _versions(key: str) -> set[tuple[int, int]]:
     """Return the set in which `put()` records the outputs whose `once-id` header is `key`.
 
-    `put()` warns if the set gains a second element, because an inbox will discard that output as a
-    duplicate. Each element is a pair (hash of the output's body, sequence number of the input
+    `put()` warns if the set gains a second element, because an inbox will not apply that
+    output. Each element is a pair (hash of the output's body, sequence number of the input
     item). The number is 0 unless the input was requeued. Only recently used keys are remembered.
     """
     return set()
@@ -191,7 +191,7 @@ def put(
     if item._ack_refused and (stored != item.body or carried != _stored_headers(item)):
         raise ValueError(
             f"{queue.path}: cannot put an output of item {item.id} inside Inbox.once(), because a "
-            "rollback would not undo the put, and the retry's output would be discarded as a "
+            "rollback would not undo the put, and the retry's output would be treated as a "
             "duplicate. Use Outbox.add(). Alternatively, nest once() inside `with item:` and put "
             "the output after the once() block. Put it on every delivery, even if once() reports "
             "that the item was already processed"
@@ -205,7 +205,7 @@ def put(
     # Record the output last, so that the caller can repeat a put that failed.
     item._outputs.add(key)
     # An earlier delivery may have put the same `part`. If the body has changed since then, or the
-    # item was requeued, this output may be new work that an inbox will wrongly discard. It may also
+    # item was requeued, this output may be new work that an inbox will not apply. It may also
     # be a harmless retry, so log one warning instead of raising.
     if len(versions := _versions(key)) < 2:
         # A requeued item has a different sequence number than the one in its ID. So does an item
@@ -216,8 +216,8 @@ def put(
         if len(versions) == 2:
             log.warn(
                 "%s: an earlier delivery of item %s already put an output with part=%r, so an "
-                "inbox will discard this one as its duplicate. If this output is new work and not "
-                "a retry, pass a new part to pipeline.put()",
+                "inbox will discard this one if it is identical, and dead-letter it otherwise. If "
+                "this output is new work and not a retry, pass a new part to pipeline.put()",
                 queue.path,
                 item.id,
                 part,

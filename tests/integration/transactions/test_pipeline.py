@@ -193,21 +193,24 @@ def test_item_forwarded_twice_is_applied_once(pair: Pair, sqlite: Backend) -> No
 
 @pytest.mark.extended
 @pytest.mark.parametrize("batch", [1, 3])
-def test_an_inbox_reports_a_duplicate_with_a_different_body(
-    pair: Pair, backend: Backend, batch: int, caplog: pytest.LogCaptureFixture
+def test_an_inbox_dead_letters_a_duplicate_with_different_content(
+    pair: Pair, backend: Backend, batch: int
 ) -> None:
     a, b = pair
     a.queue.put(b"order")
-    for body in b"error", b"error", b"result":
-        pipeline.put(item := _one(a), b.queue, body, part="")
-        item.dead_letter()
-        a.queue.dead.redrive()
-    caplog.clear()  # A restarted producer would not have logged a warning.
-    while items := b.reserve_many(batch, timeout=0):
-        with Inbox(backend.connect(), b) as inbox, inbox.once_many(items):
-            last = items[-1].id
-    (warning,) = caplog.messages
-    assert f"item {last} is skipped" in warning
+    outputs = [(b"a", {}), (b"a", {"traceparent": "2"}), (b"b", {}), (b"a", {"to": "john"})]
+    for body, headers in outputs:
+        pipeline.put(item := _one(a), b.queue, body, part="0", headers=headers)
+        item.release()
+    applied = []
+    with Inbox(backend.connect(), b) as inbox:
+        for _ in range(2):
+            b.queue.dead.redrive()
+            while items := b.reserve_many(batch, timeout=0):
+                with inbox.once_many(items) as fresh:
+                    applied += [item.body for item in fresh]
+    dead = [(letter.body, letter.headers.get("to")) for letter in b.queue.dead]
+    assert (applied, dead, len(b.queue)) == ([b"a"], [(b"b", None), (b"a", "john")], 0)
 
 
 def test_an_inbox_does_not_report_expected_differences(
@@ -354,7 +357,7 @@ def test_an_identical_output_is_reported_after_a_requeue_but_not_a_redrive(
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
-def test_a_corrected_output_is_reported_and_reaches_the_remaining_steps(
+def test_a_changed_output_is_dead_lettered_and_skips_the_remaining_steps(
     pair: Pair, spool: Path, sqlite: Backend, caplog: pytest.LogCaptureFixture, encrypted: bool
 ) -> None:
     source, codec = pair[0], Aes(keys={1: b"k" * 32}) if encrypted else "bytes"
@@ -371,5 +374,5 @@ def test_a_corrected_output_is_reported_and_reaches_the_remaining_steps(
                 if body == b"result":
                     with second.once(item):
                         pass
-        assert (first.fresh, second.fresh, len(q.dead)) == (1, 1, 0)
-    assert caplog.text.count("is skipped as a duplicate") == 1
+        assert (first.fresh, second.fresh, len(q.dead)) == (1, 0, 1)
+    assert caplog.text.count("was dead-lettered") == 1
