@@ -123,16 +123,12 @@ class RotatingFile:
             OSError: The file or its checkpoint cannot be opened.
         """
         self.path = os.path.realpath(path)
-        self._queue = queue
-        self._synced = synced
-        self._max_bytes = max_bytes
+        self._queue, self._synced, self._max_bytes = queue, synced, max_bytes
         self._backups, self._dated, self._rotated = backups, dated, 0
         self._audit = audit
         self.was_restored = False  # Whether the file at `path` was replaced by a copy of itself.
         self._mode = 0o600 if private else 0o666
-        self._position_of = position_of
-        self._on_missing = on_missing
-        self._warn = on_warning
+        self._position_of, self._on_missing, self._warn = position_of, on_missing, on_warning
         self._boot = f"{checksum(boot_id()):x}"
         self._position: Position = (0, 0)
         # Where writing resumes if the file loses all its entries. See Checkpoint.start_epoch.
@@ -202,6 +198,11 @@ class RotatingFile:
         ready = not (self._resuming or self._lost)
         if ready and (create or os.path.exists(self.path) or self.was_deleted()):
             self._follow()
+
+    def start_syncing(self) -> None:
+        """Switch to synced mode. The next batch also flushes the earlier entries."""
+        self._synced = True
+        self._flush_directory()
 
     def start_over(self) -> None:
         """Forget which items were written, so that all of them can be written again."""

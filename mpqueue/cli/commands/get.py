@@ -201,8 +201,6 @@ class _ItemWriter:
         self._counted = counted
         self._omits_headers = form != "jsonl"
         self._consumer = consumer
-        self._durable = consumer.queue.options.durability != "none"
-        self._leased = consumer.queue.options.lease_timeout is not None
         fields = key_file.codec_field(consumer.queue.options.codec)
         locate = framing.locator(queues.meta(consumer.queue.path))
         self._encode = framing.encoder(form, locate, **fields)
@@ -245,7 +243,7 @@ class _ItemWriter:
         stops early, the remaining items return to the queue without counting an attempt.
         """
         # Extend the leases, so that they do not expire while stdout is being read slowly.
-        if self._leased:
+        if self._consumer.queue.options.lease_timeout is not None:
             _extend_leases(items)
         try:
             error = self._write_and_ack(items)
@@ -276,7 +274,8 @@ class _ItemWriter:
                 batch = io.BytesIO()
                 error = self._write_items(batch, items, written)
                 # Sync the output first, or a power cut could lose items that are already acked.
-                output.append_to_stdout([batch.getvalue()], sync=self._durable)
+                durable = self._consumer.queue.options.durability != "none"
+                output.append_to_stdout([batch.getvalue()], sync=durable)
             else:
                 error = self._write_items(sys.stdout.buffer, items, written)
                 sys.stdout.buffer.flush()
@@ -361,14 +360,12 @@ class _ItemWriter:
 
     @cached_property
     def _reader_may_need_space(self) -> bool:
-        """Whether the queue has a size limit and the pipe's reader is `put` or `import`.
+        """Whether the pipe's reader is `put` or `import`. A size limit can be set at any time.
 
         Use this property only after an item has been read. Before that, the reader may not have
         identified itself yet.
         """
-        options = self._consumer.queue.options
-        bounded = bool(options.capacity or options.max_bytes)
-        return bounded and pipe_format.reader_format(self._reader.descriptor) is not None
+        return pipe_format.reader_format(self._reader.descriptor) is not None
 
     def _handle_undecodable(self, item: mpqueue.Item) -> None:
         """Dead-letter, delete or keep an undecodable item, as --undecodable specifies."""

@@ -15,7 +15,8 @@ import signal
 import stat
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import mpqueue
 from mpqueue._util.paths import absolute, file_type
@@ -23,7 +24,7 @@ from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.signals import Interrupts
 from mpqueue.codecs import Bytes, registry
-from mpqueue.forward import SinkRefused
+from mpqueue.forward import Record, SinkRefused
 from mpqueue.forward.log_writer import LogFile, LogWriter
 from mpqueue.logging import record as records
 
@@ -87,10 +88,9 @@ def run(args: argparse.Namespace) -> int:
     line = _line_formatter(args)
     notifier = Notifier()
     with _ignore_sighup(), _open(args.path, args.key_file) as queue:
-        file = LogFile(
+        file = _Log(
             absolute(args.file),
-            queue.uuid,
-            synced=queue.options.durability in ("sync", "group"),
+            queue,
             max_bytes=args.max_bytes,
             backups=args.backups,
             dated=args.backups is None,  # Numbering renames every rotated file at each rotation.
@@ -119,6 +119,23 @@ def run(args: argparse.Namespace) -> int:
     if writer.undecodable:
         return exit_codes.UNDECODABLE
     return exit_codes.DEAD_LETTERS if writer.dead else exit_codes.OK
+
+
+class _Log(LogFile):
+    """A log that is flushed once the queue's durability policy, which can change, requires it."""
+
+    def __init__(self, path: str, queue: mpqueue.Queue[Any], **options: Any) -> None:
+        self._queue = queue
+        super().__init__(path, queue.uuid, synced=self._must_sync(), **options)
+
+    def _must_sync(self) -> bool:
+        return self._queue.options.durability in ("sync", "group")
+
+    def write(self, batch: Sequence[Record]) -> int:
+        if self._file and not self._options["synced"] and self._must_sync():
+            self._file.start_syncing()
+            self._options["synced"] = True
+        return super().write(batch)
 
 
 def _finalize_status() -> None:
