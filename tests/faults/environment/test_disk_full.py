@@ -574,9 +574,13 @@ def test_retained_items_are_deleted_for_a_put_that_was_refused(disk: Path) -> No
     script = """
 pass_items(20)
 assert retained() == 20
+# An allocation fills the disk before it fails. If the consumer's background thread saw that, it
+# would delete retained items at once, and the put could succeed.
+c.close()
 no_space(lambda: q.put(bytes(450000)))
+c = q.consumer()
 q.checkpoint()
-assert retained() > 2
+assert 2 < retained() < 20
 q.put(bytes(450000))
 """
     run(FILL + RETAINED + script, disk / "spool")
