@@ -386,6 +386,12 @@ class Ledger:
         """The highest position that may have been sent."""
         return max(self.confirmed, self.spans[-1].last if self.spans else 0)
 
+    def copy(self) -> Ledger:
+        """Return an independent copy."""
+        other = Ledger(self.confirmed)
+        other.spans, other.sink = self.spans.copy(), self.sink
+        return other
+
     # ---- Queries
 
     def kind_at(self, position: Position) -> int | None:

@@ -5,14 +5,15 @@ change their arguments. They perform no I/O, except by calling the `PossiblySent
 caller supplies. `mpqueue.forward.probe` examines a sink and returns a `Probe`.
 `mpqueue.forward.reconcile` passes the `Probe` through these steps, and saves the results:
 
-1. `doubted()` finds the records that `--acked resend` treats as missing, although the sink may
-   still have them.
-2. `assess()` counts the records that can no longer be resent, and decides whether the count is
-   exact and whether the operator must choose. With --strict, a loss stops the run here.
-3. `adopt()` edits the ledger so that it describes the sink.
-4. `confirm()` records the sink offset. If the sink had confirmed later records, it has lost them,
+1. `decide()` chooses whether to continue, resend, count a loss or refuse the sink. With --strict, a
+   loss stops the run here.
+2. `adopt()` edits the ledger so that it describes the sink.
+3. `confirm()` records the sink offset. If the sink had confirmed later records, it has lost them,
    and the forwarder resends them. `count_lost()` counts the records that could not be resent, and
-   those from step 2.
+   those from step 1.
+
+A sink can also report a possible loss while it is being opened, and needs the operator's answer at
+once. `Questions.ask_for_sink()` decides on that answer.
 
 A question is a possible loss that stops the forwarder until the operator answers it with `--acked
 resend` or `--acked skip`. "resend" answers every question, because the items are then sent again or
@@ -30,18 +31,21 @@ I4  If the ledger is missing, every error that asks for --acked reports that pro
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from copy import copy
+import enum
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from mpqueue._model.forward_file import State
+from mpqueue._model.forward_file import State, join_scopes
+from mpqueue._model.forward_messages import Problem, Reason, Report
 from mpqueue._model.ledger import (
+    Base,
     Bases,
     Change,
     Kind,
     Ledger,
     Position,
     Span,
+    check_bases,
     count_possible,
     end_of,
     invalidated,
@@ -49,36 +53,24 @@ from mpqueue._model.ledger import (
     position_of,
 )
 from mpqueue._model.offset import Offset
-from mpqueue._util.plural import count
+from mpqueue._native import xxh64
 
 Range = tuple[Position, Position]
 """The positions in (after, until]."""
 PossiblySent = Callable[[Position, Position], list[Span]]
 """A function that returns ledger entries that mark every item in a range as possibly sent."""
 
-_RETAIN = "set the queue's retain option to keep acked items for resending"
-_NOT_RETAINED = (
-    "the queue no longer stores the items although retain is {:g} seconds; check that this period "
-    "covers the sink's losses, and that max_segments and the disk have room for the retained items"
-)
-_NOT_IN_BACKUP = (
-    "this queue was restored from a backup, which omits acked items even if retain is set; the "
-    "original queue may still be able to resend them"
-)
-_ROLLED_BACK = "the loss was found before the queue was rolled back to a snapshot"
-_RESEND = (
-    "if the snapshot retains the items, pass --acked resend with another --name to send them again"
-)
+_EITHER = "skip", "resend"
 
 
 class Questions(NamedTuple):
-    """The facts that determine which questions `--acked skip` may answer in this run (I1 to I3).
+    """The operator's answer, and the facts that determine which questions it answers (I1 to I3)."""
 
-    A question is a possible loss that stops the forwarder until the operator passes --acked.
-    """
-
-    # The hashes of the questions that "skip" answers.
-    skippable: frozenset[int]
+    acked: str | None = None  # The value of --acked, or None after the first connection.
+    target: tuple[str, str] = ("", "")  # The address and the name that this run uses.
+    # The hashes of the questions that "skip" answers, or None if it answers all of them. It does
+    # for logd, which has no --acked option and always skips, because it counts lost lines itself.
+    skippable: frozenset[int] | None = frozenset()
     switching: bool = False  # Whether the address or name has changed since items were sent.
     # Whether the address is unchanged, but the name is new and the sink has no items under it.
     renaming: bool = False
@@ -86,40 +78,85 @@ class Questions(NamedTuple):
     # the same way as `State.in_doubt`.
     doubt: int = 0
 
-    def asking(self, question: int) -> Questions:
-        """Return a copy in which "skip" answers `question`, if rule I2 allows that.
+    def hash_of(self, summary: str) -> int:
+        """Return the hash under which the state file records a question."""
+        return xxh64(" ".join([*self.target, summary]).encode())
 
-        The rule allows it only for the run's first question, and only if earlier runs have reported
-        none. It does not apply after a change of address or name, because "skip" then already
-        answers whether the new destination needs the acked items.
+    def answer(self, summary: str) -> str | None:
+        """Return the value of --acked if it applies to a question that was asked, or else None."""
+        allowed = self.skippable is None or self.hash_of(summary) in self.skippable
+        return self.acked if allowed or self.acked != "skip" else None
+
+    def ask(self, summary: str) -> tuple[Questions, str | None]:
+        """Return the updated value, and the answer to a question (I1, I2).
+
+        After a change of address or name, "skip" does not answer the run's first question, because
+        it already answers whether the new destination needs the acked items.
         """
-        return self if self.switching else self.reserving(question)
+        asked = self._reserving(summary) if self.acked == "skip" and not self.switching else self
+        return asked, asked.answer(summary)
 
-    def reserving(self, question: int) -> Questions:
-        """Return a copy in which "skip" answers `question`, unless it already answers others."""
-        return self._replace(skippable=self.skippable or frozenset({question}))
+    def ask_for_sink(
+        self, summary: str, scope: int, has_ledger: bool
+    ) -> tuple[Questions, str | None]:
+        """Like `ask()`, but for a possible loss that the sink reports for the names in `scope`."""
+        asked = self._replace(doubt=join_scopes(self.doubt, scope))
+        if self.renaming and self.acked == "skip":  # I3
+            return asked, None
+        if not has_ledger:
+            # There are two problems: the ledger is missing, and the sink reports a loss. If earlier
+            # runs have reported nothing, "skip" may dismiss only one problem (I2). Use it for the
+            # missing ledger, so that the run stops and shows the loss to the operator.
+            asked = asked._reserving(Problem(Reason.NO_LEDGER).summary)
+        return asked.ask(summary)
+
+    def _reserving(self, summary: str) -> Questions:
+        first = self.skippable == frozenset()
+        return self._replace(skippable=frozenset({self.hash_of(summary)})) if first else self
+
+
+class Facts(NamedTuple):
+    """What the forwarder had saved before it connected."""
+
+    before: State
+    ledger: Ledger
+    possibly_sent: PossiblySent
+    bases: Bases = ()
+    bases_lost: bool = False  # See `StateFile.bases_lost`.
+    is_logd: bool = False
 
 
 class Probe(NamedTuple):
-    """What a connection has found out about a sink."""
+    """What a connection has observed in the sink and the queue."""
 
     state: State  # The saved state, adapted to the current sink, name and UUID.
     bases: Bases  # The ranges sent under a former UUID or name, without the lost records.
-    last: Offset | None  # The offset of the sink's last record under this queue's UUID.
+    last: Offset | None = None  # The offset of the sink's last record under this queue's UUID.
     gaps: Sequence[Range] = ()  # The lost records that were sent under a former UUID or name.
-    # If the ledger does not cover the acked items and --acked resend was passed, the position of
-    # the last acked item. Otherwise 0.
+    gone: Sequence[Problem] = ()  # A problem for each former name that has such a gap.
+    # Whether the address or name has changed, and the sink has no records from this queue.
+    unused: bool = False
+    has_sent: bool = False  # Whether a record was confirmed under the current UUID and name.
+    next_put: Offset = (0, 0)  # The offset that the queue's next item will get.
+    # The next two fields are needed only if the ledger does not explain `last`.
+    oldest_queued: Position = 0  # A lower bound on the positions of the queued items.
+    last_is_delayed: bool = False  # Whether `last` is a queued item that was put with a delay.
+    # If the queue has no ledger, an upper bound on the positions of the acked items. Otherwise 0.
+    resolved: Position = 0
+    # `resolved`, if the ledger does not cover the acked items and --acked resend was passed.
+    # Otherwise 0. Only `decide()` sets this field.
     unrecorded: Position = 0
     # Whether this is the first run of a queue that was restored from a backup, and the original
     # queue had sent records.
     restored: bool = False
-    in_doubt: bool = False  # Whether the sink has reported a possible loss.
-    renaming: bool = False  # Whether the queue has a new, unused name at the same address.
     # For each UUID and name, the number of records that were removed from the sink before any
     # reader had processed them.
     removed: Sequence[int] = ()
     omitted: Sequence[Range] = ()  # The items that the sink lists as lost or dead-lettered.
     counted: int = 0  # The queue's total of lost records, as last stored in the sink.
+    # The number of lost records that the queue's total no longer includes, because the queue was
+    # rolled back to a snapshot.
+    forgotten: int = 0
 
     @property
     def position(self) -> Position:
@@ -139,100 +176,177 @@ class Probe(NamedTuple):
         return ledger.write_off_ranges(ranges).lost + sum(self.removed) + unrecorded
 
 
-class Facts(NamedTuple):
-    """The inputs that `assess()` and `adopt()` have in common."""
+class Options(NamedTuple):
+    """The operator's choices for one connection."""
 
-    before: State  # The state that was saved for the previous connection.
-    ledger: Ledger
-    found: Probe
-    # The number of lost records that `before.lost` no longer includes, because the queue was rolled
-    # back to a snapshot.
-    forgotten: int
-    possibly_sent: PossiblySent
+    questions: Questions
+    trust_backup: bool = False
+    checking: bool = False  # Whether the forwarder only checks the sink, and will send nothing.
 
 
-class Report(NamedTuple):
-    """The details that the forwarder needs in order to describe lost records to the operator."""
+class Action(enum.Enum):
+    """What the forwarder does with a sink that it has probed."""
 
-    exact: bool = True  # Whether the count in the next warning is exact, and not an upper bound.
-    total_exact: bool = True  # Whether the total of lost records in `State.unreported` is exact.
-    # Whether records are resent because the operator answered a possible loss with --acked resend.
-    # The sink may then still have them.
-    by_choice: bool = False
-    new_sink: bool = False  # Whether the sink's address or the queue's name has changed.
-    skips: bool = False  # Whether --acked skip has abandoned records that the previous sink lost.
-    rejected: int = 0  # The number of resent records that the sink rejected on this connection.
-    advice: str = _RETAIN  # The remedy that the next warning recommends.
-
-    def counting(self, change: Change) -> Report:
-        """Return a copy whose counts become upper bounds if `change` has an inexact count."""
-        # If `change.exact` is false, the sink may never have had some of these records. Report the
-        # next loss as an upper bound even if this change only resends them, because a resent record
-        # that the sink rejects is counted as lost.
-        exact = self.exact and (change.exact or not (change.lost or change.spans))
-        return self._replace(exact=exact).bounded(exact or not change.lost)
-
-    def bounded(self, exact: bool) -> Report:
-        """Return a copy that reports the total loss as an upper bound, unless `exact` is true."""
-        return self._replace(total_exact=self.total_exact and exact)
-
-    def restored(self) -> Report:
-        """Return a copy with the advice for lost records that were sent before a backup was made.
-
-        The default advice is to set `retain`. That would not help a restored queue, because a
-        backup omits acked items.
-        """
-        return self._replace(advice=_NOT_IN_BACKUP) if self.advice == _RETAIN else self
-
-    def warned(self) -> Report:
-        """Return a copy for the next warning, after the losses so far have been reported."""
-        return self._replace(exact=True, skips=False, advice=_RETAIN)
-
-    def describe(self, lost: int, exact: bool, resendable: int, strict: bool, retain: float) -> str:
-        """Return the message for `lost` records that cannot be resent.
-
-        `resendable` is the number of other missing records, which can still be resent.
-        """
-        if self.skips:
-            return f"--acked skip loses at most {count(lost, 'item')} that the previous sink lacked"
-        advice = _NOT_RETAINED.format(retain) if self.advice == _RETAIN and retain else self.advice
-        if rejected := min(lost, self.rejected):
-            remedy = (
-                "change the sink's constraint or limit, and run the forwarder again"
-                if strict
-                else "use --strict to stop before a rejected item is counted as lost"
-            )
-            others = f". For the other items: {advice}" if lost > rejected else ""
-            advice = f"it rejected {count(rejected, 'resent item')}; {remedy}{others}"
-        if resendable:
-            advice = (
-                f"the other {resendable} of the {lost + resendable} missing items can still be "
-                f"resent by a run without --strict; {advice}"
-            )
-        verb = "lacks" if self.new_sink else "lost"
-        items = f"{count(lost, 'item')} that could not be resent"
-        return f"the sink {verb} {items if exact else at_most(items)}; {advice}"
+    CONTINUE = enum.auto()
+    RESEND = enum.auto()  # Resend the records after the sink offset, or count those that are gone.
+    COUNT_LOSS = enum.auto()  # Count `Outcome.loss`, and then resend any missing records.
+    REFUSE = enum.auto()
 
 
-def at_most(loss: str) -> str:
-    """Mark a phrase that begins with a number of lost items as an upper bound."""
-    return f"at most {loss} (the exact number is unknown)"
+class Outcome(NamedTuple):
+    """The result of `decide()`."""
+
+    found: Probe  # The observations, without the records that --acked resend has written off.
+    questions: Questions
+    report: Report
+    refusal: Problem | None = None
+    is_question: bool = False  # Whether --acked skip may dismiss the refusal in the next run.
+    answered: tuple[Problem, ...] = ()  # The problems that --acked has resolved.
+    doubted: tuple[Range, ...] = ()  # The ranges to mark as `Kind.PRESUMED`.
+    loss: Change = Change(0, 0)  # Counts the missing records that can no longer be resent.
+
+    @property
+    def action(self) -> Action:
+        if self.refusal or self.loss.lost:
+            return Action.REFUSE if self.refusal else Action.COUNT_LOSS
+        end = max(position_of(self.found.state.offset), self.found.unrecorded)
+        return Action.RESEND if self.found.position < end else Action.CONTINUE
+
+    def asking(self, problem: Problem, allowed: Sequence[str]) -> Outcome:
+        """Return a refusal, unless --acked applies to `problem` and has an allowed value."""
+        questions, choice = self.questions.ask(problem.summary)
+        if choice in allowed:
+            return self._replace(questions=questions, answered=(*self.answered, problem))
+        return self._replace(questions=questions, refusal=problem, is_question=True)
 
 
-def doubted(ledger: Ledger, found: Probe, acked: str | None) -> list[Range]:
-    """Return the ranges that --acked resend treats as missing, although the sink may have them.
+def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outcome:
+    """Decide whether to continue with a sink, resend records, count a loss or refuse the sink.
 
-    The sink may have the records if it only suspected a loss, or if it stores them under a former
-    name. Any loss in these ranges is therefore reported as an upper bound.
+    `report` describes the losses that the run has found so far.
     """
-    if acked != "resend" or not (found.in_doubt or found.renaming):
-        return []
-    ranges = *found.overtaken, (found.position, ledger.confirmed)
-    return [(after, until) for after, until in ranges if after < until]
+    questions, acked = options.questions, options.questions.acked
+    outcome = Outcome(found, questions, report, _mismatch(facts, found, acked))
+    for problem, allowed in _ambiguities(facts, found):
+        outcome = outcome if outcome.refusal else outcome.asking(problem, allowed)
+        if acked == "resend" and problem.reason in (Reason.UNRECORDED, Reason.PARTLY_UNRECORDED):
+            found = found._replace(unrecorded=found.resolved)
+    if outcome.refusal or options.checking:
+        return outcome._replace(found=found)
+
+    doubted: list[Range] = []
+    if found.restored and not options.trust_backup:
+        # After the backup, the original queue may have counted records as lost and sent later ones.
+        # The sink offset does not reveal such a loss, so treat all earlier records as lost. Refuse
+        # "skip", because it ignores every loss, including one that the sink shows now.
+        # --trust-backup is safer, because it assumes only that the original queue lost nothing.
+        if acked != "resend":
+            return outcome._replace(refusal=Problem(Reason.RESTORED))
+        outcome = outcome._replace(answered=(*outcome.answered, Problem(Reason.RESTORED)))
+        bases, _ = check_bases(found.bases, lambda base: 0)
+        doubted.append((end_of(bases), position_of(found.state.offset)))
+        found = found._replace(bases=bases, gaps=tuple(doubted))
+    if acked == "resend" and (questions.doubt or questions.renaming):
+        # The sink may have the missing records, because it only suspected a loss or stores them
+        # under a former name. Any loss in these ranges is therefore reported as an upper bound.
+        doubted += *found.overtaken, (found.position, facts.ledger.confirmed)
+    doubted = [(after, until) for after, until in doubted if after < until]
+    facts = facts._replace(ledger=facts.ledger.copy())
+    for each in doubted:
+        facts.ledger.apply(facts.ledger.weaken(*each, Kind.PRESUMED))
+
+    loss, hidden, report = _assess(facts, found, questions, report)
+    outcome = outcome._replace(found=found, report=report, doubted=tuple(doubted), loss=loss)
+    if not hidden:
+        return outcome
+    outcome = outcome._replace(questions=outcome.questions._replace(doubt=0))  # It was answered.
+    return outcome.asking(Problem.counting(Reason.HIDDEN, hidden), _EITHER)
 
 
-def assess(
-    facts: Facts, report: Report, acked: str | None, is_logd: bool
+def _mismatch(facts: Facts, found: Probe, acked: str | None) -> Problem | None:
+    """Return the reason why the sink's offset rules out this destination, if there is one."""
+    if found.unused and acked is None:
+        if lost := facts.ledger.write_off_ranges(found.gaps).lost:
+            return Problem.counting(Reason.RENAMED_AFTER_LOSS, lost)
+        return unused_sink(facts.before, found.state)
+    if (last := found.last) is None:
+        return None
+    if last >= found.next_put:
+        later = last[0] > found.next_put[0]
+        return Problem(Reason.LATER_EPOCH if later else Reason.BEYOND_NEWEST, last)
+    # If this queue did not send the sink's last record, resuming after that record could skip
+    # queued items. That cannot happen if the record is older than the last confirmed one, because
+    # up to that point, the ledger shows which items were sent.
+    is_older = found.has_sent and last < (found.state.epoch, found.state.seq)
+    if is_foreign(facts, found) and not is_older and found.oldest_queued <= position_of(last):
+        return Problem(Reason.NEVER_SENT, last)
+    return None
+
+
+def _ambiguities(facts: Facts, found: Probe) -> Iterator[tuple[Problem, Sequence[str]]]:
+    """Yield each possible loss that requires --acked, and the values that resolve it.
+
+    A sink accepts records only in order, so "resend" cannot insert any before `found.last`.
+    """
+    if found.last:
+        # A copy of the queue may have moved the sink offset past records that the sink had lost.
+        if found.has_sent and is_foreign(facts, found):
+            yield Problem(Reason.FOREIGN, found.last), ["skip"]
+        yield from ((problem, _EITHER) for problem in found.gone)
+    if problem := ledger_problem(facts, position_of(found.last), found.resolved):
+        yield problem, ["skip"] if found.last and problem.reason is Reason.NO_LEDGER else _EITHER
+
+
+def unused_sink(before: State, state: State) -> Problem:
+    """Describe a new address or name under which the sink has no records from this queue."""
+    return Problem(Reason.UNUSED, ("name" if before.name != state.name else "address",))
+
+
+def gone(base: Base, uuid: str) -> Problem:
+    """Describe the loss of records that the queue `uuid` had sent under a former name."""
+    return Problem(Reason.GONE if base.uuid == uuid else Reason.GONE_BEFORE_RESTORE, (base.name,))
+
+
+def ledger_problem(facts: Facts, position: Position | None, resolved: Position) -> Problem | None:
+    """Return why a missing or outdated ledger requires --acked, or None if it does not.
+
+    `position` is the sink offset, or None if it is unknown. For `resolved`, see `Probe`.
+    """
+    if facts.before.sink:
+        missing = facts.bases_lost
+    elif position is None:
+        missing = bool(facts.before.sent)
+    elif offset_of(resolved)[1] > offset_of(position)[1]:
+        return Problem(Reason.PARTLY_UNRECORDED if position else Reason.UNRECORDED)
+    else:
+        missing = bool(position) and not facts.is_logd
+    return Problem(Reason.NO_LEDGER) if missing else None
+
+
+def is_foreign(facts: Facts, found: Probe) -> bool:
+    """Return whether the sink ends with a record that this queue has no record of sending."""
+    if found.last is None:
+        return False
+    ledger, state, position = facts.ledger, found.state, position_of(found.last)
+    if position <= ledger.confirmed:
+        # If the sink ends at an item that this queue may not have sent, a copy of the queue may
+        # have sent it. This does not apply to logd, which only estimates its offset by counting
+        # lines.
+        own = end_of(facts.bases) < position < ledger.confirmed and not facts.is_logd
+        return state.offset is None or (own and ledger.may_be_foreign(position))
+    # Do not trust unconfirmed ledger entries that were restored from a backup. The original queue
+    # may have dead-lettered those items instead of sending them.
+    if facts.before.origin != state.origin:
+        return True
+    # Accept a delayed item that is still queued. It may have been sent without being moved to the
+    # tail, and a power cut may then have undone its ack. The ledger that is reconstructed after a
+    # power cut does not list that item.
+    delayed = found.last_is_delayed and found.last <= state.offered
+    return not (delayed or ledger.explains(position))
+
+
+def _assess(
+    facts: Facts, found: Probe, questions: Questions, report: Report
 ) -> tuple[Change, int, Report]:
     """Count the records that the sink lacks and that can no longer be resent.
 
@@ -241,40 +355,40 @@ def assess(
         number of records that the previous sink lacked and the new one may lack too. If it is
         nonzero, the forwarder continues only with --acked. The third is the updated `report`.
     """
-    before, ledger, found, forgotten, possibly_sent = facts
+    before, ledger = facts.before, facts.ledger
+    in_doubt, resend = bool(questions.doubt), questions.acked == "resend"
     loss, hidden = ledger.write_off_ranges(found.overtaken), 0
     switched = before.target != found.state.target
     new_sink = switched or (report.new_sink and ledger.sink < ledger.confirmed)
-    report = report._replace(new_sink=new_sink, by_choice=found.in_doubt and acked == "resend")
+    report = report._replace(new_sink=new_sink, by_choice=in_doubt and resend)
     # The destination has changed. Also count the records that the previous sink lacked, if the new
     # one will not receive them.
     if switched:
         missing, skips = before.missing, bool(found.bases) and not found.bases[-1].uuid
-        if before.in_doubt and (skips or (before.sink != found.state.sink and not found.in_doubt)):
+        if before.in_doubt and (skips or (before.sink != found.state.sink and not in_doubt)):
             # The previous sink reported a possible loss, which can no longer be checked.
             missing = max(missing, ledger.count_missing(0))
         if skips:  # The operator chose to skip the acked items.
             report = report._replace(skips=bool(missing))
         else:  # The new sink has later records, but that does not prove that it has these.
-            hidden = max(0, missing - found.count_missing(ledger, possibly_sent))
-            missing = hidden if acked == "resend" else 0
+            hidden = max(0, missing - found.count_missing(ledger, facts.possibly_sent))
+            missing = hidden if resend else 0
         # The count is only an upper bound, because another sink may have the records.
         loss = loss._replace(lost=loss.lost + missing, exact=False)
-    if forgotten:
-        loss = loss._replace(lost=loss.lost + forgotten, exact=False)
-        report = report._replace(advice=_ROLLED_BACK if is_logd else f"{_ROLLED_BACK}; {_RESEND}")
+    if found.forgotten:
+        loss = loss._replace(lost=loss.lost + found.forgotten, exact=False)
+        report = report.rolled_back(facts.is_logd)
     return loss, hidden, report
 
 
 def adopt(
-    facts: Facts, foreign: bool, unproven: Sequence[Range]
+    facts: Facts, found: Probe, unproven: Sequence[Range]
 ) -> tuple[list[Change], Position, State]:
     """Work out how to update the ledger and the state so that they describe the open sink.
 
     Return the changes to the ledger, its new confirmed position, and the new state.
 
-    `foreign` is true if this queue did not send the sink's last record. `unproven` has the ranges
-    of queued items that the sink may lack although it has later ones.
+    `unproven` has the ranges of queued items that the sink may lack although it has later ones.
     """
 
     def apply(change: Change) -> None:
@@ -282,9 +396,8 @@ def adopt(
         ledger.apply(change)
 
     changes: list[Change] = []
-    before, ledger, found, forgotten, possibly_sent = facts
-    ledger = copy(ledger)
-    ledger.spans = ledger.spans.copy()
+    before, ledger, possibly_sent = facts.before, facts.ledger.copy(), facts.possibly_sent
+    foreign = is_foreign(facts, found)
     # Take the loss counts from `before`, because logd's sink can increase them during a probe.
     state = found.state._replace(lost=before.lost, unreported=before.unreported, in_doubt=0)
     confirmed = position_of(state.offset)
@@ -304,9 +417,9 @@ def adopt(
             apply(change)
     # After a rollback of the queue, the sink has a higher count of lost items than the queue. Adopt
     # the sink's count, so that the next run does not report the same loss again. `forgotten` is
-    # subtracted here because it is part of the loss from assess().
+    # subtracted here because it is part of the loss from decide().
     if found.counted > state.lost:
-        state = state._replace(lost=found.counted - forgotten)
+        state = state._replace(lost=found.counted - found.forgotten)
         for each in found.omitted:
             apply(ledger.weaken(*each, Kind.PRESUMED))
     return changes, ledger.confirmed, state

@@ -1,6 +1,6 @@
-"""Compare a sink with the list of sent items. `mpqueue.forward.reconcile` acts on the result.
+"""Gather the observations on which `mpqueue._model.reconciliation.decide()` bases its decision.
 
-A probe opens the sink and validates its offset. A position is an offset (epoch and sequence number)
+A probe opens the sink and reads its offset. A position is an offset (epoch and sequence number)
 packed into one integer. A receipt is a value in which the sink describes its own state. The
 forwarder saves it, and the sink uses it later to detect that it has lost data.
 
@@ -30,8 +30,12 @@ from typing import Any, NamedTuple
 
 from mpqueue import _native
 from mpqueue._core.forward_state import StateFile, name_of
+from mpqueue._core.ledger_recovery import possibly_sent
 from mpqueue._core.queue import Queue
-from mpqueue._model.forward_file import ALL_NAMES, NAME, State, join_scopes, scope_of
+from mpqueue._model import forward_messages as messages
+from mpqueue._model import reconciliation
+from mpqueue._model.forward_file import ALL_NAMES, NAME, State, scope_of
+from mpqueue._model.forward_messages import Problem, Reason
 from mpqueue._model.ledger import (
     NO_EVIDENCE,
     Base,
@@ -54,53 +58,13 @@ from mpqueue._model.ledger import (
     skip_until,
 )
 from mpqueue._model.offset import Offset
-from mpqueue._model.reconciliation import Probe, Questions, Range
+from mpqueue._model.reconciliation import Facts, Probe, Questions, Range
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util import descriptors
-from mpqueue._util.plural import count
 from mpqueue.forward import history
 from mpqueue.forward.omissions import OmissionList
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import BaseSink, SinkError, SinkRefused
-
-_UNKNOWN_OFFSET = (
-    "Either another writer has moved the sink offset (a copy of this queue, an XADD to the Redis "
-    "stream, or an edit of mpq_source in PostgreSQL), or this queue is an old copy or has lost its "
-    "`forward` file"
-)
-_START_OVER = (
-    "This destination cannot be reused, so choose another --name, or another file for a file sink. "
-    "With it, pass --acked resend to include the acked items, or --acked skip to send only the "
-    "queued items"
-)
-_CHOOSE = (
-    "Pass --acked resend to send the acked items again and count those that are no longer stored "
-    "as lost, or --acked skip to send only the queued items"
-)
-
-_SINK_IS_UNSURE = "the sink may have lost items that were not read (name {}, UUID {})"
-_FORMER_NAME = (
-    "this error concerns the former name {}; if all items sent under that name were read, pass "
-    "--acked skip"
-)
-_BEFORE_RENAMING = (
-    "this error concerns the former name {}, and --acked skip cannot dismiss it during a change "
-    "of name; either pass --acked resend, or resolve it with --name {} before you change the name"
-)
-_FOREIGN = "the sink has an item that this queue has no record of sending"
-_NO_LEDGER = (
-    "the `forward` file was deleted or is corrupt or outdated, so the items that were sent under a "
-    "former name or before a restore, if any, can no longer be checked"
-)
-_UNRECORDED = (
-    "the queue has acked items that the sink lacks, and it is unknown whether they were forwarded "
-    "(this is the first run, or the `forward` file was deleted or is corrupt)"
-)
-_HIDDEN = "the previous sink lacked up to {}"
-_NOT_ANSWERED = (
-    "This run did not apply --acked skip to this problem, because no earlier run had reported it"
-)
-_ALSO_SKIPPED = "In the next run, --acked skip also dismisses this problem"
 
 _NO_END: Position = 1 << 128
 
@@ -131,7 +95,7 @@ class Run(NamedTuple):
 
 
 class Prober:
-    """Open the sink, compare it with the ledger, and handle the sink's `Source` callbacks.
+    """Open the sink under each of the queue's UUIDs and names, and handle its callbacks.
 
     This class writes to the state file only when the sink calls `Source.annotate`.
 
@@ -144,9 +108,9 @@ class Prober:
         self, run: Run, omissions: OmissionList, require_resendable: Callable[[Position], object]
     ) -> None:
         self._run, self._queue, self._sink, self._file = run, run.queue, run.sink, run.file
-        self._ledger, self._acked = run.file.ledger, run.acked
+        self._ledger = run.file.ledger
         self._omissions, self._require_resendable = omissions, require_resendable
-        self.questions = Questions(run.file.questions)
+        self._questions = Questions(skippable=run.file.questions if run.file.name == NAME else None)
         # The positions that were sent under the UUID and name with which the sink is now open. A
         # loss that the sink reports concerns only this range. It is empty for a new destination.
         self._sent_range = (0, 0)
@@ -165,107 +129,66 @@ class Prober:
         name = self._run.name or self._file.state.name or name_of(self._queue.path)
         return address_of(self._sink), name
 
-    def probe(self) -> Probe:
-        """Open the sink and validate its offset, without changing the ledger.
+    @property
+    def questions(self) -> Questions:
+        """The questions of this run, with the value of --acked that applies now."""
+        return self._questions._replace(acked=self._run.acked(), target=self.target)
 
-        Raises:
-            SinkRefused: The sink has records that this queue did not send, or it is not known
-                whether the sink should have the acked items that it lacks.
-        """
+    @questions.setter
+    def questions(self, questions: Questions) -> None:
+        self._questions = questions
+
+    @property
+    def facts(self) -> Facts:
+        """The current contents of the state file."""
+        file, unlisted = self._file, partial(possibly_sent, self._queue)
+        is_logd = file.name != NAME
+        return Facts(file.state, file.ledger, unlisted, file.bases, file.bases_lost, is_logd)
+
+    def probe(self) -> Probe:
+        """Open the sink and read its offset, without changing the ledger."""
         self.questions = self.questions._replace(doubt=0, renaming=False)
         self._omissions.ranges.clear()
         self.unverified, self._removed_unread = {}, {}
-        state, saved = self._destination()
-        saved, bases, gaps = self._check_bases(state, saved)
-        has_sent = position_of(state.offset) > end_of(saved)
-        own = state
-        if not has_sent:
+        queue, found = self._queue, self._destination()
+        if found.unused and self.questions.acked is None:
+            return found  # The operator's choice determines which records must be checked.
+        state = own = found.state
+        saved, bases, gaps = self._check_bases(state, found.bases)
+        if not (has_sent := position_of(state.offset) > end_of(saved)):
             own = state._replace(epoch=0, seq=0, receipt=invalidated(state.receipt))
-        last = self._open(self._queue.uuid, own, (end_of(saved), _NO_END))
-        if last is not None:
-            explained = self.explains(last, state)
-            # If this queue did not send the sink's last record, resuming after that record could
-            # skip queued items. _validate() refuses the sink in that case. The refusal is
-            # unnecessary if the record is older than the last confirmed one. Up to that point, the
-            # ledger shows which items were sent, so no unsent item can be skipped.
-            self._validate(last, explained or (has_sent and last < (state.epoch, state.seq)))
-            if has_sent and not explained:
-                # This queue did not send the sink's last record, so a copy of the queue may have.
-                # The copy's write may have moved the sink offset past records that the sink had
-                # lost, which would hide that loss.
-                self._require_choice(
-                    _FOREIGN,
-                    f"the sink has item {last[0]}:{last[1]}, but this queue has no record of "
-                    "sending it, so a copy of this queue may have used the sink and "
-                    "hidden a loss. Pass --acked resend and use another --name (for a file sink, "
-                    "another file). If the sink has all earlier items, or a failover has brought "
-                    "back items that were already counted as lost, pass --acked skip instead",
-                    ["skip"],
-                )
-            if saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
-                # The operator once passed --acked skip for a sink that lacked the early items. This
-                # sink has some of those items, so it must be a different sink that the queue used
-                # before. The choice to skip does not apply to it.
-                _, bases, gaps = self._check_bases(state, _without_skips(saved))
-                last = self._open(self._queue.uuid, own, (end_of(bases), _NO_END))
-            else:
-                self._refuse_loss_under_former_name(saved, {until for _, until in gaps})
-        restored = self._file.state.origin < state.origin and bool(bases and bases[-1].uuid)
-        problem, unrecorded = self._ledger_problem(), 0
-        if problem.startswith(_UNRECORDED):
-            self._require_choice(problem, f"{problem}. {_CHOOSE}")
-            unrecorded = history.newest_resolved(self._queue) if self._acked() == "resend" else 0
-        elif problem:
-            # A sink accepts records only in order, so "resend" is possible only if the sink has no
-            # record from this queue yet.
-            self._require_choice(
-                _NO_LEDGER,
-                f"{_NO_LEDGER}. If the sink has lost no acked items, pass "
-                "--acked skip. Otherwise, pass --acked resend and use another --name (for a file "
-                "sink, another file)",
-                ["skip"] if last else ["skip", "resend"],
-            )
-        return Probe(state, bases, last, gaps, unrecorded, restored)._replace(
-            in_doubt=bool(self.questions.doubt),
-            renaming=self.questions.renaming,
+        last = self._open(queue.uuid, own, (end_of(saved), _NO_END))
+        ends = {until for _, until in gaps}
+        gone = [base for base in saved if base.name and base.position in ends]
+        if last and saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
+            # The operator once passed --acked skip for a sink that lacked the early items. This
+            # sink has some of those items, so it must be a different sink that the queue used
+            # before. The choice to skip does not apply to it.
+            _, bases, gaps = self._check_bases(state, _without_skips(saved))
+            last = self._open(queue.uuid, own, (end_of(bases), _NO_END))
+        stats = queue.stats()
+        found = found._replace(
+            bases=bases,
+            last=last,
+            gaps=gaps,
+            gone=[reconciliation.gone(base, queue.uuid) for base in gone],
+            has_sent=has_sent,
+            next_put=(stats.epoch, stats.next_seq),
+            resolved=self._newest_resolved(),
+            restored=self._file.state.origin < state.origin and bool(bases and bases[-1].uuid),
             removed=tuple(self._removed_unread.values()),
             omitted=sorted(self._omissions.ranges),
             counted=self._omissions.saved.lost,
+            forgotten=self._omissions.count_forgotten(),
         )
+        if not reconciliation.is_foreign(self.facts, found):
+            return found  # Avoid reading the queue's items.
+        delayed = history.is_delayed(queue, position_of(last))
+        return found._replace(oldest_queued=history.oldest_queued(queue), last_is_delayed=delayed)
 
-    def _ledger_problem(self) -> str:
-        """Describe why a missing or outdated ledger requires --acked, or return ""."""
-        file, position = self._file, self._opened_at
-        if file.state.sink:
-            return _NO_LEDGER if file.bases_lost else ""
-        if position is None:
-            return _NO_LEDGER if file.state.sent else ""
-        if offset_of(history.newest_resolved(self._queue))[1] > offset_of(position)[1]:
-            return f"{_UNRECORDED}. In addition, {_NO_LEDGER}" if position else _UNRECORDED
-        return _NO_LEDGER if position and file.name == NAME else ""
-
-    def _refuse_loss_under_former_name(self, saved: Bases, incomplete: set[Position]) -> None:
-        """Require --acked if the sink has lost records that were sent under a former name.
-
-        `saved` has the ranges that were sent under former names or UUIDs, and `incomplete` has the
-        end positions of those that lost records. The sink already has later records under the
-        current name, so the lost ones can be resent only under another name.
-        """
-        for base in saved:
-            problem = self._describe_gone(base)
-            if base.name and base.position in incomplete:
-                self._require_choice(
-                    problem,
-                    f"{problem}. To send them again, pass --acked resend with "
-                    "that --name or a new one. With the current name, --acked resend counts them "
-                    "as lost. If you deleted all of them on purpose, pass --acked skip",
-                )
-
-    def _describe_gone(self, base: Base) -> str:
-        problem = f"items that were sent under the former name {base.name} are gone"
-        if base.uuid != self._queue.uuid:
-            problem += " (they were sent before the queue was restored)"
-        return problem
+    def _newest_resolved(self) -> Position:
+        needed = not self._file.state.sink and self._opened_at is not None
+        return history.newest_resolved(self._queue) if needed else 0
 
     def _check_bases(self, state: State, saved: Bases) -> tuple[Bases, Bases, list[Range]]:
         """Check the ranges of records that were sent under the queue's former names or UUIDs.
@@ -295,14 +218,15 @@ class Prober:
             except SinkError as error:
                 if not base.name:
                     raise
-                advice = _BEFORE_RENAMING if error._problem and renaming else _FORMER_NAME
+                blocked = error._problem and renaming
+                advice = messages.BEFORE_RENAMING if blocked else messages.FORMER_NAME
                 error.args = (f"{error} ({advice.format(base.name, self._file.state.name)})",)
                 if error._problem:
                     raise
                 # Try the current name too. If that also fails, the whole sink is down, and the
                 # error propagates so that the former name is not abandoned by mistake.
                 self._open(self._queue.uuid, _unconfirmed(state))
-                error._problem = f"no items can be read under the former name {base.name}"
+                error._problem = messages.UNREADABLE.format(base.name)
                 if self._choice(error._problem) != "skip":
                     raise
                 abandoned.append(base)
@@ -316,8 +240,8 @@ class Prober:
                 # With the old receipt, the next connection would report the same change again.
                 part = base._replace(position=position, receipt=invalidated(base.receipt))
                 verified[part] = part._replace(receipt=invalidated(receipt))
-            gone = base.name and not position and not renaming
-            if gone and self._acked() == "skip" and self._choice(self._describe_gone(base)):
+            may_skip = base.name and not (position or renaming) and self.questions.acked == "skip"
+            if may_skip and self._choice(reconciliation.gone(base, self._queue.uuid).summary):
                 abandoned.append(base)
             return position
 
@@ -330,34 +254,27 @@ class Prober:
             return self._check_bases(state, skip_until(saved, base.position, self._queue.uuid))
         return saved, tuple(verified.get(base, base) for base in bases), gaps
 
-    def _destination(self) -> tuple[State, Bases]:
+    def _destination(self) -> Probe:
         """Adapt the saved state to the current sink, queue name and queue UUID.
 
-        Return the adapted state, and the ranges of records that were sent to a former sink or under
-        a former name or UUID.
-
-        If the sink's address or the queue's name has changed, open the sink to look for the queue's
-        records. If the sink has none, although records were confirmed earlier, `acked` decides
-        whether they are resent or skipped. Raise SinkRefused if `acked` is None in that case.
+        The result has the adapted state, and the ranges of records that were sent to a former sink
+        or under a former name or UUID. Those ranges are not checked yet.
         """
         before, bases, confirmed = self._file.state, self._file.bases, self._ledger.confirmed
         (address, name), offsets = self.target, self._run.offsets
         state = before._replace(sink=address, name=name, origin=offsets.first_epoch)
         if not confirmed:
-            return state, ()
+            return Probe(state, ())
         if before.origin < state.origin:
             # A restored backup has a new UUID. Its earlier records are under the original's UUID.
             state = state._replace(receipt=NO_EVIDENCE)
             if confirmed > end_of(bases):
                 uuids = (uuid for uuid, epoch in offsets.ancestors if epoch >= before.origin)
                 bases += (Base(confirmed, next(uuids), before.receipt),)
-        return (state, bases) if before.target == state.target else self._switch(state, bases)
+        return Probe(state, bases) if before.target == state.target else self._switch(state, bases)
 
-    def _switch(self, state: State, bases: Bases) -> tuple[State, Bases]:
-        """Find out where to resume after the sink's address or the queue's name has changed.
-
-        Return the new state, and the ranges of earlier records that still count as sent.
-        """
+    def _switch(self, state: State, bases: Bases) -> Probe:
+        """Find out where to resume after the sink's address or the queue's name has changed."""
         before, confirmed = self._file.state, self._ledger.confirmed
         self.questions = self.questions._replace(switching=bool(before.sink))
         uuid, name = self._queue.uuid, state.name
@@ -377,27 +294,16 @@ class Prober:
             # A choice to skip acked items applied only to the previous destination.
             bases, receipt = resume(_without_skips(sent), uuid, name, stored)
             bases = recall(self.departures(), state.sink, bases, Base(stored, uuid, name=name))
-            return state._replace(receipt=receipt), bases
+            return Probe(state._replace(receipt=receipt), bases)
         self.questions = self.questions._replace(renaming=before.sink == state.sink)
-        if self.questions.renaming and self._acked() is None:
-            _, _, gaps = self._check_bases(*self._skip_acked(state, sent))
-            if lost := self._ledger.write_off_ranges(gaps).lost:
-                raise SinkRefused(
-                    f"{self._queue.path}: the forwarder's name has changed, and the sink has lost "
-                    f"up to {count(lost, 'acked item')} sent under a former name. Pass --acked "
-                    "resend to send all acked items again, or --acked skip to omit those that the "
-                    "sink still has. Items that cannot be resent are counted as lost"
-                )
-        problem = (
-            f"the {'name' if before.name != name else 'address'} has changed, and the sink has "
-            "no items from this queue, so it is either a new sink or one that has lost them"
-        )
-        if (choice := self._acked()) is None:
-            raise SinkRefused(f"{self._queue.path}: {problem}. {_CHOOSE}")
-        self._run.on_choice(problem)
-        if choice == "resend":
-            return state._replace(receipt=NO_EVIDENCE), ()
-        return self._skip_acked(state, sent)
+        if self.questions.acked is None:
+            renaming = self.questions.renaming
+            gaps = self._check_bases(*self._skip_acked(state, sent))[2] if renaming else []
+            return Probe(state, (), gaps=gaps, unused=True)
+        self._run.on_choice(reconciliation.unused_sink(before, state).summary)
+        if self.questions.acked == "resend":
+            return Probe(state._replace(receipt=NO_EVIDENCE), (), unused=True)
+        return Probe(*self._skip_acked(state, sent), unused=True)
 
     def departures(self) -> Departures:
         """Return the `Base` ranges of each sink and name used so far, including the last run's."""
@@ -434,27 +340,10 @@ class Prober:
 
     def _choice(self, problem: str) -> str | None:
         """Return the value of --acked if it applies to this problem (I1, I2), or else None."""
-        # The limits on "skip" do not apply to logd. It has no --acked option and always skips,
-        # because it counts the lost lines itself.
-        if (choice := self._acked()) == "skip" and self._file.name == NAME:
-            self.questions = self.questions.asking(question := self._question(problem))
-            if question not in self.questions.skippable:
-                return None
-        self._run.on_choice(problem)
+        self.questions, choice = self.questions.ask(problem)
+        if choice:
+            self._run.on_choice(problem)
         return choice
-
-    def _question(self, problem: str) -> int:
-        """Return the hash under which the state file records a problem that requires --acked."""
-        return _native.xxh64(" ".join([*self.target, problem]).encode())
-
-    def _require_choice(
-        self, problem: str, message: str, allowed: Sequence[str] = ("skip", "resend")
-    ) -> None:
-        """Raise SinkRefused with `message`, unless --acked applies and has an allowed value."""
-        if self._choice(problem) not in allowed:
-            error = SinkRefused(f"{self._queue.path}: {message}")
-            error._problem = problem
-            raise error
 
     def _answer_sink(self, uuid: str, name: str, after: Position) -> str | None:
         """Implement `Source.acked`, which the sink calls to report a possible loss.
@@ -462,28 +351,20 @@ class Prober:
         If the sink has set `_problem`, the report covers every UUID and name of the queue.
         Otherwise, it covers only the given ones.
         """
-        own = self._sink._problem
-        self._sink_problem = own or _SINK_IS_UNSURE.format(name, uuid)
-        doubt = join_scopes(self.questions.doubt, ALL_NAMES if own else scope_of(uuid, name))
-        self.questions = self.questions._replace(doubt=doubt)
-        if self.questions.renaming and self._acked() == "skip":
-            return None  # "skip" cannot dismiss a loss during a change of name (I3).
-        if not self._file.state.sink or self._file.bases_lost:
-            # There are two problems: the ledger is missing, and the sink reports a loss. If earlier
-            # runs have reported nothing, --acked skip may dismiss only one problem (I2). Use it for
-            # the missing ledger, so that the run stops and shows the loss to the operator.
-            self.questions = self.questions.reserving(self._question(_NO_LEDGER))
+        own, has_ledger = self._sink._problem, self._file.state.sink and not self._file.bases_lost
+        self._sink_problem = own or messages.SINK_IS_UNSURE.format(name, uuid)
+        self.questions, choice = self.questions.ask_for_sink(
+            self._sink_problem, ALL_NAMES if own else scope_of(uuid, name), bool(has_ledger)
+        )
         # The file and PostgreSQL sinks forget their progress as soon as they are told to resend. If
         # --strict forbids the resend because some items are gone, raise before that happens.
-        if self._acked() == "resend" and self._sink._resends_everything:
+        if choice == "resend" and self._sink._resends_everything:
             verify = partial(history.verified_until, self._queue, self._ledger)
             records = self._records_between(0, self._ledger.confirmed)
             self._require_resendable(max(after, self._sink._limit_resend(verify, records)))
-        return self._choice(self._sink_problem)
-
-    def forget_doubt(self) -> None:
-        """Forget the possible loss that the sink has reported, because --acked has answered it."""
-        self.questions = self.questions._replace(doubt=0)
+        if choice:
+            self._run.on_choice(self._sink_problem)
+        return choice
 
     def accept(self) -> None:
         """Treat any later error of the sink as concerning the records sent under the current name.
@@ -513,28 +394,18 @@ class Prober:
         latter are appended to the error's message, so that the operator sees every problem that
         "skip" will dismiss.
         """
-        if not error._problem or (self.questions.renaming and self.questions.doubt):  # I3
+        questions, state = self.questions, self._file.state
+        if not error._problem or (questions.renaming and questions.doubt):  # I3
             return set()
-        state, questions = self._file.state, {self._question(error._problem)}
-        if self._acked() == "skip" and not questions <= self.questions.skippable:
-            error.args = (f"{error}. {_NOT_ANSWERED}",)
-        hidden = _HIDDEN.format(count(state.missing, "acked item"))
-        for problem in self._ledger_problem(), hidden if state.missing and not state.sink else "":
-            if problem not in ("", error._problem):  # I4
-                questions.add(self._question(problem))
-                error.args = (f"{error}. {_ALSO_SKIPPED}: {problem}",)
-        return questions
-
-    def require_choice_for_hidden(self, records: int) -> None:
-        """Require --acked for records that the previous sink lacked, and this one may lack too."""
-        problem = _HIDDEN.format(count(records, "acked item"))
-        self._require_choice(
-            problem,
-            f"{problem}, which this sink may never have received. To resend them, forward to the "
-            "previous sink first. If this sink already has them, pass --acked skip. To continue "
-            "without them, pass --acked resend, which counts the items that it cannot resend as "
-            "lost",
-        )
+        if questions.acked and not questions.answer(error._problem):
+            error.args = (f"{error}. {messages.NOT_ANSWERED}",)
+        also = [reconciliation.ledger_problem(self.facts, self._opened_at, self._newest_resolved())]
+        if state.missing and not state.sink:
+            also.append(Problem.counting(Reason.HIDDEN, state.missing))
+        others = [each.summary for each in also if each and each.summary != error._problem]
+        for summary in others:  # I4
+            error.args = (f"{error}. {messages.ALSO_SKIPPED}: {summary}",)
+        return set(map(questions.hash_of, [error._problem, *others]))
 
     def _open(
         self, uuid: str, state: State, share: tuple[int, int] = (0, 0), former_name: str = ""
@@ -626,7 +497,7 @@ class Prober:
         except (ValueError, TypeError):
             raise SinkRefused(
                 f"the sink's list of lost and dead-lettered items is malformed ({text!r:.60}), so "
-                f"another program may have changed it. {_START_OVER}"
+                f"another program may have changed it. {messages.START_OVER}"
             ) from None
 
     def _count_presumed(self, spans: Sequence[Span]) -> int:
@@ -635,48 +506,6 @@ class Prober:
         if not positions or (omissions := self._load_omissions()) is None:
             return 0  # Without the sink's list of unsent items, any of these may be a dead letter.
         return sum(not omissions.between(each - 1, each) for each in positions)
-
-    def explains(self, last: Offset, state: State) -> bool:
-        """Return whether this queue can have sent the sink's last record, at the offset `last`."""
-        position = position_of(last)
-        if position <= self._ledger.confirmed:
-            own = end_of(self._file.bases) < position < self._ledger.confirmed
-            # If the sink ends at an item that this queue may not have sent, a copy of the queue may
-            # have sent it. This does not apply to logd, which only estimates its offset by counting
-            # lines.
-            foreign = own and self._file.name == NAME and self._ledger.may_be_foreign(position)
-            return not foreign and state.offset is not None
-        # Do not trust unconfirmed ledger entries that were restored from a backup. The original
-        # queue may have dead-lettered those items instead of sending them.
-        if self._file.state.origin != state.origin:
-            return False
-        # Also accept a delayed item that is still queued. It may have been sent without being moved
-        # to the tail, and a power cut may then have undone its ack. The ledger that is
-        # reconstructed after a power cut does not list that item.
-        return self._ledger.explains(position) or (
-            last <= state.offered and history.is_delayed(self._queue, position)
-        )
-
-    def _validate(self, last: Offset, explained: bool) -> None:
-        stats = self._queue.stats()
-        if last[0] > stats.epoch:
-            reason = "from a later epoch"
-        elif last >= (stats.epoch, stats.next_seq):
-            reason = "beyond the newest item of this queue"
-        elif not explained and history.oldest_queued(self._queue) <= position_of(last):
-            raise self.never_sent(last)
-        else:
-            return
-        raise SinkRefused(
-            f"{self._queue.path}: the sink has item {last[0]}:{last[1]}, which is {reason}. "
-            f"{_UNKNOWN_OFFSET}. {_START_OVER}"
-        )
-
-    def never_sent(self, offset: Offset) -> SinkRefused:
-        return SinkRefused(
-            f"{self._queue.path}: the sink has item {offset[0]}:{offset[1]}, but this queue "
-            f"never sent that item. {_UNKNOWN_OFFSET}. The items stay queued. {_START_OVER}"
-        )
 
 
 def _unconfirmed(state: State) -> State:

@@ -30,13 +30,13 @@ from operator import attrgetter, itemgetter
 
 from mpqueue._core import ledger_recovery
 from mpqueue._model import reconciliation
-from mpqueue._model.forward_file import NAME, Resend, join_scopes
+from mpqueue._model.forward_file import Resend, join_scopes
+from mpqueue._model.forward_messages import Problem, Reason, Report
 from mpqueue._model.ledger import (
     Change,
     Kind,
     Ledger,
     Position,
-    check_bases,
     end_of,
     invalidated,
     offset_of,
@@ -44,7 +44,7 @@ from mpqueue._model.ledger import (
     spans_of,
 )
 from mpqueue._model.offset import Offset
-from mpqueue._model.reconciliation import Facts, Probe, Range, Report
+from mpqueue._model.reconciliation import Action, Options, Outcome, Probe, Range
 from mpqueue._util.plural import count
 from mpqueue.exceptions import CodecError, KeyMismatch
 from mpqueue.forward import history
@@ -61,10 +61,6 @@ sync records this for later items too, so that most batches need no sync.
 """
 
 _MOVED = "the sink no longer ends with the last item it confirmed"
-_RESTORED = (
-    "the queue was restored from a backup, so it does not know whether the original queue later "
-    "found that the sink had lost acked items, or may have lost them"
-)
 
 _OFFSET, _ENQUEUED_AT = itemgetter(0), attrgetter("enqueued_at")
 
@@ -103,20 +99,14 @@ class Reconciler:
         records that were sent under the queue's former name or UUID. Those that cannot be resent
         are counted as lost, or SinkLost is raised if `strict` is set.
         """
-        file, ledger, acked = self._file, self.ledger, self._run.acked()
-        found, unproven = self._observe()
-        for each in reconciliation.doubted(ledger, found, acked):
+        file, ledger = self._file, self.ledger
+        outcome = self._decide(observed := self._observe(), checking=False)
+        found, unproven = outcome.found, list(self._find_unproven(observed))
+        self.prober.questions = outcome.questions._replace(doubt=0)  # --acked has answered it.
+        for each in outcome.doubted:
             file.apply(ledger.weaken(*each, Kind.PRESUMED))
-
-        forgotten, is_logd = self._omissions.count_forgotten(), file.name != NAME
-        facts = Facts(file.state, ledger, found, forgotten, self._possibly_sent)
-        loss, hidden, self.report = reconciliation.assess(facts, self.report, acked, is_logd)
-        if hidden:
-            self.prober.require_choice_for_hidden(hidden)
-        self._enforce_strict(loss)
-
-        foreign = found.last is not None and not self.prober.explains(found.last, found.state)
-        changes, confirmed, state = reconciliation.adopt(facts, foreign, unproven)
+        self._enforce_strict(outcome.loss)
+        changes, confirmed, state = reconciliation.adopt(self.prober.facts, found, unproven)
         for change in changes:
             file.apply(change)
         if file.state.target != state.target:
@@ -127,20 +117,32 @@ class Reconciler:
         self._omissions.restart()
         self._copy_notes()
         self._advance(found.position)
-        if loss.lost:
-            self._apply(loss)
+        if outcome.action is Action.COUNT_LOSS:
+            self._apply(outcome.loss)
         file.save(file.state)
         file.sync()
         self._omissions.note_lost_lines(found.position)
         self.prober.accept()
         self.has_connected = True
 
-    def _observe(self) -> tuple[Probe, list[Range]]:
-        """Open and examine the sink.
+    def _decide(self, found: Probe, *, checking: bool = True) -> Outcome:
+        """Return the decision for these observations, or raise SinkRefused if it is a refusal."""
+        options = Options(self.prober.questions, self._run.trust_backup, checking)
+        outcome = reconciliation.decide(self.prober.facts, found, options, self.report)
+        self.report, self.prober.questions = outcome.report, outcome.questions
+        for problem in outcome.answered:
+            self._run.on_choice(problem.summary)
+        if outcome.refusal:
+            raise self._refusal(outcome.refusal, outcome.is_question)
+        return outcome
 
-        Return the findings, and the ranges of queued items that the sink may lack although it has
-        later ones.
-        """
+    def _refusal(self, problem: Problem, is_question: bool = False) -> SinkRefused:
+        error = SinkRefused(f"{self._queue.path}: {problem.message}")
+        error._problem = problem.summary if is_question else ""
+        return error
+
+    def _observe(self) -> Probe:
+        """Open and examine the sink."""
         self.report, before = self.report._replace(rejected=0), self._omissions.saved
         found = self.prober.probe()
         # If the sink's copy of the loss count has decreased, a second failover may have brought
@@ -150,11 +152,7 @@ class Reconciler:
         if self._file.state.unreported and found.counted < before.lost:
             omitted = self._omissions.saved.between(0, found.position)
             self.report = self.report.bounded(omitted == before.between(0, found.position))
-        unproven = list(self._find_unproven(found))
-        if found.restored and not self._run.trust_backup:
-            found = self._distrust_backup(found)
-        self.prober.forget_doubt()
-        return found, unproven
+        return found
 
     def check(self, *, renew: bool) -> tuple[Probe, int]:
         """Probe the sink, and return the result and the number of acked items that the sink lacks.
@@ -167,9 +165,8 @@ class Reconciler:
         saved = self._file.state
         current = saved.target == self.prober.target
         with self.saving_evidence() if current else nullcontext():
-            found = self.prober.probe()
-        missing = found.count_missing(self.ledger, self._possibly_sent)
-        missing += self._omissions.count_forgotten()
+            found = self._decide(self.prober.probe()).found
+        missing = found.count_missing(self.ledger, self._possibly_sent) + found.forgotten
         if current:
             self._omissions.note_lost_lines(found.position)
             behind = found.position < position_of(saved.offset)
@@ -180,28 +177,6 @@ class Reconciler:
                 self._copy_notes()
             self._file.save(saved._replace(missing=missing, receipt=receipt))
         return found, missing
-
-    def _distrust_backup(self, found: Probe) -> Probe:
-        """With --acked resend, treat all records from before the backup as lost. Otherwise raise.
-
-        After the backup, the original queue may have counted records as lost and sent later ones.
-        The restored queue cannot detect such a loss from the sink offset, even if that offset
-        equals the one that the backup recorded.
-        """
-        # Refuse --acked skip here. It ignores every loss, including one that the sink shows now.
-        # --trust-backup is safer, because it assumes only that the original queue lost nothing.
-        if self._run.acked() != "resend":
-            raise SinkRefused(
-                f"{self._queue.path}: {_RESTORED}. If the original's "
-                "forwarder neither counted a loss nor stopped with exit status 7 after the backup, "
-                "add --trust-backup. Otherwise, pass --acked resend to send the acked items again "
-                "and count those that are no longer stored as lost"
-            )
-        self._run.on_choice(_RESTORED)
-        bases, _ = check_bases(found.bases, lambda base: 0)
-        after, until = end_of(bases), position_of(found.state.offset)
-        self._file.apply(self.ledger.weaken(after, until, Kind.PRESUMED))
-        return found._replace(bases=bases, gaps=[(after, until)])
 
     def _find_unproven(self, found: Probe) -> Iterator[Range]:
         """Yield the ranges of queued items that the sink may lack although it has later ones.
@@ -227,7 +202,7 @@ class Reconciler:
             # had been moved to the tail in the meantime.
             for position in history.queued_until(self._queue, until, latest):
                 if position <= self.ledger.confirmed and self.ledger.was_sent(position):
-                    raise self.prober.never_sent(offset_of(position))
+                    raise self._refusal(Problem(Reason.NEVER_SENT, offset_of(position)))
         # The sink offset normally proves that the record at that offset was stored. It does not if
         # `_offset_is_exact` is false, because the sink may be repeating the forwarder's own value.
         stored = {found.position} if self._sink._offset_is_exact else set()
@@ -302,7 +277,7 @@ class Reconciler:
         """
         file = self._file
         if file.bases and file.bases[-1].uuid and self.ledger.sink <= end_of(file.bases):
-            found = self.prober.probe()
+            found = self._decide(self.prober.probe()).found
             if found.gaps or found.position != self.ledger.sink:
                 # Save the count, because the next connection may never succeed.
                 missing = found.count_missing(self.ledger, self._possibly_sent)
@@ -369,7 +344,7 @@ class Reconciler:
             # If the queue's data was rolled back but its state file was not, new items reuse old
             # positions. Only their enqueue times show that they were never sent.
             if not self.ledger.was_sent(position) or record.enqueued_at > latest > 0:
-                raise self.prober.never_sent(record.offset)
+                raise self._refusal(Problem(Reason.NEVER_SENT, record.offset))
         return len(records)
 
     def offer(self, records: Sequence[Record]) -> None:

@@ -1,4 +1,4 @@
-"""The ledger agrees with a model that stores every position, and survives being saved."""
+"""The ledger and the decisions that use it agree with a model that stores every position."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from mpqueue._core import forward_state
 from mpqueue._core.forward_state import StateFile
 from mpqueue._model import reconciliation
 from mpqueue._model.forward_file import State, _decode
+from mpqueue._model.forward_messages import Report
 from mpqueue._model.ledger import (
     Base,
     Change,
@@ -27,7 +28,7 @@ from mpqueue._model.ledger import (
     position_of,
     spans_of,
 )
-from mpqueue._model.reconciliation import Facts, Probe, Report
+from mpqueue._model.reconciliation import Action, Facts, Options, Outcome, Probe, Questions
 from mpqueue._util import sector_record
 from mpqueue.cli import main
 
@@ -42,37 +43,41 @@ def members(spans: Iterable[Span]) -> set[int]:
     return {each for span in spans for each in range(span.first, span.last + 1)}
 
 
+def possibly_sent(after: int, until: int) -> list[Span]:
+    return Span(UNIVERSE[0], UNIVERSE[-1], len(UNIVERSE), Kind.SUMMARY).clip(after, until)
+
+
+def having_sent(sent: list[int]) -> Facts:
+    ledger = Ledger(sent[-1])
+    ledger.spans = spans_of([*map(offset_of, sent)])
+    return Facts(State("queue", "sink", "name", *offset_of(sent[-1])), ledger, possibly_sent)
+
+
+SENT = st.sets(st.sampled_from(UNIVERSE), min_size=2).map(sorted)
+NEXT_PUT = offset_of(UNIVERSE[-1] + 1)
+
+
 @settings(max_examples=60)
-@given(st.sets(st.sampled_from(UNIVERSE), min_size=2).map(sorted), st.randoms(use_true_random=True))
+@given(SENT, st.randoms(use_true_random=True))
 def test_a_connection_resends_or_counts_what_the_sink_lacks(sent: list[int], pick: Random) -> None:
     """The first records were sent under a former name. Either name can lose its newest records."""
-
-    def possibly_sent(after: int, until: int) -> list[Span]:
-        assert after >= until
-        return []
-
     split = pick.randint(1, len(sent) - 1)
     former, own = (part[: pick.randint(0, len(part))] for part in (sent[:split], sent[split:]))
-    ledger, stored = Ledger(sent[-1]), {*former, *own}
-    ledger.spans = spans_of([*map(offset_of, sent)])
-    state = State("queue", "sink", "name", *offset_of(sent[-1]))
+    facts, stored = having_sent(sent), {*former, *own}
+    ledger, spans = facts.ledger, facts.ledger.spans.copy()
     bases, gaps = check_bases((Base(sent[split - 1], "uuid"),), lambda _: max(former, default=0))
     last = offset_of(own[-1]) if own else None
-    found = Probe(state, bases, last, gaps, in_doubt=pick.random() < 0.5)
-    doubted = reconciliation.doubted(ledger, found, acked := pick.choice([None, "resend"]))
-    for each in doubted:
-        ledger.apply(ledger.weaken(*each, Kind.PRESUMED))
-
-    facts, spans = Facts(state, ledger, found, 0, possibly_sent), ledger.spans.copy()
-    loss, hidden, report = reconciliation.assess(facts, Report(), acked, False)
+    found = Probe(facts.before, bases, last, gaps, has_sent=True, next_put=NEXT_PUT)
+    questions = Questions(pick.choice([None, "resend"]), doubt=pick.randint(0, 1))
+    outcome = reconciliation.decide(facts, found, Options(questions), Report())
     unproven = [(each - 1, each) for each in pick.sample(sorted(stored), len(stored) // 4)]
-    changes, confirmed, state = reconciliation.adopt(facts, False, unproven)
-    assert (ledger.spans, ledger.confirmed, confirmed, hidden) == (spans, sent[-1], sent[-1], 0)
+    changes, confirmed, state = reconciliation.adopt(facts, outcome.found, unproven)
+    assert (ledger.spans, ledger.confirmed, confirmed) == (spans, sent[-1], sent[-1])
     for change in changes:
         ledger.apply(change)
     state = reconciliation.confirm(state, ledger, found.position, 1)
     ledger.advance(found.position)
-    ledger.apply(loss)
+    ledger.apply(loss := outcome.loss)
     state = reconciliation.count_lost(state, ledger, loss.lost)
 
     proven = {each for each in UNIVERSE if each <= ledger.sink and ledger.was_sent(each)}
@@ -81,7 +86,73 @@ def test_a_connection_resends_or_counts_what_the_sink_lacks(sent: list[int], pic
     assert resent == {each for each in sent if each > max(stored, default=0)}
     assert state.unreported == state.lost == len(sent) - len(stored) - len(resent)
     assert (state.missing, state.receipt < 0) == (len(resent), bool(resent))
-    assert report.counting(loss).total_exact == (not (doubted and loss.lost))
+    assert outcome.report.counting(loss).total_exact == (not (outcome.doubted and loss.lost))
+    expected = Action.COUNT_LOSS if state.lost else Action.RESEND if resent else Action.CONTINUE
+    assert outcome.action is expected
+
+
+def ambiguous(sent: list[int], signs: set[str]) -> tuple[Facts, Probe]:
+    """Return observations of a sink that has the last confirmed record, or a foreign one after it.
+
+    Each of `signs` adds a reason to doubt that the sink has the earlier records.
+    """
+    facts = having_sent(sent)._replace(bases_lost="outdated ledger" in signs)
+    last = sent[-1] + ("foreign record" in signs)
+    found = Probe(facts.before, (), offset_of(last), has_sent=True, next_put=(10, 1))
+    found = found._replace(oldest_queued=last + 1, restored="restored queue" in signs)
+    if "former name" in signs:
+        gone = reconciliation.gone(Base(sent[0], "uuid", name="former"), "uuid")
+        found = found._replace(gaps=[(0, sent[0])], gone=[gone])
+    if "previous sink" in signs:
+        facts = facts._replace(before=facts.before._replace(sink="other", missing=len(sent)))
+    return facts, found
+
+
+SIGNS = ["outdated ledger", "foreign record", "former name", "restored queue", "previous sink"]
+
+
+@settings(max_examples=60)
+@given(SENT, st.sets(st.sampled_from(SIGNS), min_size=1))
+def test_an_ambiguous_state_is_never_skipped(sent: list[int], signs: set[str]) -> None:
+    def decide(acked: str | None, reported: set[int]) -> Outcome:
+        switching = "previous sink" in signs
+        questions = Questions(acked, skippable=frozenset(reported), switching=switching)
+        return reconciliation.decide(facts, found, Options(questions), Report())
+
+    facts, found = ambiguous(sent, signs)
+    assert decide(None, set()).action is Action.REFUSE
+    assert decide("resend", set()).action in (Action.REFUSE, Action.COUNT_LOSS)
+    # "skip" dismisses each problem only after a refusal has shown it, and never a restore.
+    reported: set[int] = set()
+    for _ in signs:
+        outcome = decide("skip" if reported else None, reported)
+        assert outcome.refusal
+        reported.add(outcome.questions.hash_of(outcome.refusal.summary))
+    assert (decide("skip", reported).action is Action.REFUSE) == ("restored queue" in signs)
+    if len(signs) > 1 or "previous sink" in signs:
+        assert decide("skip", set()).action is Action.REFUSE
+
+
+@settings(max_examples=60)
+@given(SENT, st.integers(1, 30), st.sampled_from([None, "skip", "resend"]), st.booleans())
+def test_no_option_resumes_after_an_item_that_was_not_sent(
+    sent: list[int], ahead: int, acked: str | None, trust_backup: bool
+) -> None:
+    facts = having_sent(sent)
+    found = Probe(facts.before, (), offset_of(sent[-1] + ahead), has_sent=True, next_put=NEXT_PUT)
+    options = Options(Questions(acked, skippable=None), trust_backup)
+    found = found._replace(oldest_queued=sent[-1] + 1)
+    outcome = reconciliation.decide(facts, found, options, Report())
+    assert (outcome.action, outcome.is_question) == (Action.REFUSE, False)
+
+
+@pytest.mark.parametrize("acked", [None, "skip", "resend"])
+def test_acked_items_without_a_ledger_are_skipped_only_on_request(acked: str | None) -> None:
+    facts = Facts(State("queue"), Ledger(), possibly_sent)
+    found = Probe(State("queue", "sink", "name"), (), resolved=UNIVERSE[5])
+    outcome = reconciliation.decide(facts, found, Options(Questions(acked)), Report())
+    expected = {None: Action.REFUSE, "skip": Action.CONTINUE, "resend": Action.RESEND}
+    assert outcome.action is expected[acked]
 
 
 @pytest.mark.exhaustive

@@ -1,0 +1,222 @@
+"""The messages for the refusals and losses that `mpqueue._model.reconciliation` decides on."""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple
+
+from mpqueue._model.ledger import Change
+from mpqueue._util.plural import count
+
+_UNKNOWN_OFFSET = (
+    "Either another writer has moved the sink offset (a copy of this queue, an XADD to the Redis "
+    "stream, or an edit of mpq_source in PostgreSQL), or this queue is an old copy or has lost its "
+    "`forward` file"
+)
+START_OVER = (
+    "This destination cannot be reused, so choose another --name, or another file for a file sink. "
+    "With it, pass --acked resend to include the acked items, or --acked skip to send only the "
+    "queued items"
+)
+_CHOOSE = (
+    "{problem}. Pass --acked resend to send the acked items again and count those that are no "
+    "longer stored as lost, or --acked skip to send only the queued items"
+)
+_NO_LEDGER = (
+    "the `forward` file was deleted or is corrupt or outdated, so the items that were sent under a "
+    "former name or before a restore, if any, can no longer be checked"
+)
+_UNRECORDED = (
+    "the queue has acked items that the sink lacks, and it is unknown whether they were forwarded "
+    "(this is the first run, or the `forward` file was deleted or is corrupt)"
+)
+_GONE = "items that were sent under the former name {} are gone"
+_GONE_REMEDY = (
+    "{problem}. To send them again, pass --acked resend with that --name or a new one. With the "
+    "current name, --acked resend counts them as lost. If you deleted all of them on purpose, pass "
+    "--acked skip"
+)
+
+SINK_IS_UNSURE = "the sink may have lost items that were not read (name {}, UUID {})"
+UNREADABLE = "no items can be read under the former name {}"
+FORMER_NAME = (
+    "this error concerns the former name {}; if all items sent under that name were read, pass "
+    "--acked skip"
+)
+BEFORE_RENAMING = (
+    "this error concerns the former name {}, and --acked skip cannot dismiss it during a change "
+    "of name; either pass --acked resend, or resolve it with --name {} before you change the name"
+)
+NOT_ANSWERED = (
+    "This run did not apply --acked skip to this problem, because no earlier run had reported it"
+)
+ALSO_SKIPPED = "In the next run, --acked skip also dismisses this problem"
+
+_RETAIN = "set the queue's retain option to keep acked items for resending"
+_NOT_RETAINED = (
+    "the queue no longer stores the items although retain is {:g} seconds; check that this period "
+    "covers the sink's losses, and that max_segments and the disk have room for the retained items"
+)
+_NOT_IN_BACKUP = (
+    "this queue was restored from a backup, which omits acked items even if retain is set; the "
+    "original queue may still be able to resend them"
+)
+_ROLLED_BACK = "the loss was found before the queue was rolled back to a snapshot"
+_RESEND = (
+    "if the snapshot retains the items, pass --acked resend with another --name to send them again"
+)
+
+
+class Reason(enum.Enum):
+    """A reason to refuse a sink. The value has the templates of a summary and of the error.
+
+    The summary identifies the problem in the state file, and is shown if --acked resolves it.
+    """
+
+    LATER_EPOCH = (
+        "",
+        f"the sink has item {{}}:{{}}, which is from a later epoch. {_UNKNOWN_OFFSET}. "
+        + START_OVER,
+    )
+    BEYOND_NEWEST = (
+        "",
+        "the sink has item {}:{}, which is beyond the newest item of this queue. "
+        f"{_UNKNOWN_OFFSET}. {START_OVER}",
+    )
+    NEVER_SENT = (
+        "",
+        "the sink has item {}:{}, but this queue never sent that item. "
+        f"{_UNKNOWN_OFFSET}. The items stay queued. {START_OVER}",
+    )
+    FOREIGN = (
+        "the sink has an item that this queue has no record of sending",
+        "the sink has item {}:{}, but this queue has no record of sending it, so a copy of this "
+        "queue may have used the sink and hidden a loss. Pass --acked resend and use another "
+        "--name (for a file sink, another file). If the sink has all earlier items, or a failover "
+        "has brought back items that were already counted as lost, pass --acked skip instead",
+    )
+    UNUSED = (
+        "the {} has changed, and the sink has no items from this queue, so it is either a new sink "
+        "or one that has lost them",
+        _CHOOSE,
+    )
+    RENAMED_AFTER_LOSS = (
+        "",
+        "the forwarder's name has changed, and the sink has lost up to {} sent under a former "
+        "name. Pass --acked resend to send all acked items again, or --acked skip to omit those "
+        "that the sink still has. Items that cannot be resent are counted as lost",
+    )
+    GONE = _GONE, _GONE_REMEDY
+    GONE_BEFORE_RESTORE = f"{_GONE} (they were sent before the queue was restored)", _GONE_REMEDY
+    UNRECORDED = _UNRECORDED, _CHOOSE
+    PARTLY_UNRECORDED = f"{_UNRECORDED}. In addition, {_NO_LEDGER}", _CHOOSE
+    NO_LEDGER = (
+        _NO_LEDGER,
+        "{problem}. If the sink has lost no acked items, pass --acked skip. Otherwise, pass "
+        "--acked resend and use another --name (for a file sink, another file)",
+    )
+    RESTORED = (
+        "the queue was restored from a backup, so it does not know whether the original queue "
+        "later found that the sink had lost acked items, or may have lost them",
+        "{problem}. If the original's forwarder neither counted a loss nor stopped with exit "
+        "status 7 after the backup, add --trust-backup. Otherwise, pass --acked resend to send the "
+        "acked items again and count those that are no longer stored as lost",
+    )
+    HIDDEN = (
+        "the previous sink lacked up to {}",
+        "{problem}, which this sink may never have received. To resend them, forward to the "
+        "previous sink first. If this sink already has them, pass --acked skip. To continue "
+        "without them, pass --acked resend, which counts the items that it cannot resend as lost",
+    )
+
+
+class Problem(NamedTuple):
+    """A reason to refuse a sink, and the values for its templates."""
+
+    reason: Reason
+    values: tuple[object, ...] = ()
+
+    @classmethod
+    def counting(cls, reason: Reason, items: int) -> Problem:
+        """Return a problem that concerns a number of acked items."""
+        return cls(reason, (count(items, "acked item"),))
+
+    @property
+    def summary(self) -> str:
+        return self.reason.value[0].format(*self.values)
+
+    @property
+    def message(self) -> str:
+        return self.reason.value[1].format(*self.values, problem=self.summary)
+
+
+class Report(NamedTuple):
+    """The details that the forwarder needs in order to describe lost records to the operator."""
+
+    exact: bool = True  # Whether the count in the next warning is exact, and not an upper bound.
+    total_exact: bool = True  # Whether the total of lost records in `State.unreported` is exact.
+    # Whether records are resent because the operator answered a possible loss with --acked resend.
+    # The sink may then still have them.
+    by_choice: bool = False
+    new_sink: bool = False  # Whether the sink's address or the queue's name has changed.
+    skips: bool = False  # Whether --acked skip has abandoned records that the previous sink lost.
+    rejected: int = 0  # The number of resent records that the sink rejected on this connection.
+    advice: str = _RETAIN  # The remedy that the next warning recommends.
+
+    def counting(self, change: Change) -> Report:
+        """Return a copy whose counts become upper bounds if `change` has an inexact count."""
+        # If `change.exact` is false, the sink may never have had some of these records. Report the
+        # next loss as an upper bound even if this change only resends them, because a resent record
+        # that the sink rejects is counted as lost.
+        exact = self.exact and (change.exact or not (change.lost or change.spans))
+        return self._replace(exact=exact).bounded(exact or not change.lost)
+
+    def bounded(self, exact: bool) -> Report:
+        """Return a copy that reports the total loss as an upper bound, unless `exact` is true."""
+        return self._replace(total_exact=self.total_exact and exact)
+
+    def restored(self) -> Report:
+        """Return a copy with the advice for lost records that were sent before a backup was made.
+
+        The default advice is to set `retain`. That would not help a restored queue, because a
+        backup omits acked items.
+        """
+        return self._replace(advice=_NOT_IN_BACKUP) if self.advice == _RETAIN else self
+
+    def rolled_back(self, is_logd: bool) -> Report:
+        """Return a copy with the advice for a loss that a rollback of the queue had erased."""
+        return self._replace(advice=_ROLLED_BACK if is_logd else f"{_ROLLED_BACK}; {_RESEND}")
+
+    def warned(self) -> Report:
+        """Return a copy for the next warning, after the losses so far have been reported."""
+        return self._replace(exact=True, skips=False, advice=_RETAIN)
+
+    def describe(self, lost: int, exact: bool, resendable: int, strict: bool, retain: float) -> str:
+        """Return the message for `lost` records that cannot be resent.
+
+        `resendable` is the number of other missing records, which can still be resent.
+        """
+        if self.skips:
+            return f"--acked skip loses at most {count(lost, 'item')} that the previous sink lacked"
+        advice = _NOT_RETAINED.format(retain) if self.advice == _RETAIN and retain else self.advice
+        if rejected := min(lost, self.rejected):
+            remedy = (
+                "change the sink's constraint or limit, and run the forwarder again"
+                if strict
+                else "use --strict to stop before a rejected item is counted as lost"
+            )
+            others = f". For the other items: {advice}" if lost > rejected else ""
+            advice = f"it rejected {count(rejected, 'resent item')}; {remedy}{others}"
+        if resendable:
+            advice = (
+                f"the other {resendable} of the {lost + resendable} missing items can still be "
+                f"resent by a run without --strict; {advice}"
+            )
+        verb = "lacks" if self.new_sink else "lost"
+        items = f"{count(lost, 'item')} that could not be resent"
+        return f"the sink {verb} {items if exact else at_most(items)}; {advice}"
+
+
+def at_most(loss: str) -> str:
+    """Mark a phrase that begins with a number of lost items as an upper bound."""
+    return f"at most {loss} (the exact number is unknown)"
