@@ -113,8 +113,8 @@ class LinesFile(BaseSink):
             if has_checkpoint or newest_position(path, position_of):
                 if source.renamed:
                     raise SinkRefused(
-                        "the file was written under a different queue name; forward to another "
-                        "file to start over, or omit --name to continue"
+                        f"--name {source.name} is a change of name, but the file already has this "
+                        "queue's items; omit --name to continue, or forward to another file"
                     )
                 self._open_file()
             else:  # Create no file yet, because Forwarder.check() must not leave one behind.
