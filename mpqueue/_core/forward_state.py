@@ -60,7 +60,7 @@ from mpqueue._model.forward_file import (
     read_progress,
     salvage,
 )
-from mpqueue._model.ledger import Base, Bases, Change, Departures, Ledger, position_of
+from mpqueue._model.ledger import Base, Bases, Change, Departures, Ledger, Watch, position_of
 from mpqueue._native import xxh64
 from mpqueue._util import descriptors, sector_record
 from mpqueue.exceptions import MpqueueError
@@ -109,6 +109,8 @@ class StateFile:
         questions: Hashes of the problems for which the forwarder has requested --acked since its
             last successful connection. Change it only through `set_questions()`.
         resent: The latest resend. Change it only through `set_resent()`.
+        watches: The records that the sink still has under another name or UUID, although they may
+            have been counted as lost. Change it only through `set_watches()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
@@ -144,6 +146,7 @@ class StateFile:
         self.notes = ""
         self.questions: frozenset[int] = frozenset()
         self.resent = Resend()
+        self.watches: list[Watch] = []
         self.corrupt = found is None and os.pread(self._fileno(), 2, 0) not in (b"", PLACEHOLDER)
         self._size = self._replay(state.size)
         intact = self._size == state.size and state.running in (0, queue.stats().epoch)
@@ -187,6 +190,8 @@ class StateFile:
                 self.questions = entry
             elif isinstance(entry, Resend):
                 self.resent = entry
+            elif isinstance(entry, list):
+                self.watches = entry
             elif isinstance(entry, dict):
                 self.departures = entry
             else:
@@ -249,11 +254,18 @@ class StateFile:
         self._pending.append(_resent_entry(resend) + _bases_entry(self.bases))
         self.resent = resend
 
+    def set_watches(self, watches: list[Watch]) -> None:
+        """Replace the watched ranges. The next `save()` writes them."""
+        if watches != self.watches:
+            self._pending.append(_watches_entry(watches) + _bases_entry(self.bases))
+            self.watches = watches
+
     def clear(self) -> None:
         """Forget which records were sent, but keep the counters. The next `save()` commits this."""
         self.apply(Change(0, self.ledger.end))
         self.rebase(())
         self.set_departures({})
+        self.set_watches([])
         self.ledger.confirmed = self.ledger.sink = 0
         self.incomplete = False
         old = self.state
@@ -359,6 +371,7 @@ class StateFile:
         journal = _departures_entry(self.departures) if self.departures else b""
         journal += _questions_entry(self.questions) if self.questions else b""
         journal += _resent_entry(self.resent) if self.resent.time_ns else b""
+        journal += _watches_entry(self.watches) if self.watches else b""
         journal += _entry(Change(0, self.ledger.end, self.ledger.spans))
         journal += _notes_entry(self.notes) + _bases_entry(self.bases)
         state = self._header(len(journal))
@@ -463,6 +476,11 @@ def _resent_entry(resend: Resend) -> bytes:
     # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
     entry = {"position": 0, "resent": resend.time_ns, "exact": resend.exact}
     return journal_line(json.dumps(entry).encode())
+
+
+def _watches_entry(watches: list[Watch]) -> bytes:
+    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
+    return journal_line(json.dumps({"position": 0, "watches": watches}).encode())
 
 
 def _bases_entry(bases: Bases) -> bytes:

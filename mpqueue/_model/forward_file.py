@@ -9,7 +9,7 @@ from collections.abc import Container
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue._model.ledger import Base, Bases, Change, Departures, Span
+from mpqueue._model.ledger import Base, Bases, Change, Departures, Span, Watch
 from mpqueue._model.offset import Offset
 from mpqueue._native import xxh64
 from mpqueue._util import sector_record
@@ -46,7 +46,7 @@ class Resend(NamedTuple):
     """
 
 
-_Entry = Bases | Change | Departures | frozenset[int] | str | Resend
+_Entry = Bases | Change | Departures | frozenset[int] | str | Resend | list[Watch]
 
 
 class State(NamedTuple):
@@ -297,6 +297,8 @@ def parse_journal(journal: bytes) -> tuple[list[_Entry], int]:
             entries.append(Resend(entry["resent"], entry.get("exact", True)))
         elif "questions" in entry:
             entries.append(frozenset(entry["questions"]))
+        elif "watches" in entry:
+            entries.append([*map(Watch._make, entry["watches"])])
         elif "departures" in entry:
             rows = entry["departures"]
             entries.append({tuple(key): tuple(map(Base._make, bases)) for key, bases in rows})

@@ -39,6 +39,7 @@ _GONE_REMEDY = (
 
 SINK_IS_UNSURE = "the sink may have lost items that were not read (name {}, UUID {})"
 UNREADABLE = "no items can be read under the former name {}"
+UNWATCHED = "whether the sink still has the items under the name {} that could not be resent"
 FORMER_NAME = (
     "this error concerns the former name {}; if all items sent under that name were read, pass "
     "--acked skip"
@@ -62,6 +63,10 @@ _NOT_IN_BACKUP = (
     "original queue may still be able to resend them"
 )
 _ROLLED_BACK = "the loss was found before the queue was rolled back to a snapshot"
+_RECOUNTED = (
+    "this includes items that an earlier run counted as lost while the sink still had them under a "
+    "former name or UUID; the sink may no longer have them there either"
+)
 _RESEND = (
     "if the snapshot retains the items, pass --acked resend with another --name to send them again"
 )
@@ -102,9 +107,10 @@ class Reason(enum.Enum):
     )
     RENAMED_AFTER_LOSS = (
         "",
-        "the forwarder's name has changed, and the sink has lost up to {} sent under a former "
-        "name. Pass --acked resend to send all acked items again, or --acked skip to omit those "
-        "that the sink still has. Items that cannot be resent are counted as lost",
+        "the name has changed, and the sink has lost up to {} that it had under a former name. "
+        "Pass --acked skip to resend only the lost items under the new name, or --acked resend to "
+        "resend every acked item. In both cases, an item that must be resent is counted as lost if "
+        "the queue no longer stores it",
     )
     GONE = _GONE, _GONE_REMEDY
     GONE_BEFORE_RESTORE = f"{_GONE} (they were sent before the queue was restored)", _GONE_REMEDY
@@ -186,6 +192,10 @@ class Report(NamedTuple):
     def rolled_back(self, is_logd: bool) -> Report:
         """Return a copy with the advice for a loss that a rollback of the queue had erased."""
         return self._replace(advice=_ROLLED_BACK if is_logd else f"{_ROLLED_BACK}; {_RESEND}")
+
+    def recounted(self) -> Report:
+        """Return a copy with the advice for the loss of watched records."""
+        return self._replace(advice=_RECOUNTED)
 
     def warned(self) -> Report:
         """Return a copy for the next warning, after the losses so far have been reported."""

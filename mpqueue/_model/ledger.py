@@ -20,6 +20,8 @@ Every decision of the forwarder follows from this invariant:
   counted.
 - If the forwarder switches to another destination, the ledger is kept and only `Bases` changes.
   The bases of the previous destination are saved, and apply again if the forwarder returns to it.
+- A record can be counted as lost although the sink has it under another name or UUID. A `Watch`
+  then tracks it, so that it is counted again if the sink really loses it.
 
 Rolling the queue's disk back to a snapshot breaks the invariant. The older ledger still lists the
 records that were removed from it later, when they were lost or dead-lettered, and the sink does not
@@ -197,6 +199,33 @@ A key consists of the sink's address and the queue's name in that sink. The most
 destination comes last.
 """
 
+
+class Watch(NamedTuple):
+    """A range of records that had to be resent, although the sink has them under `uuid` and `name`.
+
+    The records that could not be resent are counted as lost and leave the ledger. The operator can
+    see that the sink still has them, and may rely on that. Their loss must therefore be reported.
+    """
+
+    after: Position
+    until: Position
+    records: int  # An upper bound on the records in (after, until].
+    sink: str  # The hash of the address at which the range was first watched.
+    uuid: str
+    name: str
+    receipt: int = 0
+
+    def unlisted(self, ledger: Ledger, sink: Position, after: Position, until: Position) -> int:
+        """Return an upper bound on the watched records in (after, until] that the ledger lacks.
+
+        `sink` is the sink offset. A summary below it does not prove that any record was resent.
+        """
+        watched = Span(self.after + 1, self.until, self.records).clip(after, until)
+        spans = ledger.between(after, until)
+        listed = (span for span in spans if span.kind != Kind.SUMMARY or span.last > sink)
+        return max(0, count_possible(watched) - count_possible(listed))
+
+
 NO_EVIDENCE = -1
 """The receipt for a destination about which nothing is known. It equals `invalidated(0)`."""
 
@@ -358,6 +387,17 @@ def check_bases(
                 kept += (base._replace(position=stored, receipt=invalidated(base.receipt)),)
         start = base.position
     return kept, gaps
+
+
+def watches_for(ledger: Ledger, bases: Bases, after: Position, sink: str) -> list[Watch]:
+    """Return a `Watch` for each base that the sink should have, without the part up to `after`."""
+    watches = []
+    for previous, base in pairwise((Base(), *bases)):
+        start = max(after, previous.position)
+        records = count_possible(ledger.between(start, base.position))
+        if records and base in checked(bases):
+            watches.append(Watch(start, base.position, records, sink, base.uuid, base.name))
+    return watches
 
 
 def spans_of(offsets: Sequence[Offset]) -> list[Span]:

@@ -33,6 +33,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from mpqueue._model.forward_file import State, join_scopes
@@ -45,12 +46,14 @@ from mpqueue._model.ledger import (
     Ledger,
     Position,
     Span,
+    Watch,
     check_bases,
     count_possible,
     end_of,
     invalidated,
     offset_of,
     position_of,
+    watches_for,
 )
 from mpqueue._model.offset import Offset
 from mpqueue._native import xxh64
@@ -157,6 +160,8 @@ class Probe(NamedTuple):
     # The number of lost records that the queue's total no longer includes, because the queue was
     # rolled back to a snapshot.
     forgotten: int = 0
+    # Each watched range, and the position up to which the sink still has its records.
+    watched: Sequence[tuple[Watch, Position]] = ()
 
     @property
     def position(self) -> Position:
@@ -173,7 +178,26 @@ class Probe(NamedTuple):
         """Return an upper bound on the number of acked items that the sink lacks."""
         ranges = [*self.overtaken, (self.position, position_of(self.state.offset))]
         unrecorded = count_possible(possibly_sent(self.position, self.unrecorded))
-        return ledger.write_off_ranges(ranges).lost + sum(self.removed) + unrecorded
+        watched, _ = self.review_watches(ledger)
+        return ledger.write_off_ranges(ranges).lost + sum(self.removed) + unrecorded + watched
+
+    def review_watches(self, ledger: Ledger) -> tuple[int, list[Watch]]:
+        """Return an upper bound on the watched records that are gone, and the remaining watches.
+
+        Records that are in the ledger are not counted, because they were or will be resent.
+        """
+        lost, watches = 0, []
+        for watch, stored in self.watched:
+            stored = max(watch.after, min(stored, watch.until))
+            unlisted = partial(watch.unlisted, ledger, self.position)
+            total = unlisted(watch.after, watch.until)
+            lost += min(total, unlisted(stored, watch.until))
+            if watch.after < stored and (total or self.position < stored):
+                # Lower `records`, or the resent records that are cut off would count as unlisted.
+                listed = count_possible(ledger.between(watch.after, stored))
+                records = min(watch.records, listed + min(total, unlisted(watch.after, stored)))
+                watches.append(watch._replace(until=stored, records=records))
+        return lost, watches
 
 
 class Options(NamedTuple):
@@ -204,6 +228,7 @@ class Outcome(NamedTuple):
     answered: tuple[Problem, ...] = ()  # The problems that --acked has resolved.
     doubted: tuple[Range, ...] = ()  # The ranges to mark as `Kind.PRESUMED`.
     loss: Change = Change(0, 0)  # Counts the missing records that can no longer be resent.
+    watches: Sequence[Watch] = ()  # The ranges to watch from now on.
 
     @property
     def action(self) -> Action:
@@ -235,6 +260,7 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
         return outcome._replace(found=found)
 
     doubted: list[Range] = []
+    _, watches = found.review_watches(facts.ledger)
     if found.restored and not options.trust_backup:
         # After the backup, the original queue may have counted records as lost and sent later ones.
         # The sink offset does not reveal such a loss, so treat all earlier records as lost. Refuse
@@ -243,6 +269,8 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
         if acked != "resend":
             return outcome._replace(refusal=Problem(Reason.RESTORED))
         outcome = outcome._replace(answered=(*outcome.answered, Problem(Reason.RESTORED)))
+        named = tuple(base._replace(name=base.name or found.state.name) for base in found.bases)
+        watches += watches_for(facts.ledger, named, 0, found.state.sink)
         bases, _ = check_bases(found.bases, lambda base: 0)
         doubted.append((end_of(bases), position_of(found.state.offset)))
         found = found._replace(bases=bases, gaps=tuple(doubted))
@@ -257,6 +285,7 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
 
     loss, hidden, report = _assess(facts, found, questions, report)
     outcome = outcome._replace(found=found, report=report, doubted=tuple(doubted), loss=loss)
+    outcome = outcome._replace(watches=watches)
     if not hidden:
         return outcome
     outcome = outcome._replace(questions=outcome.questions._replace(doubt=0))  # It was answered.
@@ -375,6 +404,8 @@ def _assess(
             missing = hidden if resend else 0
         # The count is only an upper bound, because another sink may have the records.
         loss = loss._replace(lost=loss.lost + missing, exact=False)
+    if watched := found.review_watches(ledger)[0]:
+        loss, report = loss._replace(lost=loss.lost + watched, exact=False), report.recounted()
     if found.forgotten:
         loss = loss._replace(lost=loss.lost + found.forgotten, exact=False)
         report = report.rolled_back(facts.is_logd)

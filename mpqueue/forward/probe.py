@@ -41,9 +41,12 @@ from mpqueue._model.ledger import (
     Base,
     Bases,
     Departures,
+    Kind,
+    Ledger,
     Omissions,
     Position,
     Span,
+    Watch,
     at_new_address,
     check_bases,
     checked,
@@ -56,6 +59,7 @@ from mpqueue._model.ledger import (
     relative_to,
     resume,
     skip_until,
+    watches_for,
 )
 from mpqueue._model.offset import Offset
 from mpqueue._model.reconciliation import Facts, Probe, Questions, Range
@@ -64,7 +68,7 @@ from mpqueue._util import descriptors
 from mpqueue.forward import history
 from mpqueue.forward.omissions import OmissionList
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import BaseSink, SinkError, SinkRefused
+from mpqueue.forward.sink import BaseSink, SinkError, SinkRefused, SinkUnavailable
 
 _NO_END: Position = 1 << 128
 
@@ -154,6 +158,8 @@ class Prober:
         if found.unused and self.questions.acked is None:
             return found  # The operator's choice determines which records must be checked.
         state = own = found.state
+        watches = *self._file.watches, *(watch for watch, _ in found.watched)
+        watched = [self._check_watch(found, watch) for watch in watches]
         saved, bases, gaps = self._check_bases(state, found.bases)
         if not (has_sent := position_of(state.offset) > end_of(saved)):
             own = state._replace(epoch=0, seq=0, receipt=invalidated(state.receipt))
@@ -180,6 +186,7 @@ class Prober:
             omitted=sorted(self._omissions.ranges),
             counted=self._omissions.saved.lost,
             forgotten=self._omissions.count_forgotten(),
+            watched=[(each, position_of(last) if end is None else end) for each, end in watched],
         )
         if not reconciliation.is_foreign(self.facts, found):
             return found  # Avoid reading the queue's items.
@@ -189,6 +196,37 @@ class Prober:
     def _newest_resolved(self) -> Position:
         needed = not self._file.state.sink and self._opened_at is not None
         return history.newest_resolved(self._queue) if needed else 0
+
+    def _check_watch(self, found: Probe, watch: Watch) -> tuple[Watch, Position | None]:
+        """Return the watch with its current receipt, and the position up to which it is intact.
+
+        The position is None if the sink offset under the current UUID and name applies. The check
+        never requires --acked. If the sink suspects a loss, all of the records count as gone.
+        """
+        state = found.state
+        skipped = any(not base.uuid and base.position >= watch.until for base in found.bases)
+        if skipped and watch.sink != state.sink:
+            return watch, watch.until  # This sink is not expected to have the records.
+        if (watch.uuid, watch.name) == (self._queue.uuid, state.name) or (
+            self._sink._shared_with_backups
+        ):
+            return watch, None
+        epoch, seq = offset_of(watch.until)
+        inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=watch.receipt)
+        unknown = Ledger(watch.until)  # Tell the sink that it may have any of the earlier items.
+        unknown.spans = [Span(1, watch.until, seq, Kind.SUMMARY)]
+        sent = partial(unknown.between_seqs, 0, watch.until)
+        fields = {"sent": sent, "notes": self._file.notes, "inherited": True, "in_doubt": False}
+        try:
+            last = self._open(
+                watch.uuid, inherited, (0, 0), watch.name, acked=_unanswered, **fields
+            )
+        except SinkUnavailable:
+            self.unverified[messages.UNWATCHED.format(watch.name)] = None
+            return watch, watch.until
+        except SinkRefused:
+            return watch, 0
+        return watch._replace(receipt=self._sink.receipt or 0), position_of(last)
 
     def _check_bases(self, state: State, saved: Bases) -> tuple[Bases, Bases, list[Range]]:
         """Check the ranges of records that were sent under the queue's former names or UUIDs.
@@ -294,7 +332,7 @@ class Prober:
             # A choice to skip acked items applied only to the previous destination.
             bases, receipt = resume(_without_skips(sent), uuid, name, stored)
             bases = recall(self.departures(), state.sink, bases, Base(stored, uuid, name=name))
-            return Probe(state._replace(receipt=receipt), bases)
+            return self._resending(state._replace(receipt=receipt), bases, sent, stored)
         self.questions = self.questions._replace(renaming=before.sink == state.sink)
         if self.questions.acked is None:
             renaming = self.questions.renaming
@@ -302,8 +340,14 @@ class Prober:
             return Probe(state, (), gaps=gaps, unused=True)
         self._run.on_choice(reconciliation.unused_sink(before, state).summary)
         if self.questions.acked == "resend":
-            return Probe(state._replace(receipt=NO_EVIDENCE), (), unused=True)
+            return self._resending(state._replace(receipt=NO_EVIDENCE), (), sent, 0)
         return Probe(*self._skip_acked(state, sent), unused=True)
+
+    def _resending(self, state: State, bases: Bases, sent: Bases, stored: Position) -> Probe:
+        """Watch the records after `stored` that were sent under other names, and will be resent."""
+        watches = watches_for(self._ledger, sent, stored, state.sink)
+        watched = [(each, each.until) for each in watches if each.name != state.name]
+        return Probe(state, bases, unused=not stored, watched=watched)
 
     def departures(self) -> Departures:
         """Return the `Base` ranges of each sink and name used so far, including the last run's."""
@@ -408,14 +452,14 @@ class Prober:
         return set(map(questions.hash_of, [error._problem, *others]))
 
     def _open(
-        self, uuid: str, state: State, share: tuple[int, int] = (0, 0), former_name: str = ""
+        self, uuid: str, state: State, share: Range = (0, 0), former_name: str = "", **fields: Any
     ) -> Offset | None:
         """Open the sink for the queue with this UUID, and return its sink offset.
 
         `share` is the range (after, until] of the positions that were sent under this UUID and
         name. The sink sees only that part of the ledger. If `share` is omitted, the call only looks
         up the offset, and the sink receives neither the ledger nor the results of its earlier
-        checks (`Source.notes`).
+        checks (`Source.notes`). `fields` overrides fields of the `Source`.
         """
         queue = self._queue
         renamed = not former_name and self._file.state.name not in ("", state.name)
@@ -440,6 +484,7 @@ class Prober:
             inherited=0 < share[1] < _NO_END,
             new_epoch=0 < state.epoch < queue.stats().epoch,
         )
+        source = source._replace(**fields)
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
         saved = self._file.state
@@ -510,6 +555,10 @@ class Prober:
 
 def _unconfirmed(state: State) -> State:
     return state._replace(epoch=0, seq=0, receipt=0, offered_epoch=0, offered_seq=0)
+
+
+def _unanswered() -> None:
+    return None
 
 
 def _without_skips(bases: Bases) -> Bases:

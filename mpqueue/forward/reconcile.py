@@ -112,6 +112,7 @@ class Reconciler:
         if file.state.target != state.target:
             file.set_departures(self.prober.departures())
         file.rebase(found.bases)
+        file.set_watches(list(outcome.watches))
         file.set_questions(frozenset())
         file.state, file.bases_lost, ledger.confirmed = state, False, confirmed
         self._omissions.restart()

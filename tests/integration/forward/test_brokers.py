@@ -21,6 +21,7 @@ import mpqueue
 from brokers import Broker, Proxy
 from conftest import OpenQueue, roll_back
 from forward_rig import Forward, ForwardOnce, bodies, broker, forward, forward_once, wait_for_exit
+from instruments import exhaustive
 from mpqueue.forward import Forwarder, Record, SinkUnavailable, Source, forwarder, open_sink
 
 __all__ = ["broker", "forward", "forward_once"]  # fixtures
@@ -384,6 +385,37 @@ def test_rolled_back_queue_can_be_forwarded_under_a_new_name(
     forward_once(broker.url, "--name", "other", "--acked", "skip")
     assert "0 resent" in forward_once(broker.url)
     assert sorted(record.body for record in broker.stored(q.uuid)) == [b"1", b"2", b"A", b"B"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("change", ["name", *exhaustive("uuid")])
+def test_a_rollback_of_items_that_could_not_be_resent_is_reported(
+    broker: Broker,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    spool: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    change: str,
+) -> None:
+    with open_queue() as q:
+        q.put(b"1")
+        forward_once(broker.url, *broker.extra)
+        broker.snapshot()
+        q.put_many([b"2", b"3"])
+        forward_once(broker.url)
+    monkeypatch.setenv("MPQ_BOOT_ID", "next")  # Recovery deletes the acked items.
+    open_queue().close()
+    path, name = spool, ["--name", "other"]
+    if change == "uuid":
+        path, name = spool.with_name("backup"), []
+        mpqueue.backup(spool, path)
+    assert "at most 3 lost" in forward_once(
+        broker.url, *name, "--acked", "resend", code=5, path=path
+    )
+    forward_once(broker.url, path=path)
+    broker.roll_back()
+    assert "an earlier run counted" in forward_once(broker.url, code=5, path=path)
+    forward_once(broker.url, path=path)
 
 
 @pytest.mark.extended

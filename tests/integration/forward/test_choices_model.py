@@ -21,7 +21,7 @@ from instruments import size
 from mpqueue.forward import SinkRefused, Source
 from test_forward_model import Broker, simulation
 from test_names_model import NamesWorld
-from test_storage_model import GONE
+from test_storage_model import ANY_OPTIONS, GONE, RETAIN
 
 
 class Streams(Broker):
@@ -111,8 +111,8 @@ class ChoicesWorld(NamesWorld):
         self.state_file.unlink()
 
 
-def play(events: list[tuple[Any, ...]]) -> Any:
-    with simulation({"retain": 3600}, ChoicesWorld) as world:
+def play(events: list[tuple[Any, ...]], options: dict[str, Any] = RETAIN) -> Any:
+    with simulation(options, ChoicesWorld) as world:
         for name, *arguments in [("use", "a"), *events]:
             getattr(world, name)(*arguments)
     return world
@@ -125,6 +125,8 @@ def random_events(random: Random) -> Iterator[tuple[Any, ...]]:
             yield pick(["alarm", "damage", "retire"]), pick("abc")
         if random.random() < 0.3:
             yield ("notice",)
+        if random.random() < 0.3:
+            yield ("reboot",)
         if moved := random.random() < 0.2:
             yield ("respell",)
         previous, current = current, pick("abc")
@@ -134,9 +136,11 @@ def random_events(random: Random) -> Iterator[tuple[Any, ...]]:
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 @settings(max_examples=size(20, full=200), phases=[Phase.generate])
-@given(st.randoms(use_true_random=True).map(random_events).map(list))
-def test_no_sequence_of_truthful_answers_hides_a_loss(events: list[tuple[Any, ...]]) -> None:
-    play(events)
+@given(st.randoms(use_true_random=True).map(random_events).map(list), ANY_OPTIONS)
+def test_no_sequence_of_truthful_answers_hides_a_loss(
+    events: list[tuple[Any, ...]], options: dict[str, Any]
+) -> None:
+    play(events, options)
 
 
 A, B = (("use", name, "skip") for name in "ab")

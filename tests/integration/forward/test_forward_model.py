@@ -284,7 +284,7 @@ class World:
     def limit_writes(self, records: int) -> None:
         self.broker.limit = records
 
-    def switch(self, server: int, name: str) -> None:
+    def switch(self, server: int, name: str, answer: str = "skip") -> None:
         """Forward to a new destination, or return to an earlier one."""
         self.settle()
         self.broker.name += "x" * (server != self.broker.server)
@@ -292,13 +292,14 @@ class World:
         if (server, name) in self.used:
             self.exact = False  # The sink also receives the items that went elsewhere.
         else:
-            self.answer = "skip"
+            self.answer = answer
+            self.exact &= answer == "skip"
         self.used.add((server, name))
         self.settle()
         self.answer = None
 
-    def rename(self) -> None:
-        self.switch(self.broker.server, self.name + "x")
+    def rename(self, answer: str = "skip") -> None:
+        self.switch(self.broker.server, self.name + "x", answer)
 
     def detour(self, rename: bool, items: int, records: int) -> None:
         """Use another server or name for a while, during which the first one loses records."""
@@ -520,7 +521,7 @@ OTHER = st.one_of(
     event("redrive"),
     event("change", st.sampled_from(CHANGES)),
     event("limit_writes", st.integers(1, 4)),
-    event("rename"),
+    event("rename", st.sampled_from(["skip", "resend"])),
     event("fail_over"),
     event("fail_over_twice", st.just(0) | RECORDS, RECORDS),
     event("respell", RECORDS),

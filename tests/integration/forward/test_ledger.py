@@ -27,6 +27,7 @@ from mpqueue._model.ledger import (
     offset_of,
     position_of,
     spans_of,
+    watches_for,
 )
 from mpqueue._model.reconciliation import Action, Facts, Options, Outcome, Probe, Questions
 from mpqueue._util import sector_record
@@ -89,6 +90,25 @@ def test_a_connection_resends_or_counts_what_the_sink_lacks(sent: list[int], pic
     assert outcome.report.counting(loss).total_exact == (not (outcome.doubted and loss.lost))
     expected = Action.COUNT_LOSS if state.lost else Action.RESEND if resent else Action.CONTINUE
     assert outcome.action is expected
+
+
+@settings(max_examples=60)
+@given(SENT, st.randoms(use_true_random=True))
+def test_a_written_off_record_is_counted_again_when_it_is_lost(
+    sent: list[int], pick: Random
+) -> None:
+    """The sink has every record under a former name. Only some of them could be resent."""
+    base = Base(sent[-1], "uuid", name="former")
+    watches = watches_for(having_sent(sent).ledger, (base,), 0, "sink")
+    resent = sorted({*pick.sample(sent, pick.randint(0, len(sent))), sent[-1]})
+    facts, stored = having_sent(resent), sent[-1]
+    for end in sorted(pick.choices([0, *sent], k=3), reverse=True):
+        watched = [(watch, end) for watch in watches]
+        found = Probe(facts.before, (), facts.before.offset, next_put=NEXT_PUT, watched=watched)
+        outcome = reconciliation.decide(facts, found, Options(Questions()), Report())
+        lost = sum(end < each <= stored for each in {*sent} - {*resent})
+        assert lost <= outcome.loss.lost <= (len(sent) - len(resent)) * (end < stored)
+        watches, stored = list(outcome.watches), end
 
 
 def ambiguous(sent: list[int], signs: set[str]) -> tuple[Facts, Probe]:

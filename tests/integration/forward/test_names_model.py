@@ -14,7 +14,7 @@ from instruments import size
 from mpqueue._core.forward_state import StateFile
 from mpqueue.forward import Forwarder, SinkRefused
 from test_forward_model import Broker, simulation
-from test_storage_model import StorageWorld
+from test_storage_model import ANY_OPTIONS, RETAIN, StorageWorld
 
 
 class NamesWorld(StorageWorld):
@@ -25,6 +25,7 @@ class NamesWorld(StorageWorld):
         self.broker = Broker(self)
         self.addresses = ["first", "second"]
         self.skipped: list[set[bytes]] = [set(), set()]  # What each server is allowed to lack.
+        self.reported: set[bytes] = set()  # What the server lacked after the previous visit.
 
     def lacking(self) -> set[bytes]:
         server, streams = self.broker.server, self.broker.streams
@@ -42,10 +43,16 @@ class NamesWorld(StorageWorld):
             (forwarder := self.forwarder()).run(once=True)
         except SinkRefused as error:
             self.questions += 1
-            if answer == "skip" and (moved or "are gone" in str(error)):
+            if "no record of sending" in str(error) and self.lost:
+                answer = "skip"  # The sink ends with an item that was counted as lost.
+            elif answer == "skip" and (moved or "are gone" in str(error)):
                 self.skipped[server] |= set(self.accepted) if moved else self.broker.removed
             (forwarder := self.forwarder(acked=answer)).run(once=True)
         self.lost += forwarder.lost
+        # An earlier upper bound does not cover the items that the server still had at that time.
+        if not any(key[0] for key in self.broker.streams):  # Only one server was used.
+            assert len(self.lacking() - self.reported) <= forwarder.lost, "a loss was not reported"
+        self.reported = self.lacking()
         self.put(["now"] * items, 0)
         self.forwarder().run(once=True)
         assert len(self.lacking()) <= self.lost, "a loss was not counted"
@@ -76,8 +83,8 @@ class NamesWorld(StorageWorld):
             streams[key] = stream
 
 
-def play(events: list[tuple[Any, ...]]) -> Any:
-    with simulation({"retain": 3600}, NamesWorld) as world:
+def play(events: list[tuple[Any, ...]], options: dict[str, Any] = RETAIN) -> Any:
+    with simulation(options, NamesWorld) as world:
         for name, *arguments in [("visit", 0, "a", "resend"), *events]:
             getattr(world, name)(*arguments)
         world.verify()
@@ -90,19 +97,24 @@ def random_events(random: Random) -> Iterator[tuple[Any, ...]]:
     for _ in range(random.randint(3, 8)):
         if random.random() < 0.3:
             yield pick([("lose", pick(names))] * 3 + [("move", pick(servers)), ("use_backup",)])
+        if random.random() < 0.3:
+            yield ("reboot",)  # Without `retain`, recovery deletes the acked items.
         yield "visit", pick(servers), pick(names), pick(["skip", "skip", "resend"]), pick([0, 2, 2])
 
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 @settings(max_examples=size(15, full=500), phases=[Phase.generate])
-@given(st.randoms(use_true_random=True).map(random_events).map(list))
-def test_the_loss_of_any_stream_is_detected(events: list[tuple[Any, ...]]) -> None:
-    play(events)
+@given(st.randoms(use_true_random=True).map(random_events).map(list), ANY_OPTIONS)
+def test_the_loss_of_any_stream_is_detected(
+    events: list[tuple[Any, ...]], options: dict[str, Any]
+) -> None:
+    play(events, options)
 
 
 A, B, C = (("visit", 0, name) for name in "abc")
 CASES = {  # The events, and how often they require --acked.
+    "delete a name that was resent": ([(*B, "resend"), ("lose", "a"), B], 1),
     "return": ([B, A, ("rewrite",), B], 1),
     "repair": ([B, ("lose", "a"), (*A, "resend"), B], 2),
     "detour": ([B, ("visit", 1, "b"), B], 2),
@@ -121,6 +133,23 @@ def test_earlier_streams_are_checked_until_they_are_abandoned(case: str) -> None
     events, questions = CASES[case]
     world = play(events)
     assert (world.lost, world.questions) == (0, questions)
+
+
+@pytest.mark.parametrize("later", ["a", "b"])
+def test_items_that_were_counted_as_lost_are_reported_again_when_they_are_lost(later: str) -> None:
+    with simulation({}, NamesWorld) as world:
+        world.visit(0, "a", items=5)
+        world.reboot()
+        world.visit(0, "b", "resend", items=0)
+        world.rewrite()
+        world.visit(0, "b", items=0)
+        assert (world.lost, world.lacking()) == (5, set())
+        del world.broker.streams[0, world.queue.uuid, "a"][2:]
+        (forwarder := world.forwarder()).check()
+        assert forwarder.missing == 3
+        for _ in range(2):
+            world.visit(0, later, items=0)
+            assert world.lost == 5 + 3
 
 
 @pytest.mark.extended

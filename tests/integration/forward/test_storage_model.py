@@ -25,6 +25,8 @@ from mpqueue.forward.sink import BaseSink
 from test_forward_model import Broker, Killed, World, simulation
 
 GONE = b""  # The body of a record whose row was removed.
+RETAIN = {"retain": 3600}
+ANY_OPTIONS = st.sampled_from([{}, RETAIN])
 
 
 class Tables(Broker, BaseSink):
@@ -189,9 +191,9 @@ class StorageWorld(World):
         self.queue = mpqueue.Queue(self.paths[-1])
 
 
-def play(events: list[tuple[Any, ...]]) -> Any:
+def play(events: list[tuple[Any, ...]], options: dict[str, Any] = RETAIN) -> Any:
     world: Any
-    with simulation({"retain": 3600}, StorageWorld) as world:
+    with simulation(options, StorageWorld) as world:
         for name, *arguments in [SEND, *events]:
             getattr(world, name)(*arguments)
         world.run()
@@ -208,6 +210,7 @@ def random_events(random: Random) -> Iterator[tuple[Any, ...]]:
         for chance, event in [
             (0.6, ("send", pick(kills))),
             (0.3, ("drain",)),
+            (0.2, ("reboot",)),
             (0.15, ("hide_loss",)),
             (0.1, ("use_backup",)),
             (0.3, ("truncate", pick(servers))),
@@ -221,9 +224,11 @@ def random_events(random: Random) -> Iterator[tuple[Any, ...]]:
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 @settings(max_examples=size(15, full=150), phases=[Phase.generate])
-@given(st.randoms(use_true_random=True).map(random_events).map(list))
-def test_every_item_is_in_the_current_sink_or_counted(events: list[tuple[Any, ...]]) -> None:
-    play(events)
+@given(st.randoms(use_true_random=True).map(random_events).map(list), ANY_OPTIONS)
+def test_every_item_is_in_the_current_sink_or_counted(
+    events: list[tuple[Any, ...]], options: dict[str, Any]
+) -> None:
+    play(events, options)
 
 
 AWAY, RENAME = ("go", 1, "orders", "skip"), ("go", 0, "new", "skip")
