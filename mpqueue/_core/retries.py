@@ -15,6 +15,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
+from queue import Empty
 from typing import Any
 
 from mpqueue._checks import call_stack
@@ -60,7 +61,8 @@ def record_read(uuid: bytes | str, seq: int) -> object:
     """
     if seq > _highest_read.get(uuid, 0):
         _highest_read[uuid] = seq
-    _current.set(read_id := object())
+    # Include the exception that is already being handled, which is no failure of this item.
+    _current.set(read_id := (id(sys.exception()),))
     return read_id
 
 
@@ -70,8 +72,11 @@ def is_current(read_id: object) -> bool:
 
 
 def suggests_retry(delayed: object) -> bool:
-    """Return whether a put has a delay or is made while an exception is being handled."""
-    return bool(delayed) or (sys.exception() or call_stack.capture(0).error) is not None
+    """Return whether a put has a delay, or is handling a failure of the current item's work."""
+    if delayed:
+        return True
+    error = sys.exception() or call_stack.capture(0).error
+    return not (error is None or isinstance(error, Empty) or _current.get() == (id(error),))
 
 
 def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, read_id: object) -> bool:

@@ -211,6 +211,20 @@ def test_a_retry_in_an_except_clause_raises(q: Any, how: str) -> None:
     assert len(q.dead) == 1
 
 
+def test_a_duplicate_under_an_unrelated_exception_is_not_a_retry(q: Any) -> None:
+    seq = q.put(b"job", key="job")
+    try:
+        raise ImportError
+    except ImportError:
+        q.get()
+        assert q.put(b"job", key="job") == seq
+    try:
+        q.get_nowait()
+    except mpqueue.Empty:
+        assert q.put(b"job", key="job") == seq
+    q.task_done()
+
+
 def unrelated_thread() -> ThreadPoolExecutor:
     """Start a thread now, because on free-threaded Python it inherits the caller's context."""
     executor = ThreadPoolExecutor(1)
