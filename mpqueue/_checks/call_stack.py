@@ -38,6 +38,9 @@ _SUSPEND_SECONDS = 1.0
 has_gil = getattr(sys, "_is_gil_enabled", lambda: True)
 _last_call = threading.local()  # The last executor call in this thread, and its awaiting task.
 
+Sites = list[tuple[CodeType, int]]
+"""The code and current bytecode offset of some functions on a call stack, outermost first."""
+
 
 @dataclass(slots=True)
 class Stack:
@@ -52,10 +55,9 @@ class Stack:
         """The innermost function, or None in a thread that C code has started."""
         return self.frames[0].f_code if self.frames else None
 
-    @property
-    def place(self) -> object:
-        """Identifies the call site. It includes the caller's caller, in case of a wrapper."""
-        return [(id(frame.f_code), frame.f_lasti) for frame in self.frames[:2]]
+    def sites(self, limit: int | None = None) -> Sites:
+        """Return where the innermost `limit` callers are, without keeping their frames alive."""
+        return [(frame.f_code, frame.f_lasti) for frame in reversed(self.frames[:limit])]
 
 
 def capture(depth: int) -> Stack:
@@ -348,8 +350,3 @@ def _pause(deadline: float) -> bool:
         return False
     time.sleep(1e-5)
     return True
-
-
-def application_functions() -> set[int]:
-    """Return the id() of the code of each application function that is running in this thread."""
-    return {id(frame.f_code) for frame, _ in walk_stack(sys._getframe()) if is_application(frame)}

@@ -3,14 +3,16 @@
 A call without an argument is *foreign* if the calling thread has no unfinished item. Foreign calls
 are valid in a program that passes items between threads. They are rejected in two cases:
 
-- The thread's last get() raised, and the same function now calls task_done(), as a `finally` clause
-  would. In a thread that runs an event loop, such a call may be valid and is accepted.
-- The thread has already finished its item and calls task_done() again from a different place, as
-  when an `except` clause and a `finally` clause both call it. A loop that finishes a batch which
-  several threads have filled makes all of its calls from one place, so it is accepted.
+- The thread's last get() raised, and it calls task_done() anyway, as a `finally` clause would.
+- The thread has already finished its item and calls task_done() again, as when an `except` clause
+  and a `finally` clause both call it. Every other thread is still working on its own item.
 
-An executor's thread may run one caller's get() and then another caller's task_done(). Both rules
-therefore apply only if the function that called get() is still on the stack.
+Neither rule applies in the following situations, in which a foreign call is to be expected:
+
+- The call is in a loop that does not call get(). Such a loop finishes a batch, which several
+  threads may have filled.
+- The function that called get() is no longer on the stack, or an event loop is running. The thread
+  then runs the calls of unrelated callers, as in an executor.
 """
 
 from __future__ import annotations
@@ -19,6 +21,8 @@ from collections.abc import Container, Iterable
 from types import CodeType
 
 from mpqueue._checks import call_stack
+from mpqueue._checks.code_cache import code_cache
+from mpqueue._checks.control_flow import ControlFlow
 from mpqueue._core.task_matching import ThreadState
 
 _AFTER_FAILED_GET = (
@@ -43,7 +47,6 @@ class SurplusCalls:
         self,
         thread: ThreadState,
         stack: call_stack.Stack,
-        getter: CodeType | None,
         owners: Iterable[ThreadState],
         workers: Container[ThreadState],
     ) -> None:
@@ -52,18 +55,31 @@ class SurplusCalls:
         Args:
             thread: The calling thread.
             stack: The callers of task_done().
-            getter: The function that called get() last, in any thread.
             owners: The threads that have unfinished items.
             workers: The threads that have received an item and have not called get() again.
         """
-        if thread.failed_get and thread.failed_get & call_stack.application_functions():
-            raise ValueError(_AFTER_FAILED_GET)
-        if (
-            not self._accepted
-            and thread.finished_at not in (None, stack.place)
-            and all(each in workers for each in (thread, *owners))
-            and id(getter) in call_stack.application_functions()
-            and call_stack.running_loop() is None
-        ):
-            raise ValueError(_REPEATED)
+        repeated = not self._accepted and all(each in workers for each in (thread, *owners))
+        if (thread.failed_get or repeated) and _pairs_with_get(thread, stack):
+            raise ValueError(_AFTER_FAILED_GET if thread.failed_get else _REPEATED)
         self._accepted = True
+
+
+def _pairs_with_get(thread: ThreadState, stack: call_stack.Stack) -> bool:
+    """Return whether the caller runs at most once after each of this thread's get() calls."""
+    if stack.task or call_stack.running_loop():
+        return False
+    gets = dict(thread.got_at)
+    for frame in filter(call_stack.is_application, stack.frames):
+        if _repeats(frame.f_code, frame.f_lasti, gets.get(frame.f_code)):
+            return False
+        if frame.f_code in gets:
+            return True
+    return False
+
+
+@code_cache
+def _repeats(code: CodeType, offset: int, get: int | None) -> bool:
+    """Return whether the call at `offset` can run again without the call at `get` in between."""
+    flow = ControlFlow(code)
+    call, gets = flow.at(offset), () if get is None else flow.copies(flow.at(get))
+    return call not in gets and call in flow.reachable([call], gets)

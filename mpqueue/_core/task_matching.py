@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from threading import get_ident, local
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
+from mpqueue._checks.call_stack import Sites
 from mpqueue._util import threads
 
 
@@ -22,10 +23,8 @@ class ThreadState:
 
     id: int
     key: int  # The value of `threads.current.key`.
-    # The application's functions that were on the stack when the thread's last get() raised an
-    # exception. It is None if that get() succeeded.
-    failed_get: set[int] | None = None
-    finished_at: object = None  # The `Stack.place` of the thread's last task_done() call.
+    got_at: Sites = field(default_factory=list)  # The callers of the thread's last get().
+    failed_get: bool = False  # Whether that call raised an exception.
     # The number of interruptions, such as Ctrl-C, at the time of the thread's last get().
     interrupts: int | None = None
     # The process-wide count of started puts at the time of the thread's last get(). task_done()
@@ -75,34 +74,43 @@ class Call(NamedTuple):
     delivered: int  # The number of items that get() had returned before this call.
     failure: str | None  # The type of the ordinary exception that was propagating.
     interrupted: bool = False  # Whether an exit or a cancellation was propagating.
+    own_item: bool = False  # Whether the failed code used the value that the thread got last.
 
 
 def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str]:
     """Return the items that may have failed, each with the reason for dead-lettering it.
 
-    `calls` are the task_done() calls without an argument, some of which were made during an
-    exception. If every thread alternated between get() and task_done(), each such failure belongs
-    to the item that the thread got last. Otherwise, a failure could belong to any item, so all
-    items are returned.
+    `calls` are the task_done() calls without an argument. A call that was made during an exception
+    could refer to any item that had been delivered by then, so all of those items are returned. The
+    item is known only if every thread alternated between get() and task_done(), and the code that
+    failed used the value that its thread got last.
     """
-    failure = next((call.failure for call in calls if call.failure), None)
-    if failure is None:
+    if not (failures := [call for call in calls if call.failure]):
         return {}
+    pairs = _pair_by_thread(deliveries, calls)
+    if pairs and all(call.own_item for call in failures):
+        return {each.item: reason_for(call.failure) for each, call in pairs if call.failure}
+    last = failures[-1]
+    suspects = [each.item for each in deliveries if each.number <= last.delivered]
+    reason = reason_for(str(last.failure))
+    if len(suspects) > 1:
+        reason += (
+            " for this item or another one in progress; call task_done(value) to identify the item"
+        )
+    return dict.fromkeys(suspects, reason)
+
+
+def _pair_by_thread(deliveries: list[Delivery], calls: list[Call]) -> list[tuple[Delivery, Call]]:
+    """Pair each delivery with its thread's next call. Return [] unless the two alternate."""
     deliveries = sorted(deliveries, key=lambda each: (each.thread.key, each.number))
-    calls = sorted(calls, key=lambda call: call.thread)
-    failed, previous = {}, Call(0, 0, None)
-    for delivery, call in zip(deliveries, calls, strict=True):
+    pairs = list(zip(deliveries, sorted(calls, key=lambda call: call.thread), strict=True))
+    previous = Call(0, 0, None)
+    for delivery, call in pairs:
         after = previous.delivered if previous.thread == call.thread else 0
         if delivery.thread.key != call.thread or not after < delivery.number <= call.delivered:
-            reason = (
-                f"{reason_for(failure)} for this item or another one in progress; call "
-                "task_done(value) to identify the item"
-            )
-            return {each.item: reason for each in deliveries}
-        if call.failure:
-            failed[delivery.item] = reason_for(call.failure)
+            return []
         previous = call
-    return failed
+    return pairs
 
 
 def explain(path: str, problem: str, unfinished: int, deferred: int) -> str:

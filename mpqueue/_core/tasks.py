@@ -34,6 +34,7 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 from mpqueue._checks import blame, call_stack, executors, task_groups, uncommitted, unwinding
 from mpqueue._checks.task_flow import TaskFlow, Verdict
+from mpqueue._checks.value_flow import failed_on_result
 from mpqueue._core.iteration import ack_on_read, release_if_interrupted
 from mpqueue._core.kept_items import KeptItems, release_all
 from mpqueue._core.stall import item_due_soon, out_of_space
@@ -77,6 +78,7 @@ PAUSE_MAX_SECONDS = 5.0
 # After a pause has timed out, the next pause is therefore put off for PAUSE_SPACING times its own
 # length.
 PAUSE_SPACING = 20
+_CALLERS_KEPT = 4  # Enough to look past the wrappers that an application has around get().
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
 
@@ -255,7 +257,7 @@ class Tasks(FastTasks):
         except BaseException as error:
             self._get_failed(item, type(error))
             raise
-        thread.failed_get = None
+        thread.failed_get = False
         thread.interrupts = interrupts()
         if queue._auto_ack:
             self._ack_in_get(item, thread)  # Nothing that can fail may follow the ack.
@@ -265,7 +267,7 @@ class Tasks(FastTasks):
             found.count(+1)
         task_groups.repair()
         self._flow.record_get(stack.frames)
-        self._last_caller = stack.caller
+        self._last_caller, thread.got_at = stack.caller, stack.sites(_CALLERS_KEPT)
         if stack.task:
             items = self._task_items.setdefault(stack.task, deque())
             items.append((item, uncommitted.puts_started()))
@@ -327,7 +329,7 @@ class Tasks(FastTasks):
         # get() and task_done().
         if self.kept.by_seq or (stack.task and getter is not finisher):
             return
-        if self._nowait and getter and finisher and thread.failed_get is None:
+        if self._nowait and getter and finisher and not thread.failed_get:
             self._fast_thread, seen = thread, thread.interrupts or 0
             self._open_fast_path(self.consumer, thread.id, seen, getter, finisher, self._nowait)
 
@@ -367,11 +369,8 @@ class Tasks(FastTasks):
         # A Ctrl-C that ended this get() interrupted no work on an item. Save the current count of
         # interruptions, so that the next task_done() does not mistake it for a new one.
         thread.interrupts = interrupts()
-        # Remember the callers, so that a task_done() from them can be rejected. Do not do so in an
-        # event loop, where a task_done() may be valid: the coroutine can retry the get() in another
-        # thread, as in `await to_thread(q.get)`.
-        in_loop = call_stack.running_loop() is not None
-        thread.failed_get = None if in_loop else call_stack.application_functions()
+        # Remember the callers, so that a task_done() from them can be rejected.
+        thread.failed_get, thread.got_at = True, call_stack.capture(1).sites()
 
     def _reduce_owed(self, thread: ThreadState) -> None:
         if (owed := self._owed.pop(thread, 0)) > 1:
@@ -494,7 +493,6 @@ class Tasks(FastTasks):
                     self._enter_fast_path(stack, thread)
             else:
                 items, failed = self._finish(value, found, thread, stack)
-            thread.finished_at = stack.place
             calls = self._deferred_calls
             interrupted = found and not items and (not calls or calls[-1].interrupted)
             if thread not in self._workers:
@@ -537,11 +535,12 @@ class Tasks(FastTasks):
             raise ValueError(TOO_MANY)
         self._index_sole()
         if value is ... and thread not in self._owed:
-            self._surplus.check(thread, stack, self._last_caller, self._owed, self._workers)
+            self._surplus.check(thread, stack, self._owed, self._workers)
         if found is None or not found.count(-1):
             call = Call(thread.key, self.delivered, None)
         elif found.is_failure:
-            call = Call(found.thread, self.delivered, found.kind.__name__)
+            own_item = value is ... and failed_on_result(thread.got_at)
+            call = Call(found.thread, self.delivered, found.kind.__name__, own_item=own_item)
         else:
             call = Call(found.thread, self.delivered, None, interrupted=True)
         items, failed, calls = [], {}, self._deferred_calls

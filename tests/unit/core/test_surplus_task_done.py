@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from queue import Empty
 from typing import Any
 
 import pytest
@@ -60,6 +61,19 @@ def test_one_thread_may_finish_a_shared_batch(q: Any, other: Any) -> None:
     q.put_many([b"a", b"b"])
     work(leader=True)
     assert len(q) == 0
+
+
+def test_an_idle_thread_may_finish_a_shared_batch(q: Any, other: Any) -> None:
+    q.put_many([b"a", b"b"])
+    batch = [other.submit(q.get).result()]
+    while len(q):
+        try:
+            batch.append(q.get_nowait())
+        except Empty:
+            while batch:
+                batch.pop()
+                q.task_done()
+    assert len(q.dead) == 0
 
 
 def test_an_executor_may_run_any_call_in_any_thread(q: Any, other: Any) -> None:

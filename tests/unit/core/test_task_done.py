@@ -524,7 +524,7 @@ def test_a_deferred_failure_dead_letters_every_candidate(opener: Open, handed_of
             worker.submit(finish).result()
         q.task_done()
         assert len(q) == 0
-        assert dead_bodies(q) == (jobs(3) if handed_off else [b"job 1"])
+        assert dead_bodies(q) == jobs(2)  # The last item was delivered after the failure.
 
 
 def test_failed_work_stays_queued_if_it_cannot_be_dead_lettered(open_queue: OpenQueue) -> None:

@@ -1,0 +1,65 @@
+"""Decide whether an exception came from the work on the value that this thread got last.
+
+A thread does not necessarily work on the item that it received. Threads may exchange values through
+a shared buffer, and an executor runs unrelated calls in one thread. A failure is therefore matched
+with an item only if the function that called get() passed the result to the statement that failed,
+either directly or through variables.
+"""
+
+from __future__ import annotations
+
+import sys
+from traceback import walk_stack
+from types import CodeType
+
+from mpqueue._checks.call_stack import Sites, is_application
+from mpqueue._checks.code_cache import code_cache
+from mpqueue._checks.control_flow import ControlFlow
+
+_VARIABLES = "_FAST", "_DEREF", "_CLOSURE", "_NAME", "_GLOBAL"
+
+
+def failed_on_result(got_at: Sites) -> bool:
+    """Return whether the current exception was raised by a use of the get() call at `got_at`."""
+    error, gets = sys.exception(), dict(got_at)
+    for frame, _ in walk_stack(sys._getframe()) if error else ():
+        if frame.f_code in gets and is_application(frame):
+            link = error.__traceback__ if error else None
+            while link and link.tb_frame is not frame:
+                link = link.tb_next
+            # Without a link, a function that this frame has called is still handling the exception.
+            failed_at = link.tb_lasti if link else frame.f_lasti
+            return _uses_result(frame.f_code, gets[frame.f_code], failed_at)
+    return False
+
+
+@code_cache
+def _uses_result(code: CodeType, call: int, use: int) -> bool:
+    """Return whether the statement at offset `use` depends on the result of the call at `call`."""
+    flow = ControlFlow(code)
+    start, end = min(flow.copies(flow.at(call))), flow.at(use)
+    derived: dict[str, bool] = {}  # Whether each variable assigned since the call depends on it.
+    # These say whether the current statement, and the last one that read such a variable, do.
+    depends = last_read = True
+    ended_line = None  # The line of the previous instruction, if that may have ended a statement.
+    for offset, each in flow.instructions.items():
+        if not start < offset <= end:
+            continue
+        line = each.positions and each.positions.lineno
+        if ended_line and line != ended_line:
+            depends = False
+        ended_line = line if each.opname.startswith(("STORE_", "POP_")) else None
+        if any(kind in each.opname for kind in _VARIABLES):
+            # Python 3.13 can combine two instructions, as in STORE_FAST_LOAD_FAST.
+            verbs = [word for word in each.opname.split("_") if word in ("LOAD", "STORE")]
+            names = each.argval if isinstance(each.argval, tuple) else [each.argval]
+            for verb, name in zip(verbs, names, strict=False):
+                if verb == "STORE":
+                    derived[name] = depends
+                elif name in derived:
+                    if ended_line:
+                        depends, ended_line = False, None
+                    last_read = depends = depends or derived[name]
+    # A `raise` statement usually follows a test of the value.
+    raises = flow.instructions[end].opname == "RAISE_VARARGS"
+    return start < end and (last_read if raises else depends)
