@@ -57,9 +57,7 @@ class Summary:
             f"{count(self.dead_lettered, 'dead letter')}"
         )
         if self.dead_lettered > self.failed:
-            text += (
-                " (a rejection or a failure in an earlier run is not counted as a failed attempt)"
-            )
+            text += " (failed attempts exclude rejections, and cover only this run)"
         if self.unclean_exits:
             text += f", {count(self.unclean_exits, 'unclean worker exit')}"
         return text

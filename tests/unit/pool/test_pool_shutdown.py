@@ -247,7 +247,7 @@ def test_progress_is_shown_on_a_terminal(rig: Rig) -> None:
                 job.close()
     assert screen.endswith(
         b"mpqueue: 1 done, 0 failed attempts, 1 dead letter "
-        b"(a rejection or a failure in an earlier run is not counted as a failed attempt)\r\n"
+        b"(failed attempts exclude rejections, and cover only this run)\r\n"
     )
     assert process.wait() == 9
 
