@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import math
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, time, timezone
@@ -15,12 +15,15 @@ from typing import Any, Generic, Literal, TypeVar
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base
 from mpqueue.codecs.plain import check_json_keys
-from mpqueue.codecs.schema import fingerprint, has_loose_equality
+from mpqueue.codecs.schema import fingerprint, has_loose_equality, time_fields
 
 T = TypeVar("T")
 
 _SCALARS = (type(None), bool, int, float, str, bytes, bytearray, memoryview)
 _CONTAINERS = (dict, list, tuple, set, frozenset)
+_TIMES = (datetime, time)
+# The seconds of a timestamp or a duration, if they are more precise than a microsecond.
+_NANOSECONDS = re.compile(r":\d\d\.\d{6}0*[1-9]|\.\d{6}0*[1-9]\d*[Ss]$")
 
 
 class Msgpack(Base):
@@ -101,6 +104,7 @@ class Msgspec(Base, Generic[T]):
         self.name = format if label is None or label is False else f"{format}:{label}"
         self._arguments, self._init_keywords = (type, format), {"schema": schema}
         self._loose_equality = has_loose_equality(type)
+        self._time_fields = None if self._loose_equality else time_fields(type)
         self._is_json = format == "json"
         self._to_builtins = partial(msgspec.to_builtins, builtin_types=(bytes, msgspec.Raw))
         self._encode: Callable[[T], bytes] = part.Encoder().encode
@@ -124,7 +128,9 @@ class Msgspec(Base, Generic[T]):
         body = self._encode(value)
         if not self._loose_equality:
             try:
-                if self._decode(body) == value:
+                if self._decode(body) == value and (
+                    self._time_fields is None or not _has_loose_time(value, self._time_fields)
+                ):
                     return body
             except Exception:  # The checks below report the cause.
                 pass
@@ -155,6 +161,24 @@ class Msgspec(Base, Generic[T]):
         return f"Msgspec({type!r}, {format!r}{label})"
 
 
+def _has_loose_time(value: Any, fields: dict[Any, list[str]]) -> bool:
+    """Return whether `value` contains a datetime or a time with an attribute that `==` ignores.
+
+    Those attributes are `fold`, and the `tzinfo` of a time. `fields` comes from `time_fields`.
+    """
+    if (names := fields.get(type(value))) is None:
+        if isinstance(value, _TIMES):
+            return value.fold == 1 or (isinstance(value, time) and value.tzinfo is not None)
+        if isinstance(value, _CONTAINERS):
+            parts = [*value, *value.values()] if isinstance(value, dict) else value
+            return any(_has_loose_time(part, fields) for part in parts)
+        names = list(getattr(value, "__struct_fields__", ()))
+    for name in names:  # noqa: SIM110 (a loop is faster than any())
+        if _has_loose_time(getattr(value, name), fields):
+            return True
+    return False
+
+
 def _check_decodable(decode: Callable[[bytes], T], body: bytes) -> T:
     """Return the decoded `body`, or raise ValueError.
 
@@ -172,7 +196,7 @@ def _check_decodable(decode: Callable[[bytes], T], body: bytes) -> T:
 
 
 def _check_fields(sent: object, received: object) -> None:
-    """Raise ValueError if `received` lacks a field of `sent` or rounds an integer, at any depth."""
+    """Raise ValueError if `received` lacks a field of `sent` or rounds a value, at any depth."""
     if isinstance(sent, dict) and isinstance(received, dict):
         for name, field in sent.items():
             if name not in received:
@@ -182,18 +206,21 @@ def _check_fields(sent: object, received: object) -> None:
                 )
             _check_fields(field, received[name])
     elif isinstance(sent, list) and isinstance(received, list):
-        # If the list was decoded as a set, duplicates were removed and `received` is shorter.
-        # Repeat its elements, so that every element of `sent` is still checked.
         try:
-            for pair in zip(sent, itertools.cycle(received)):
+            for pair in zip(sent, received, strict=False):
                 _check_fields(*pair)
         except ValueError:
-            if _unordered(sent) != _unordered(received):  # Decoding can also reorder a set.
+            if _unordered(sent) != _unordered(received):  # Decoding can reorder a set.
                 raise
     elif isinstance(sent, int) and isinstance(received, float) and float(sent) != sent:
         raise ValueError(
             f"the consumer would receive the integer {sent} as the float {float(sent)}; declare "
             "the field as int or int | float, or convert the value with float()"
+        )
+    elif isinstance(sent, str) and sent != received and _NANOSECONDS.search(sent):
+        raise ValueError(
+            "the consumer would receive a timestamp or duration rounded to microseconds; declare "
+            "the field as str, or round the value before the put"
         )
 
 
@@ -210,16 +237,17 @@ def _check_same(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Non
     """Raise ValueError if decoding has changed a part of `sent`, at any depth.
 
     A conversion to the codec's declared type does not count as a change. For example, a dict may be
-    decoded as a struct, or a list as a set.
+    decoded as a struct, or a list without duplicates as a set.
     """
     if type(received) in _SCALARS:
         if received != sent and repr(received) != repr(sent):  # repr() handles NaN != NaN.
             raise _changed(sent, received)
-    elif isinstance(sent, datetime | time) and type(received) is type(sent):
+    elif isinstance(sent, _TIMES) and isinstance(received, _TIMES):
         if _instant(received) != _instant(sent):
             raise ValueError(
-                f"the consumer would receive a different {type(sent).__name__} value; use a UTC "
-                "offset of whole minutes, and pass a value that __post_init__ does not change"
+                f"the consumer would receive a different {type(sent).__name__} value; give it a "
+                "fixed UTC offset of whole minutes, as datetime.astimezone() does, and pass a "
+                "value that __post_init__ does not change"
             )
     elif type(received) is type(sent) and _is_atomic(sent):
         with suppress(TypeError):  # A private field can hold an object that is never encoded.
@@ -235,9 +263,12 @@ def _instant(value: datetime | time) -> object:
 
     During the hour that repeats when daylight saving time ends, Python treats datetimes in
     different time zones as unequal even if they denote the same instant.
+
+    If `value` has no offset, also return its `tzinfo` and `fold`, which `==` would ignore.
     """
-    offset = value.utcoffset()
-    return value if offset is None else value.replace(tzinfo=timezone(offset))
+    if (offset := value.utcoffset()) is None:
+        return value, value.tzinfo, value.fold
+    return value.replace(tzinfo=timezone(offset))
 
 
 def _is_atomic(value: object) -> bool:
@@ -281,6 +312,11 @@ def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator
             if key in sent:
                 yield sent[key], getattr(received, name)
     elif isinstance(received, set | frozenset):
+        if len(received) < len(sent):
+            raise ValueError(
+                f"the consumer would receive {len(sent)} elements as a set of {len(received)}; "
+                "declare the field as a list, or remove the duplicates with set()"
+            )
         elements = {encode(each): each for each in received}
         decoded_types = set(map(type, received)) - set(_CONTAINERS)
         for each in sent:

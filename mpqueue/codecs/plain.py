@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from typing import Any, NoReturn
 
@@ -75,6 +76,23 @@ class Json(Base):
             ValueError: The body is not exactly one valid JSON value.
         """
         return self._to_value(str(body, "utf-8"))
+
+
+class FiniteJson(Json):
+    """Also refuses to decode a number such as 1e999, which `Json` decodes as infinity.
+
+    `Json` must accept such numbers, because `Outbox.watch()` writes SQLite's infinity as 9e999.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._to_value = json.JSONDecoder(parse_constant=_refuse, parse_float=_finite).decode
+
+
+def _finite(text: str) -> float:
+    if math.isinf(number := float(text)):
+        raise ValueError("it has a number that is too large for a float (write it as a string)")
+    return number
 
 
 def check_json_keys(body: bytes) -> None:

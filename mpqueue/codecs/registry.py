@@ -22,7 +22,7 @@ from mpqueue.codecs.encrypted import SUFFIX as _AES
 from mpqueue.codecs.fields import FieldCipher
 from mpqueue.codecs.keys import KeyState, register_keys
 from mpqueue.codecs.packed import Msgpack
-from mpqueue.codecs.plain import Bytes, Json, UnsafePickle
+from mpqueue.codecs.plain import Bytes, FiniteJson, Json, UnsafePickle
 from mpqueue.exceptions import CodecError, KeyMismatch, OptionsMismatch
 
 _GROUP = "mpqueue.codecs"
@@ -129,13 +129,16 @@ def recorded(name: str, path: str) -> Codec[Any]:
     return lookup(name)
 
 
-def validator(name: str) -> Callable[[bytes], object] | None:
+def validator(name: str, finite: bool = False) -> Callable[[bytes], object] | None:
     """Return a function that raises if a plaintext body is not valid for the codec `name`.
 
-    Return None if the codec accepts every body, or is unsafe, unknown or not installed.
+    Return None if the codec accepts every body, or is unsafe, unknown or not installed. If
+    `finite` is true, the function also rejects a JSON number that would be decoded as infinity.
     """
     name = name.removesuffix(_AES)
     try:
+        if finite and name.removesuffix(_ZSTD) == "json":
+            return (FiniteJson() if name == "json" else Zstd(FiniteJson())).decode
         return None if name == "bytes" else recorded(name, "").decode
     except (OptionsMismatch, ImportError):
         return None

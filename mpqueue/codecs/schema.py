@@ -8,6 +8,7 @@ later version of msgspec adds an attribute.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 DIGITS = 12
@@ -35,20 +36,46 @@ def has_loose_equality(type: Any) -> bool:
     from msgspec.inspect import DataclassType, EnumType, NamedTupleType, StructType, type_info
 
     try:
-        pending: list[Any] = [type_info(type)]
+        root = type_info(type)
     except TypeError:  # msgspec 0.19 can decode a Literal of mixed types, but cannot inspect it.
         return True
-    seen = set()
+    return any(
+        isinstance(node, NamedTupleType | EnumType | DataclassType)
+        or (isinstance(node, StructType) and node.cls.__eq__ is not Struct.__eq__)
+        for node in _nodes(root)
+    )
+
+
+def time_fields(type: Any) -> dict[Any, list[str]] | None:
+    """Map each non-generic struct in a type to its fields that can contain a datetime or a time.
+
+    Return None if the type contains no datetime or time.
+    """
+    from msgspec.inspect import DateTimeType, StructType, TimeType, type_info
+
+    def has_time(root: Any) -> bool:
+        return any(isinstance(node, DateTimeType | TimeType) for node in _nodes(root))
+
+    if not has_time(root := type_info(type)):
+        return None
+    return {
+        node.cls: [field.name for field in node.fields if has_time(field.type)]
+        for node in _nodes(root)
+        if isinstance(node, StructType) and not hasattr(node.cls, "__parameters__")
+    }
+
+
+def _nodes(root: Any) -> Iterator[Any]:
+    """Yield each part of a `msgspec.inspect` type once, even if the type is recursive."""
+    from msgspec import Struct
+
+    pending, seen = [root], set()
     while pending:
-        if isinstance(node := pending.pop(), NamedTupleType | EnumType | DataclassType):
-            return True
-        if isinstance(node, StructType) and node.cls.__eq__ is not Struct.__eq__:
-            return True  # A custom comparison can ignore fields.
-        if id(node) not in seen:
+        if id(node := pending.pop()) not in seen:
             seen.add(id(node))
+            yield node
             names = node.__struct_fields__ if isinstance(node, Struct) else ()
             pending += node if isinstance(node, tuple) else [getattr(node, name) for name in names]
-    return False
 
 
 def _shape(node: Any, above: tuple[int, ...]) -> object:

@@ -33,7 +33,11 @@ def values(queue: mpqueue.Queue) -> list[object]:
 
 @pytest.mark.parametrize(
     ("command", "stdin"),
-    [("put", "1\nNaN\n3\n"), ("import", '{"body": "1"}\n{"body": "{"}\n{"body": "3"}\n')],
+    [
+        ("put", "1\nNaN\n3\n"),
+        ("put", "1.0\n[-1e999]\n3\n"),
+        ("import", '{"body": "1"}\n{"body": "{"}\n{"body": "3"}\n'),
+    ],
 )
 def test_input_stops_at_an_undecodable_body(
     spool: Path, run: Run, command: str, stdin: str

@@ -283,6 +283,8 @@ def _from_line(line: bytes) -> framing.Entry | None:
         if (
             seq == str(item.seq)
             and (isinstance(text, str) ^ isinstance(binary, bytes))
+            # msgspec would accept a repeated field and keep only its last value.
+            and line.count(b'"body"' if isinstance(text, str) else b'"body_base64"') == 1
             and (headers is None or len(line) < extension.HEADERS_MAX)
         ):
             origin = _pack_origin(_packed_prefix(prefix), item.seq)

@@ -10,6 +10,7 @@ import json
 import os
 import struct
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -44,7 +45,6 @@ Encoder = Callable[[Any, bytes], bytes]
 Locator = Callable[[Any], str]
 
 _quote = json.encoder.encode_basestring
-_decode_prefix = json.JSONDecoder().raw_decode
 
 
 class Metadata(NamedTuple):
@@ -193,6 +193,17 @@ def read_json_lines(
     return parse_batches(_read_split(descriptor, "jsonl", max_length, max_size), parse)
 
 
+def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Convert the members of a JSON object to a dict. Raise InvalidEntry if a name is repeated."""
+    if len(fields := dict(pairs)) < len(pairs):
+        [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
+        raise InvalidEntry(f"repeats the field {name!r}, so a value would be lost (keep only one)")
+    return fields
+
+
+_decode_prefix = json.JSONDecoder(object_pairs_hook=_unique_fields).raw_decode
+
+
 def parse_json_line(parse: Callable[[Mapping[str, Any]], Entry], line: bytes) -> Entry | None:
     """Convert the JSON object in `line` with `parse`. Return None if the line is blank."""
     # Most lines are plain UTF-8 without surrounding whitespace. Parse them directly, because
@@ -247,10 +258,10 @@ def _read_split(
     pending: list[bytes] = []
     size = 0
     for chunk in stdin_pipe.chunks(descriptor, form, lambda: size):  # noqa: B023
-        if form == "jsonl" and not pending and _starts_full_export(chunk):
+        if not pending and _starts_full_export(chunk):
             raise InvalidInput(
-                "the input comes from `export --frame full`, so it is not JSON Lines; read it with "
-                "`mpqueue import --frame full`"
+                f"the input comes from `export --frame full`, so it cannot be read as --{form}; "
+                "read it with `mpqueue import --frame full`"
             )
         first, *parts = chunk.split(separator)
         pending.append(first)
@@ -368,7 +379,7 @@ def checked_key(key: bytes) -> bytes:
 
 def _parse_object(line: bytes) -> dict[str, Any]:
     try:
-        value = json.loads(line)
+        value = json.loads(line, object_pairs_hook=_unique_fields)
     except (ValueError, RecursionError):
         value = None
     if not isinstance(value, dict):
@@ -440,7 +451,7 @@ def decodable(
     The first `skip` entries are not checked. An entry whose own `codec` field names a codec other
     than "bytes" is not checked either, because the caller checks it with `check_codec`.
     """
-    name, decode = codec.removesuffix("+aes"), registry.validator(codec)
+    name, decode = codec.removesuffix("+aes"), registry.validator(codec, finite=True)
     if name == "bytes":
         yield from batches
         return

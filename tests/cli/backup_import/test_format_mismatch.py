@@ -17,13 +17,22 @@ def export(path: Path, *options: str) -> bytes:
     return run_cli("export", path, *options).stdout
 
 
-@pytest.mark.parametrize("command", ["put", "import"])
+@pytest.mark.parametrize("command", ["put --frame u32", "import --frame u32", "put", "put --null"])
 def test_full_frames_are_not_stored_as_bodies(tmp_path: Path, command: str) -> None:
     data = export(tmp_path / "old", "--frame", "full")
     with mpqueue.Queue(tmp_path / "new") as queue:
-        done = run_cli(command, queue.path, "--frame", "u32", stdin=data)
+        done = run_cli(*command.split(), queue.path, stdin=data)
         assert (done.returncode, len(queue)) == (2, 0)
     assert b"import --frame full" in done.stderr
+
+
+@pytest.mark.parametrize(("command", "indent"), [("put", b""), ("put", b" "), ("import", b"")])
+def test_a_line_with_two_bodies_is_rejected(spool: Path, command: str, indent: bytes) -> None:
+    line = indent + export(spool).replace(b'"body": ', b'"body": "other", "body": ')
+    done = run_cli(command, spool, "--jsonl", stdin=line)
+    with mpqueue.Queue(spool) as queue:
+        assert (done.returncode, len(queue)) == (2, 1)
+    assert b"line 1 repeats the field 'body'" in done.stderr
 
 
 @pytest.mark.parametrize("form", ["u32", "full"])

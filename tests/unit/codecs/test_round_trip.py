@@ -2,10 +2,10 @@
 
 import math
 from dataclasses import dataclass, field
-from datetime import date, datetime, time, timedelta, timezone, tzinfo
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 from uuid import UUID
 
 import attrs
@@ -75,7 +75,9 @@ def test_msgspec_accepts_conversions_that_lose_no_field() -> None:
     for kind, value, expected in (
         (Reading, {"value": 1}, Reading(1.0)),
         (dict[float, int], {1: 2}, {1.0: 2}),
-        (set[int], [2, 1, 2], {1, 2}),
+        (set[int], [2, 1], {1, 2}),
+        (time, "01:02:03.000004000", time(1, 2, 3, 4)),
+        (tuple[str, float], ["01:02:03.000000004", 1], ("01:02:03.000000004", 1.0)),
     ):
         codec = Msgspec(kind)
         assert codec.decode(codec.encode(value)) == expected
@@ -88,7 +90,7 @@ def test_msgspec_rejects_an_integer_that_a_float_would_round(form: Any) -> None:
         (float, -exact - 1),
         (Reading, {"value": exact + 1, "extra": None}),
         (dict[str, list[float]], {"a": [1, exact + 1]}),
-        (set[float], [exact, exact + 1]),
+        (set[float], [1, exact + 1]),
     ):
         with pytest.raises(ValueError, match=f"would receive the integer -?{exact + 1} as"):
             Msgspec(kind, form).encode(value)
@@ -177,6 +179,10 @@ ID = UUID(int=1)
         (Doubled, Doubled(1)),
         (set[str], {ID}),
         (dict[UUID, int], {ID: 1, str(ID): 1}),
+        (set[int], [2, 1, 2]),
+        (datetime, "2001-02-03T04:05:06.123456789Z"),
+        (set[time], ["04:05:06.0000001"]),
+        (timedelta, "PT0.123456789S"),
         (Pair, ["Pair", 1, 2, 3]),
         (Renamed, {"anyValue": ID}),
     ],
@@ -234,6 +240,39 @@ def test_msgspec_keeps_the_instant_in_a_repeated_hour(form: Any) -> None:
     for fold in (0, 1):
         moment = datetime(2020, 11, 1, 1, 30, tzinfo=RepeatedHour(), fold=fold)
         assert codec.decode(codec.encode(moment)).timestamp() == moment.timestamp()
+
+
+class Region(tzinfo):
+    """Like a ZoneInfo, this time zone has no UTC offset without a date."""
+
+    def utcoffset(self, moment: Any) -> timedelta | None:
+        return moment and timedelta(hours=9)
+
+
+T = TypeVar("T")
+
+
+class Box(msgspec.Struct, Generic[T]):
+    content: T
+
+
+@pytest.mark.parametrize("form", ["json", "msgpack"])
+@pytest.mark.parametrize("lossy", [time(9, tzinfo=Region()), datetime(2020, 11, 1, 1, fold=1)])
+def test_msgspec_rejects_a_change_that_equality_ignores(lossy: Any, form: Any) -> None:
+    kind = type(lossy)
+    job = msgspec.defstruct("Job", [("name", str), ("at", kind | None)])
+    for declared, wrap in (
+        (kind, lambda at: at),
+        (list[job], lambda at: [job("a", None), job("b", at)]),
+        (dict[kind, int], lambda at: {at: 1}),
+        (dict[str, set[kind]], lambda at: {"a": {at}}),
+        (tuple[Box, Box[kind], Box], lambda at: (Box(1), Box(at), Box(1))),
+    ):
+        codec = Msgspec(declared, form)
+        with pytest.raises(ValueError, match="would receive a different"):
+            codec.encode(wrap(lossy))
+        for exact in (lossy.replace(tzinfo=None, fold=0), lossy.replace(tzinfo=UTC)):
+            assert codec.decode(codec.encode(wrap(exact))) == wrap(exact)
 
 
 def test_msgspec_accepts_a_private_field_that_cannot_be_encoded() -> None:
