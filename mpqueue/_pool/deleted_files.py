@@ -6,10 +6,9 @@ import contextlib
 import io
 import logging
 import os
-import stat
 import weakref
 
-from mpqueue._util import linux
+from mpqueue._util import descriptors, linux
 
 
 class DeletionCheck:
@@ -19,14 +18,15 @@ class DeletionCheck:
         self._offsets: dict[weakref.ref[io.FileIO], int] = {}
 
     def add(self, file: io.FileIO) -> None:
-        """Watch `file` if it is a named, write-only regular file other than stdout and stderr.
+        """Watch `file` if it is a write-only regular file that is not temporary and is not stderr.
 
         A file that is also open for reading is not watched, because the application can still read
-        the data back after the file has been deleted.
+        the data back after the file has been deleted. Stdout is not watched if it shares its
+        file with stderr, because log messages would then look like output.
         """
-        status = os.fstat(file.fileno())
-        named = stat.S_ISREG(status.st_mode) and status.st_nlink
-        if named and file.fileno() > 2 and not file.readable():
+        descriptor = file.fileno()
+        is_stderr = descriptor <= 2 and os.path.sameopenfile(descriptor, 2)
+        if not (is_stderr or file.readable()) and descriptors.needs_name(descriptor):
             self._offsets[weakref.ref(file)] = file.tell()
 
     def find(self) -> str | None:

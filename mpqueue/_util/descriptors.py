@@ -8,6 +8,7 @@ import fcntl
 import itertools
 import os
 import select
+import stat
 import weakref
 from collections.abc import Iterator
 
@@ -54,6 +55,19 @@ def peer_closed(fd: int) -> bool:
     poller = select.poll()
     poller.register(fd, 0)
     return any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0))
+
+
+def needs_name(fd: int) -> bool:
+    """Return whether `fd` is a regular file whose data is lost if the file has no name.
+
+    That is true of every regular file except an anonymous temporary file, such as one that captures
+    the output of a process. A file that has no name counts as temporary if it can still be read
+    through this or another descriptor. Otherwise, it is an output file that has been deleted.
+    """
+    status = os.fstat(fd)
+    if status.st_nlink or not stat.S_ISREG(status.st_mode):
+        return stat.S_ISREG(status.st_mode)
+    return linux.is_abandoned(fd)
 
 
 def reserve_standard_streams() -> None:

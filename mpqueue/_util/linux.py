@@ -9,9 +9,11 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import functools
+import glob
 import os
 import select
 import signal
+import stat
 import struct
 import termios
 from collections.abc import Iterator, Set
@@ -212,6 +214,20 @@ def can_reopen(path: str) -> bool:
 def descriptor_path(descriptor: int) -> str:
     """Return the path of an open file."""
     return os.readlink(descriptor_link(descriptor))
+
+
+def is_abandoned(descriptor: int) -> bool:
+    """Return whether a file with no links was deleted, and no visible process can read it."""
+    if fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_RDWR | os.O_TMPFILE):
+        return False
+    path = descriptor_path(descriptor)
+    if not path.endswith(" (deleted)"):  # Some filesystems report no links for any file.
+        return False
+    for link in glob.iglob("/proc/[0-9]*/fd/*"):
+        with contextlib.suppress(OSError):  # The mode of the link is that of the descriptor.
+            if os.readlink(link) == path and os.lstat(link).st_mode & stat.S_IRUSR:
+                return False
+    return True
 
 
 def process_exists(pid: int) -> bool:

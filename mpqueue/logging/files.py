@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import io
 import logging
 import logging.handlers
@@ -18,7 +19,7 @@ from traceback import walk_tb
 from typing import Any
 
 from mpqueue._native import file_status
-from mpqueue._util import linux
+from mpqueue._util import descriptors, linux
 from mpqueue._util.paths import lexists
 
 _SIZED = logging.handlers.RotatingFileHandler
@@ -27,6 +28,9 @@ _TIMED = logging.handlers.TimedRotatingFileHandler
 # (sizes, until). Rollovers are skipped while the file's size is in the range `sizes` and the time
 # is before `until`.
 _POSTPONED = "mpqueue_postponed"
+# The name of an attribute that is set on a handler with a stream. Its value has the device and
+# inode of the stream's file, and the result of needs_name() when that file was first seen.
+_KNOWN_FILE = "mpqueue_known_file"
 
 
 def roll_over(handler: Any, call: partial[Any]) -> Any:
@@ -177,6 +181,24 @@ def is_deleted(handler: Any) -> bool:
         return not (links or os.path.samestat(os.fstat(fd), os.stat(handler.baseFilename)))
     except (AttributeError, ValueError, OSError) as error:  # The handler may have no open file.
         return isinstance(error, FileNotFoundError)
+
+
+def refuse_deleted_stream(handler: Any) -> None:
+    """Raise OSError if the `stream` of a handler leads to a deleted file."""
+    try:
+        device, inode, links = file_status(stream := handler.stream)
+        known = getattr(handler, _KNOWN_FILE, None)
+        if known is None or known[0] != (device, inode):
+            known = (device, inode), descriptors.needs_name(stream.fileno())
+            setattr(handler, _KNOWN_FILE, known)
+    except Exception:  # The stream can be any object, and need not have a descriptor.
+        return
+    if known[1] and not links:
+        raise OSError(
+            errno.ESTALE,
+            f"the file of {handler!r} was deleted, so its log records would be lost; call "
+            "setStream() or restart the program with a new file",
+        )
 
 
 def reopen(handler: Any) -> None:

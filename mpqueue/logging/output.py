@@ -140,6 +140,11 @@ class Output:
         self._buffered: list[object] = []
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
         self._is_file = isinstance(handler, logging.FileHandler)
+        # A deleted file can be replaced only if the handler knows its path. A symbolic link such as
+        # /dev/stdout may still lead to the deleted file.
+        self._checks_stream = hasattr(handler, "stream") and (
+            not self._is_file or os.path.islink(getattr(handler, "baseFilename", ""))
+        )
         self._handle = handle
         self._may_have_fragment = isinstance(handler, logging.StreamHandler)
 
@@ -258,6 +263,8 @@ class Output:
             check_result(handler, "handle", result)
         if result and not (self._is_file and handler.stream) and _discards(handler):
             raise ConnectionError(f"{handler!r} is closed or has no destination")
+        if self._checks_stream and (result or not self._filters_first):
+            files.refuse_deleted_stream(handler)
 
     def _flush(self, record: Any) -> None:
         if hasattr(self.handler, "flush"):

@@ -42,17 +42,18 @@ def test_a_failed_sync_is_reported_and_acks_nothing(
         assert len(queue) == 1
 
 
-@pytest.mark.parametrize("named", [True, False])
+@pytest.mark.parametrize(("mode", "named"), [("w+", True), ("w", False), ("w+", False)])
 def test_nothing_is_acked_into_a_file_that_was_deleted(
-    spool: Path, tmp_path: Path, named: bool
+    spool: Path, tmp_path: Path, mode: str, named: bool
 ) -> None:
     argv = [sys.executable, "-m", "mpqueue", "exec", spool, "--until-empty", "--"]
-    with mpqueue.Queue(spool) as queue, (tmp_path / "out").open("w") as out:
+    with mpqueue.Queue(spool) as queue, (tmp_path / "out").open(mode) as out:
         queue.put(b"job")
         if not named:
             os.unlink(out.name)
         done = forked.run([*argv, "sh", "-c", "rm -f out; cat"], stdout=out, cwd=tmp_path)
-        assert (done.returncode, len(queue)) == ((74, 1) if named else (0, 0))
+        temporary = out.readable() and not named
+        assert (done.returncode, len(queue)) == ((0, 0) if temporary else (74, 1))
 
 
 @pytest.mark.parametrize("job", [["exec", "--", "cat"], ["work", "subprocess:check_call", "-j1"]])

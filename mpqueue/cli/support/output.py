@@ -82,33 +82,32 @@ def attribute_errors_to(name: str) -> Iterator[None]:
         raise OSError(error.errno, error.strerror, name) from error
 
 
-# Whether stdout was a named file at startup. If so, a link count of 0 means that it has since been
-# deleted. An unnamed temporary file always has a link count of 0.
-_stdout_had_name = False
+# Whether a link count of 0 means that the file on stdout has been deleted. An anonymous temporary
+# file always has a link count of 0.
+_stdout_needs_name = False
 _stdout_name_synced = False
 
 
 def prepare_stdout() -> None:
     """Record whether stdout is a named file, and keep stderr from overwriting that file."""
-    global _stdout_had_name, _stdout_name_synced
+    global _stdout_needs_name, _stdout_name_synced
     _stdout_name_synced = False
     with contextlib.suppress(OSError):
-        status = os.fstat(1)
-        _stdout_had_name = stat.S_ISREG(status.st_mode) and status.st_nlink > 0
-        if _stdout_had_name and os.path.sameopenfile(1, 2):
+        _stdout_needs_name = descriptors.needs_name(1)
+        if _stdout_needs_name and os.path.sameopenfile(1, 2):
             os.dup2(1, 2)  # After `>file 2>file`, each descriptor would have its own offset.
 
 
 def _refuse_deleted_stdout() -> None:
-    if _stdout_had_name and not os.fstat(1).st_nlink:
-        text = "the file was deleted, so further output would be lost; run the command again"
+    if _stdout_needs_name and not os.fstat(1).st_nlink:
+        text = "the file was deleted, so further output would be lost; redirect to a new file"
         raise OSError(errno.ESTALE, text, "stdout")
 
 
 def sync_stdout_name() -> None:
     """Sync the directory of the file on stdout once, because the shell does not do so."""
     global _stdout_name_synced
-    if _stdout_had_name and not _stdout_name_synced:
+    if _stdout_needs_name and not _stdout_name_synced:
         descriptors.try_sync(os.path.dirname(os.path.realpath(linux.descriptor_link(1))))
         _stdout_name_synced = True
 

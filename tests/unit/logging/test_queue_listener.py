@@ -12,6 +12,7 @@ import io
 import logging
 import logging.handlers
 import sqlite3
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -650,6 +651,32 @@ def test_a_deleted_log_file_is_reopened(
             path.write_text(replacement)
         _log(q, "one", "two")
     assert (path.read_text(), len(q)) == (replacement + "one\ntwo\n", 0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "kept"), [("stream", 2), ("link", 2), ("seen", 2), ("temporary", 0), ("reader", 0)]
+)
+def test_records_are_not_acked_into_a_deleted_stream(
+    open_queue: OpenQueue, tmp_path: Path, kind: str, kept: int
+) -> None:
+    q, path = open_queue(), tmp_path / "app.log"
+    with contextlib.ExitStack() as stack:
+        stream = stack.enter_context(path.open("a+" if kind == "seen" else "a"))
+        if kind == "temporary":
+            stream = stack.enter_context(tempfile.TemporaryFile("w"))
+        handler = logging.StreamHandler(stream)
+        if kind == "link":
+            handler = logging.FileHandler(f"/dev/fd/{stream.fileno()}")
+            stack.callback(handler.close)
+        elif kind == "reader":
+            stack.enter_context(path.open())
+        elif kind == "seen":
+            with QueueListener(q, handler):
+                _log(q, "zero")
+        path.unlink()
+        with QueueListener(q, handler):
+            _log(q, "one", "two")
+    assert (len(q), len(q.dead)) == (kept, 0)
 
 
 @pytest.mark.parametrize(

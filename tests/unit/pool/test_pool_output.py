@@ -643,6 +643,26 @@ def test_output_to_a_deleted_file_is_not_acked(
     assert (len(q), len(q.dead)) == (3, 0)
 
 
+@pytest.mark.parametrize("deleted_by", ["initializer", "job"])
+def test_output_to_a_deleted_stdout_is_not_acked(
+    open_queue: OpenQueue, tmp_path: Path, deleted_by: str
+) -> None:
+    def redirect() -> None:
+        os.dup2(os.open(tmp_path / "out", os.O_WRONLY | os.O_CREAT), 1)
+        sys.stdout = open(1, "w", closefd=False)
+        if deleted_by == "initializer":
+            (tmp_path / "out").unlink()
+
+    def handle(value: bytes) -> None:
+        (tmp_path / "out").unlink(missing_ok=True)
+        print(value)
+
+    q = open_queue()
+    with pytest.raises(OSError, match=r"was deleted.*/out"):
+        work(q, handle, 2, initializer=redirect)
+    assert (len(q), len(q.dead)) == (2, 0)
+
+
 def test_a_deleted_scratch_file_in_a_reference_cycle_does_not_fail_the_job(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
