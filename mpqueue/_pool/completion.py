@@ -19,11 +19,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from multiprocessing.pool import AsyncResult
 from multiprocessing.process import BaseProcess
 from subprocess import CompletedProcess, Popen
 from threading import Thread
-from types import FunctionType, GeneratorType
+from types import FunctionType, GeneratorType, MethodType
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._checks import uncommitted
@@ -88,13 +89,15 @@ def finish(
     If `tasks` is true, also wait for the asyncio tasks and executor calls that the awaitables
     start. Return `result`, or its final value if it is an awaitable or a future.
     """
-    # Reject a returned closure, which suggests that a misused decorator never ran the handler. Skip
-    # this check for an initializer (`tasks` is false), which may end with
+    # Reject a function that is bound to its data, because it stands for a call that was never made.
+    # Skip this check for an initializer (`tasks` is false), which may end with
     # `return signal.signal(...)` and so return the previous signal handler.
-    if tasks and type(result) is FunctionType and result.__closure__:
+    is_closure = type(result) is FunctionType and result.__closure__
+    if tasks and (is_closure or issubclass(type(result), (partial, MethodType))):
+        name = getattr(getattr(result, "func", result), "__qualname__", "a callable")
         raise Reject(
-            f"the function returned {result.__qualname__}, an object of type function, instead of "
-            "calling it; check whether a decorator lacks its parentheses, or return None"
+            f"the function returned {name}, an object of type {type(result).__name__}, instead of "
+            "calling it; check whether a call or a decorator lacks its parentheses, or return None"
         )
     if not _find_work(result):
         return result
@@ -169,6 +172,8 @@ def _is_subclass(kind: type, *names: str) -> bool:
 def _is_work(value: Any, kind: type) -> bool:
     if kind is GeneratorType:
         return value.gi_frame is not None
+    if kind.__module__ == "contextlib" and hasattr(value, "gen"):  # It wraps a generator.
+        return _is_work(value.gen, type(value.gen))
     if issubclass(kind, Iterator | AsyncIterator) and kind.__module__ in _LAZY_MODULES:
         return True
     if issubclass(kind, Popen):

@@ -37,6 +37,10 @@ async def fail() -> None:
 def test_the_returned_value_decides_the_outcome(rig: Rig) -> None:
     cycle: list[object] = [1.5, {"a": (None, b"", Path())}, object()]
     cycle.append(cycle)
+
+    async def async_generator() -> Any:
+        yield
+
     results = {
         "plain": lambda: [cycle, sqlite3.connect(":memory:").execute("SELECT 1")],
         "finished": lambda: [ThreadPoolExecutor().submit(int), asyncio.sleep(0)],
@@ -45,6 +49,10 @@ def test_the_returned_value_decides_the_outcome(rig: Rig) -> None:
         "KeyError": lambda: asyncio.sleep(0, [fail()]),
         "type map": lambda: map(str, [1]),
         "type function": lambda: lambda: cycle,
+        "type partial": lambda: functools.partial(int, 1),
+        "type method": lambda: Path().touch,
+        "type _GeneratorContextManager": contextlib.contextmanager(lambda: (yield)),
+        "type _AsyncGeneratorContextManager": contextlib.asynccontextmanager(async_generator),
         "Reject": lambda: mpqueue.Reject,
         "type _MainThread": lambda: (threading.main_thread(),),
     }
