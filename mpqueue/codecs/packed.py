@@ -162,13 +162,13 @@ class Msgspec(Base, Generic[T]):
 
 
 def _has_loose_time(value: Any, fields: dict[Any, list[str]]) -> bool:
-    """Return whether `value` contains a datetime or a time with an attribute that `==` ignores.
+    """Return whether `value` contains a time with a `tzinfo`, which `==` may ignore.
 
-    Those attributes are `fold`, and the `tzinfo` of a time. `fields` comes from `time_fields`.
+    `fields` comes from `time_fields`.
     """
     if (names := fields.get(type(value))) is None:
-        if isinstance(value, _TIMES):
-            return value.fold == 1 or (isinstance(value, time) and value.tzinfo is not None)
+        if isinstance(value, time):
+            return value.tzinfo is not None
         if isinstance(value, _CONTAINERS):
             parts = [*value, *value.values()] if isinstance(value, dict) else value
             return any(_has_loose_time(part, fields) for part in parts)
@@ -264,10 +264,11 @@ def _instant(value: datetime | time) -> object:
     During the hour that repeats when daylight saving time ends, Python treats datetimes in
     different time zones as unequal even if they denote the same instant.
 
-    If `value` has no offset, also return its `tzinfo` and `fold`, which `==` would ignore.
+    If `value` has no offset, also return its `tzinfo`, which `==` would ignore. Do not compare
+    `fold`, or a put of `datetime.now()` would fail for one hour each year.
     """
     if (offset := value.utcoffset()) is None:
-        return value, value.tzinfo, value.fold
+        return value, value.tzinfo
     return value.replace(tzinfo=timezone(offset))
 
 

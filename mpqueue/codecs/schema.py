@@ -47,14 +47,14 @@ def has_loose_equality(type: Any) -> bool:
 
 
 def time_fields(type: Any) -> dict[Any, list[str]] | None:
-    """Map each non-generic struct in a type to its fields that can contain a datetime or a time.
+    """Map each non-generic struct in a type to its fields that can contain a `datetime.time`.
 
-    Return None if the type contains no datetime or time.
+    Return None if the type contains no such value.
     """
-    from msgspec.inspect import DateTimeType, StructType, TimeType, type_info
+    from msgspec.inspect import StructType, TimeType, type_info
 
     def has_time(root: Any) -> bool:
-        return any(isinstance(node, DateTimeType | TimeType) for node in _nodes(root))
+        return any(isinstance(node, TimeType) for node in _nodes(root))
 
     if not has_time(root := type_info(type)):
         return None

@@ -257,9 +257,8 @@ class Box(msgspec.Struct, Generic[T]):
 
 
 @pytest.mark.parametrize("form", ["json", "msgpack"])
-@pytest.mark.parametrize("lossy", [time(9, tzinfo=Region()), datetime(2020, 11, 1, 1, fold=1)])
-def test_msgspec_rejects_a_change_that_equality_ignores(lossy: Any, form: Any) -> None:
-    kind = type(lossy)
+def test_msgspec_rejects_a_change_that_equality_ignores(form: Any) -> None:
+    kind, lossy = time, time(9, tzinfo=Region())
     job = msgspec.defstruct("Job", [("name", str), ("at", kind | None)])
     for declared, wrap in (
         (kind, lambda at: at),
