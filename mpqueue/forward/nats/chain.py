@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import bisect
 import heapq
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -126,3 +126,23 @@ async def last_between(next_link: NextLink, after: int, before: int) -> Link | N
         else:
             high = middle
     return found
+
+
+def end_of_chain(
+    links: Mapping[Offset, Offset], contiguous: Offset, confirmed: Offset, intact: bool
+) -> Offset:
+    """Return the offset of the last recent message before a gap, or else of the newest one.
+
+    `links` and `contiguous` come from `Messages.recent_links()`. `intact` is true if the confirmed
+    message still exists or was removed by normal retention.
+    """
+    # The oldest message in `links` names a predecessor that was not read. Assume that the
+    # predecessor was stored only if the server confirmed it, or if it is too old to belong to the
+    # last batch.
+    if (linked := confirmed in links.values()) or intact:
+        contiguous = max(contiguous, confirmed)
+    if not linked and links and (min(links) < confirmed or len(links) >= GAP_SEARCH_LIMIT):
+        contiguous = max(contiguous, min(links))
+    while contiguous in links:
+        contiguous = links[contiguous]
+    return contiguous

@@ -26,8 +26,10 @@ from bisect import bisect
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from mpqueue._model.ledger import count_certain
 from mpqueue.forward.nats import marker
 from mpqueue.forward.nats.retention import stores_subject
+from mpqueue.forward.record import Source
 
 # Tests show that from this NATS version on, a consumer can be reset, and nothing else lowers its
 # position. NATS 2.9 lowers the position if a redelivered message is too large for a pull request.
@@ -113,6 +115,14 @@ class Baseline(NamedTuple):
         """The fields that must be saved even if the current check fails, or {} if none is set."""
         fields = {"unreadable": self.unreadable, "corrupt": self.corrupt}
         return fields if any(fields.values()) else {}
+
+    def caught_up(self, source: Source) -> Baseline:
+        """Return this saved baseline, plus the messages that were confirmed after its check."""
+        if not source.confirmed or source.receipt <= 0 or self.last_item is None:
+            return self
+        item = max(self.last_item, source.confirmed[1])
+        sent = count_certain(source.sent(self.last_item, item))
+        return self.after_send(sent)._replace(last_item=item)
 
     def after_send(self, messages: int) -> Baseline:
         """Return the baseline after the stream has stored more messages of the subject."""

@@ -237,3 +237,15 @@ def _describe_doubt(unproven: Sequence[Finding], elected: bool) -> str:
 def describe_gap(after: Offset) -> str:
     """Describe where a gap begins, given the offset of the item before it or (0, 0)."""
     return f"after item {after[1]}" if any(after) else "at the first item"
+
+
+def describe_unverified(seen: Evidence, stream: str, has_gaps: bool) -> str:
+    """Return a warning if removed messages can be neither verified nor resent."""
+    verdict, reason = classify(seen)
+    resends_all = has_gaps and (seen.drained or not any(seen.confirmed))
+    if verdict is not Verdict.UNVERIFIED or resends_all:
+        return ""
+    return (
+        f"cannot verify that the messages removed from the stream {stream} were processed, "
+        f"because {reason}; they will not be resent"
+    )

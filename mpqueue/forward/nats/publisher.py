@@ -67,6 +67,17 @@ def predecessors(
     return [f"{epoch}:{seq}:{bound}" for (epoch, seq), bound in zip(offsets, bounds, strict=True)]
 
 
+def limit_resend(batch: Sequence[Record], until: Offset, is_first: bool) -> Sequence[Record]:
+    """Return the leading records that can be sent together in a resend up to the offset `until`.
+
+    During a resend, a check cannot detect a missing message just before the subject's first one, or
+    just before the record `until`. To rule out both gaps, the first message is sent alone, and the
+    batch ends before that record.
+    """
+    below = [record for record in batch if record.offset < until]
+    return below[:1] if is_first else below
+
+
 class Publisher:
     """Publishes a queue's records through one connection."""
 

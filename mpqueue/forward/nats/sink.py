@@ -26,19 +26,19 @@ from nats import errors
 from nats.js import api
 from nats.js import errors as js_errors
 
-from mpqueue._model.ledger import NO_EVIDENCE, count_certain
+from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
-from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT
+from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, end_of_chain
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
 from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, sink_error
-from mpqueue.forward.nats.evidence import Evidence, Verdict, classify, describe_gap
+from mpqueue.forward.nats.evidence import Evidence, describe_gap, describe_unverified
 from mpqueue.forward.nats.gaps import AT_START, Gap, GapSearch, read_anchor
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
-from mpqueue.forward.nats.publisher import Publisher, predecessors
+from mpqueue.forward.nats.publisher import Publisher, limit_resend, predecessors
 from mpqueue.forward.nats.readback import ReadBack
 from mpqueue.forward.nats.receipt import (
     Receipt,
@@ -137,12 +137,7 @@ class NatsSubject(BaseSink):
         loaded = consumers.load_baselines(source.notes)
         own = loaded.get(self._subject, Baseline())
         self._saved_findings = own.findings
-        if source.confirmed and source.receipt > 0 and own.last_item is not None:
-            # The saved counts date from the last check, so add the messages confirmed since then.
-            item = max(own.last_item, source.confirmed[1])
-            sent = count_certain(source.sent(own.last_item, item))
-            own = own.after_send(sent)._replace(last_item=item)
-        self._baselines = loaded | self._baselines | {self._subject: own}
+        self._baselines = loaded | self._baselines | {self._subject: own.caught_up(source)}
         self._loop = asyncio.new_event_loop()
         (thread := threading.Thread(target=self._loop.run_forever, daemon=True)).start()
         self._thread = thread  # close() would wait forever for a thread that was never started.
@@ -408,21 +403,49 @@ class NatsSubject(BaseSink):
         The offset is that of the last message before the first gap, or of the newest message if
         there is no gap. It is None if there is no such message.
         """
+        marker_time = await self._refresh_settings()
+        saved = Receipt.unpack(self.receipt)
+        await self._ask_servers()
+        seen, before = self._evidence(), self._baselines[self._subject]
+        seen.earlier_reason = before.reason
+        ends, replicas = self._running.track_restarts(before.replicas, saved.seq)
+        baseline = await self._examine_storage(saved, seen, ends)
+        last = await self._messages.last()
+        found, receipt = await self._find_end(last, saved, seen)
+        gaps = await self._find_older_gaps(last, found or NO_OFFSET, saved, seen) if last else []
+        anchor = await read_anchor(self._messages, last, found, before.anchor, self._offset_read)
+        if await self._read_marker() != marker_time:
+            raise SinkUnavailable(f"the stream {self._stream} was changed during a check")
+        if warning := describe_unverified(seen, self._stream, has_gaps=bool(gaps)):
+            self._warn_once(warning)
+        reached = max(seen.confirmed, found or NO_OFFSET, self._repair_until)
+        item = max(reached, self._messages.own_offset(last) or NO_OFFSET)[1]
+        self._end_check(baseline._replace(replicas=replicas, anchor=anchor, last_item=item), gaps)
+        if not gaps:
+            return found, receipt
+        first_gap = min((found or NO_OFFSET, Receipt.unpack(receipt).seq), *gaps)
+        return self._begin_repair(first_gap, until=max(reached, self._messages.offset(last)))
+
+    async def _refresh_settings(self) -> str:
+        """Check the stream's settings, and return the result of `_read_marker()`."""
         await self._rollout.wait(self._check_settings)
         if (current := await self._read_marker()) != self._running.marker:
             self._running.marker, self._offset_read = current, False
             await self._check_settings()
-        saved = Receipt.unpack(self.receipt)
-        if not self._offset_read:
-            await self._read_lost()
+        return current
+
+    async def _ask_servers(self) -> None:
+        """Make the requests that are needed only on a new connection or after a sign of a loss."""
+        while not self._offset_read and await self._removals.read_lost(self._state):
+            await self._check_settings()  # Refresh the state, so that it counts the lost messages.
         if self._evidence().suspect:
             # Wait for every server's id, because an unchanged id may still rule out a loss.
             await self._running.await_all()
         if self._has_consumers() and not self._offset_read:
             await self._optional.check_consumers(self._running.version, self._options.allow_weak)
-        seen, before = self._evidence(), self._baselines[self._subject]
-        seen.earlier_reason = before.reason
-        ends, replicas = self._running.track_restarts(before.replicas, saved.seq)
+
+    async def _examine_storage(self, saved: Receipt, seen: Evidence, ends: list[int]) -> Baseline:
+        """Add corrupt and removed messages to `seen`. Return the state for the next check."""
         if not saved.created or self.receipt == NO_EVIDENCE:
             self._amend(unreadable=(), corrupt=False)  # These findings describe another stream.
         await self._judge_unreadable()
@@ -433,9 +456,15 @@ class NatsSubject(BaseSink):
         if seen.skipped and not seen.corrupt:
             await self._read_skipped(seen.skipped)
             seen.corrupt = self._baselines[self._subject].corrupt
-        end, last = seen.confirmed, await self._messages.last()
+        return baseline
+
+    async def _find_end(
+        self, last: Any, saved: Receipt, seen: Evidence
+    ) -> tuple[Offset | None, int]:
+        """Return the offset and receipt to resume from, unless there is a gap in older messages."""
         # Check that the confirmed message has kept its sequence number. Skip this on a single
         # server if the subject ends before that message, because it is then resent anyway.
+        end = seen.confirmed
         if last and saved.seq and (self._clustered or self._messages.offset(last) >= end):
             message = last if last.seq == saved.seq else await self._messages.get(seq=saved.seq)
             offset = self._messages.own_offset(message)
@@ -443,37 +472,28 @@ class NatsSubject(BaseSink):
         if seen.suspect and (seen.lost or seen.displaced):
             self._offset_read = False  # Check the subject as after a restart.
         found, receipt = await self._follow_chain(last, saved, seen)
-        if last and (
-            self.receipt == NO_EVIDENCE or self._messages.offset(last) > (found or NO_OFFSET)
-        ):
+        newest = self._messages.offset(last) if last else None
+        if newest and (self.receipt == NO_EVIDENCE or newest > (found or NO_OFFSET)):
             receipt = Receipt.unpack(receipt)._replace(repaired=True).pack()
         # The offset is exact only if the stream cannot have had later items. Readers may have
         # removed such items, and a removed message leaves no trace of its offset.
-        at_end = last and found == self._messages.offset(last) and not self._readers_remove
+        at_end = newest and found == newest and not self._readers_remove
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
-        gaps = last and await self._find_older_gaps(last, found or NO_OFFSET, saved, seen)
-        anchor = await read_anchor(self._messages, last, found, before.anchor, self._offset_read)
-        if await self._read_marker() != current:
-            raise SinkUnavailable(f"the stream {self._stream} was changed during a check")
-        verdict, reason = classify(seen)
-        if verdict is Verdict.UNVERIFIED and not (gaps and (seen.drained or not any(end))):
-            self._warn_once(
-                f"cannot verify that the messages removed from the stream {self._stream} were "
-                f"processed, because {reason}; they will not be resent"
-            )
+        return found, receipt
+
+    def _end_check(self, baseline: Baseline, gaps: list[Gap]) -> None:
+        """Keep `baseline` for the next check, and discard the findings of this one."""
         for after_skip in False, True:
             self._read_backs.pop((self._subject, self._running.leader, after_skip), None)
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
-        item = max(end, found or end, self._messages.own_offset(last) or end, self._repair_until)[1]
-        baseline = baseline._replace(leader=leader, reason="", replicas=replicas, last_item=item)
-        self._baselines[self._subject] = baseline._replace(anchor=anchor, group=self._running.group)
-        self._amend(unreadable=(), corrupt=False)
-        if not gaps:
-            return found, receipt
-        self._offset_is_exact = False
-        offset, seq = min((found or NO_OFFSET, Receipt.unpack(receipt).seq), *gaps)
-        self._amend(consumers=consumers.without_resent(baseline.consumers, seq))
-        self._repair_until = max(self._repair_until, end, found or end, self._messages.offset(last))
+        self._baselines[self._subject] = baseline._replace(leader=leader, group=self._running.group)
+        self._amend(reason="", unreadable=(), corrupt=False)
+
+    def _begin_repair(self, gap: Gap, until: Offset) -> tuple[Offset | None, int]:
+        """Prepare to resend from `gap` to `until`. Return the offset and receipt to resume from."""
+        (offset, seq), known = gap, self._baselines[self._subject].consumers
+        self._amend(consumers=consumers.without_resent(known, seq))
+        self._offset_is_exact, self._repair_until = False, until
         return None if offset == NO_OFFSET else offset, self._receipt_for(seq, offset)
 
     async def _read_marker(self) -> str:
@@ -488,10 +508,6 @@ class NatsSubject(BaseSink):
 
     def _has_consumers(self) -> bool:
         return bool(self._state.consumer_count > (1 if self._running.marker else 0))
-
-    async def _read_lost(self) -> None:
-        while await self._removals.read_lost(self._state):
-            await self._check_settings()  # Refresh the state, so that it counts the lost messages.
 
     async def _read_removals(self, saved: Receipt) -> None:
         """Refresh the stream's state, its removals and the subject's size from one response."""
@@ -632,15 +648,7 @@ class NatsSubject(BaseSink):
         links, numbers, contiguous = await self._messages.recent_links(
             last, end, saved.seq, seen.read
         )
-        # The oldest message in `links` names a predecessor that was not read. Assume that the
-        # predecessor was stored only if the server confirmed it, or if it is too old to belong to
-        # the last batch.
-        if (linked := end in links.values()) or intact:
-            contiguous = max(contiguous, end)
-        if not linked and links and (min(links) < end or len(links) >= GAP_SEARCH_LIMIT):
-            contiguous = max(contiguous, min(links))
-        while contiguous in links:
-            contiguous = links[contiguous]
+        contiguous = end_of_chain(links, contiguous, end, intact)
         if last and self._messages.offset(last) > contiguous and not self._readers_remove:
             self._warn_once(
                 f"the stream has a gap {describe_gap(contiguous)}; the missing items will be sent "
@@ -756,11 +764,7 @@ class NatsSubject(BaseSink):
             raise SinkChanged(f"a limit of the stream {self._stream} was raised")
         batch = retention.within_limit(self._publisher.limit(batch, self._offered), self._size_max)
         if batch[0].offset < self._resend_until:
-            # During a resend, _find_last() cannot detect a missing message just before the
-            # subject's first one, or just before the record `_resend_until`. Rule out both gaps:
-            # send the first message alone, and end the batch before that record.
-            below = [record for record in batch if record.offset < self._resend_until]
-            batch = below[:1] if self._last == NO_OFFSET else below
+            batch = limit_resend(batch, self._resend_until, is_first=self._last == NO_OFFSET)
         free = await self._optional.free_bytes(self._js, self._config.num_replicas)
         while len(batch) > 1 and not retention.has_capacity(self._config, self._state, batch, free):
             batch = batch[: len(batch) // 2]

@@ -22,6 +22,11 @@ def counters(stream: dict[str, Any]) -> Receipt:
     return Receipt(seq_of(last_id_of(stream)), added, trimmed, deleted % MODULUS, removed=removed)
 
 
+def has_every_entry(stream: dict[str, Any]) -> bool:
+    """Return whether no entry was ever removed. The result is False before Redis 7."""
+    return bool(stream.get("entries-added") == stream["length"])
+
+
 def removed_until(stream: dict[str, Any]) -> tuple[int, int]:
     """Return the sequence number before the first entry, and the highest that XDEL has removed."""
     trimmed = (

@@ -40,6 +40,7 @@ from mpqueue.forward.redis.groups import (
 from mpqueue.forward.redis.info import (
     NO_ID,
     counters,
+    has_every_entry,
     last_id_of,
     may_have_read,
     removed_until,
@@ -47,8 +48,8 @@ from mpqueue.forward.redis.info import (
 )
 from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
 from mpqueue.forward.redis.receipt import MODULUS, OUTGROWN, Receipt
+from mpqueue.forward.redis.removals import Comparison, compare, describe_loss
 from mpqueue.forward.sink import (
-    IN_DOUBT,
     BaseSink,
     RecordRefused,
     SinkChanged,
@@ -297,95 +298,98 @@ class RedisStream(BaseSink):
 
     def _check_entries(self, stream: dict[str, Any]) -> None:
         """Save the stream's counters, or raise SinkRefused if they suggest lost entries."""
+        before, now, self._stored_until = self._receipt, counters(stream), {}
+        known = before.baseline_for(now, self._sent)
+        self._check_all_added(stream, known)
+        since = compare(stream, before, known, self._histories[self._key])
+        removed = since.moved and not has_every_entry(stream)
+        if undone := removed and before.may_be_undone(now, self._server):
+            self._in_doubt = True
+        else:
+            now = now._replace(server=before.next_server(now, self._server, self._sent_until))
+        groups, denied = self._check_removals(stream, since, undone)
+        self._save_groups(stream, since, groups, denied)
+        self._receipt, self._in_doubt = now, False
+        self._note_unverified_removals(stream)
+
+    def _check_all_added(self, stream: dict[str, Any], known: Receipt) -> None:
+        """Raise SinkRefused if the stream is a copy that never received some acked items."""
         if "entries-added" not in stream:
             self.unverified.append(
                 "whether entries were deleted, because that check requires Redis 7"
             )
-        before, now, self._stored_until = self._receipt, counters(stream), {}
-        trimmed, deleted = removed_until(stream)
-        known = before.baseline_for(now, self._sent)
-        counted = "entries-added" in stream
-        absent = known.count_never_added(now, self._sent, self._count_presumed) if counted else 0
-        if counted and not absent:
+            return
+        absent = known.count_never_added(counters(stream), self._sent, self._count_presumed)
+        if not absent:
             self._check_inherited(stream, known)
         # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
-        if absent and self._acked() != "skip":
+        elif self._acked() != "skip":
             raise SinkRefused(
                 f"{self._key} has been replaced by a copy or another stream, to which at least "
                 f"{count(absent, 'acked item', 'were')} never added. {_RECOVERY}"
             )
-        # If the saved counters describe another stream, discard the saved group history too.
-        history = self._histories[self._key] if known == before else History()
-        checked = min(trimmed, known.trimmed if history.postponed is None else history.postponed)
-        if now.seq < before.seq or trimmed < before.trimmed:
-            history, known = history.roll_back(now.seq), Receipt()
-            # The rollback may have brought back an incomplete stream that the operator had renamed
-            # to force a resend. In that case, all of its removals must be checked again.
-            checked = checked if history.original else 0
-        intact = stream.get("entries-added") == stream["length"]
-        changed = (known.trimmed, known.deleted) != (trimmed, now.deleted)
-        doubt = IN_DOUBT
-        if changed and not intact and before.may_be_undone(now, self._server):
-            self._in_doubt = True
-            doubt = (
-                "the server has restarted or failed over since the last check, and entries were "
-                f"removed from {self._key}. Unread items may have been lost, because the server "
-                "may have restored the incomplete stream that an earlier resend replaced"
+
+    def _check_removals(
+        self, stream: dict[str, Any], since: Comparison, undone: bool
+    ) -> tuple[Any, str]:
+        """Raise SinkRefused if entries may have been removed before a group processed them.
+
+        `undone` is true if a restart or failover may have undone a resend. Return the consumer
+        groups, or None if the user may not list them, and the name of a denied command, or "".
+        """
+        history, checked, intact = since.history, since.checked, has_every_entry(stream)
+        if (since.changed or history.unlisted is not None) and not intact:
+            unread, groups, denied = self._count_removed_unread(
+                stream, history, since.known, checked
             )
-        else:
-            now = now._replace(server=before.next_server(now, self._server, self._sent_until))
-        changed |= (now.removed - known.removed) % MODULUS != 0
-        if history.postponed is not None:
-            changed, known = True, Receipt()
-        unchecked = changed or history.unlisted is not None
-        if unchecked and not intact:
-            unread, groups, denied = self._count_removed_unread(stream, history, known, checked)
         else:
             unread, groups, denied = 0, self._groups(stream), ""
-        examined = groups if changed and not intact else None
-        ambiguous = examined and self._may_be_unread(stream, examined, history, checked)
+        examined = groups if since.changed and not intact else None
+        ambiguous = bool(examined) and self._may_be_unread(stream, examined, history, checked)
         if (unread or ambiguous) and self._options.allow_weak and not self._in_doubt:
             # With --allow-weak, the stream may be capped on purpose. Count the loss and continue.
-            ranges = subtract((checked, max(trimmed, deleted)), history.acked)
+            ranges = subtract((checked, max(removed_until(stream))), history.acked)
             most = max(unread, sum(self._source.count_possible(*each) for each in ranges))
             if self._source.write_off(most):
-                unread, ambiguous = 0, False
-        if ambiguous:
-            doubt = (
-                f"unread items may have been removed from {self._key}: its first entry is beyond "
-                "the position of a consumer group, and the forwarder has no exact record of the "
-                "items it sent in between (trim with XTRIM MINID at the group's last delivered "
-                "ID to avoid this)"
-            )
+                return groups, denied
         if (unread or ambiguous or (self._in_doubt and not intact)) and self._acked() != "skip":
-            problem = (
-                f"at least {count(unread, 'item', 'were')} removed from {self._key} without being "
-                "read and acknowledged by any consumer group, or a group was reset (trim with "
-                "XTRIM MINID to avoid removing unread items)"
-            )
-            refusal = SinkRefused(f"{problem if unread else doubt}. {_RECOVERY}")
-            raise refusal._with_offset(_offset(last_id_of(stream)))
+            problem = describe_loss(self._key, unread, ambiguous, undone)
+            raise SinkRefused(f"{problem}. {_RECOVERY}")._with_offset(_offset(last_id_of(stream)))
+        return groups, denied
+
+    def _save_groups(
+        self, stream: dict[str, Any], since: Comparison, groups: Any, denied: str
+    ) -> None:
+        """Save the groups' acks and deficits, and what a denied command has left unchecked."""
+        history = since.history
         if groups is not None:
-            unlisted = history.pending_checked(checked) if denied else None
-            history = self._record_acks(stream, groups, history, checked)
+            unlisted = history.pending_checked(since.checked) if denied else None
+            history = self._record_acks(stream, groups, history, since.checked)
             history = history._replace(unlisted=unlisted)
         elif denied:
-            history = history._replace(postponed=checked)
+            history = history._replace(postponed=since.checked)
         if denied:
             self._report_postponed(denied)
         if groups is not None:
-            deficits = {g["name"].hex(): self._deficit_to_save(stream, g, changed) for g in groups}
+            deficits = {
+                group["name"].hex(): self._deficit_to_save(stream, group, since.changed)
+                for group in groups
+            }
             self._deficits[self._key] = self._term, deficits
         self._histories[self._key] = history
-        self._receipt, self._in_doubt = now, False
-        removed = not intact if counted else self._sent(0, trimmed)
-        unacked = subtract((0, max(trimmed, deleted)), history.acked)
-        if removed and (not history.acked or any(self._sent(*each) for each in unacked)):
+
+    def _note_unverified_removals(self, stream: dict[str, Any]) -> None:
+        """Extend `unverified` if the saved acks do not account for every removed entry."""
+        (trimmed, deleted), acked = removed_until(stream), self._histories[self._key].acked
+        counted = "entries-added" in stream
+        removed = not has_every_entry(stream) if counted else self._sent(0, trimmed)
+        unacked = subtract((0, max(trimmed, deleted)), acked)
+        if removed and (not acked or any(self._sent(*each) for each in unacked)):
             self.unverified.append(
                 "whether removed entries were read and acknowledged, because no consumer group "
                 "shows that they were"
             )
-        elif deleted and history.acked:
+        elif deleted and acked:
             self.unverified.append(
                 "whether all removed entries were read, because XDEL records only the highest ID "
                 "that it has deleted"

@@ -1,0 +1,74 @@
+"""Find which removals a check must examine, and describe a loss. This module performs no I/O."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from mpqueue._util.plural import count
+from mpqueue.forward.redis.groups import History
+from mpqueue.forward.redis.info import counters
+from mpqueue.forward.redis.receipt import MODULUS, Receipt
+from mpqueue.forward.sink import IN_DOUBT
+
+
+class Comparison(NamedTuple):
+    """What remains valid from the last check of a stream, and what has changed since."""
+
+    history: History
+    known: Receipt  # The counters from which to count new removals.
+    checked: int  # The sequence number up to which removals have been examined.
+    moved: bool  # Whether the first entry or the highest deleted ID has changed.
+    changed: bool  # Whether there may be removals that no check has examined.
+
+
+def compare(
+    stream: dict[str, Any], before: Receipt, known: Receipt, history: History
+) -> Comparison:
+    """Compare a result of XINFO STREAM with the receipt and history that were saved before it.
+
+    `known` is the result of `before.baseline_for()`.
+    """
+    now = counters(stream)
+    if known != before:  # The saved counters describe another stream, and so does the history.
+        history = History()
+    checked = min(now.trimmed, known.trimmed if history.postponed is None else history.postponed)
+    if now.seq < before.seq or now.trimmed < before.trimmed:
+        history, known = history.roll_back(now.seq), Receipt()
+        # The rollback may have brought back an incomplete stream that the operator had renamed to
+        # force a resend. In that case, all of its removals must be checked again.
+        checked = checked if history.original else 0
+    moved = (known.trimmed, known.deleted) != (now.trimmed, now.deleted)
+    if history.postponed is not None:
+        return Comparison(history, Receipt(), checked, moved, changed=True)
+    changed = moved or (now.removed - known.removed) % MODULUS != 0
+    return Comparison(history, known, checked, moved, changed)
+
+
+def describe_loss(key: str, unread: int, ambiguous: bool, undone: bool) -> str:
+    """Describe the strongest evidence that the stream `key` has lost unread entries.
+
+    Args:
+        key: The name of the stream.
+        unread: A lower bound on the entries that were removed before a group processed them.
+        ambiguous: Whether a trim has passed a group in a range that the ledger lists as uncertain.
+        undone: Whether a restart or failover may have undone a resend.
+    """
+    if unread:
+        return (
+            f"at least {count(unread, 'item', 'were')} removed from {key} without being read and "
+            "acknowledged by any consumer group, or a group was reset (trim with XTRIM MINID to "
+            "avoid removing unread items)"
+        )
+    if ambiguous:
+        return (
+            f"unread items may have been removed from {key}: its first entry is beyond the "
+            "position of a consumer group, and the forwarder has no exact record of the items it "
+            "sent in between (trim with XTRIM MINID at the group's last delivered ID to avoid this)"
+        )
+    if undone:
+        return (
+            "the server has restarted or failed over since the last check, and entries were "
+            f"removed from {key}. Unread items may have been lost, because the server may have "
+            "restored the incomplete stream that an earlier resend replaced"
+        )
+    return IN_DOUBT
