@@ -40,6 +40,8 @@ from mpqueue.forward.record import Record, Source
 
 GROUP = "mpqueue.sinks"
 IN_DOUBT = "an earlier run found that unread items may have been lost"
+NO_RESPONSE = "the server did not respond within --timeout"
+ASYNC_FAILOVER = "a failover, because replication is asynchronous"  # See `BaseSink._rollback_risk`.
 
 _MODULES = {
     "exec": "exec",

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 
 from mpqueue._util import linux
-from mpqueue.forward.sink import SinkUnavailable
+from mpqueue.forward.sink import NO_RESPONSE, SinkUnavailable
 
 _POLLS = 10  # The number of polls in each timeout period.
 
@@ -59,7 +59,7 @@ class Watchdog:
             yield
         except Exception as error:
             if self._expired:
-                raise SinkUnavailable("the server did not respond within --timeout") from error
+                raise SinkUnavailable(NO_RESPONSE) from error
             raise
         finally:
             self._deadline = math.inf

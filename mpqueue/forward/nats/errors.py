@@ -9,7 +9,14 @@ from typing import Any
 from nats import errors
 from nats.js import errors as js_errors
 
-from mpqueue.forward.sink import LoginFailed, RecordRefused, SinkError, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import (
+    NO_RESPONSE,
+    LoginFailed,
+    RecordRefused,
+    SinkError,
+    SinkRefused,
+    SinkUnavailable,
+)
 
 _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
 _NO_JETSTREAM = (10039, 10076)  # JetStream is disabled for the account or for the server.
@@ -18,8 +25,7 @@ WRONG_LAST_SEQUENCE = 10071
 FORBIDDEN = "permissions violation"
 NO_LEADER = "JetStream has no leader; check that a majority of the cluster's servers are running"
 NO_GREETING = (
-    "the server did not respond within --timeout; check that it is running and that the URL's port "
-    "is a NATS client port"
+    f"{NO_RESPONSE}; check that it is running and that the URL's port is a NATS client port"
 )
 RESTART = "restart the NATS server, and recreate the stream if this error then recurs"
 NO_RESPONDER = "no stream matches the subject, or the stream has no leader"
@@ -93,7 +99,7 @@ def sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkErro
     if isinstance(error, errors.SecureConnWantedError):
         return SinkUnavailable("the server does not offer TLS; enable it, or use nats://")
     if isinstance(error, TimeoutError):
-        return SinkUnavailable("the server did not respond within --timeout")
+        return SinkUnavailable(NO_RESPONSE)
     if isinstance(error, js_errors.ServiceUnavailableError):
         if error.err_code is None or error.err_code in _NO_JETSTREAM:
             return SinkUnavailable(

@@ -21,7 +21,7 @@ from psycopg.conninfo import make_conninfo
 
 from mpqueue._util.plural import count
 from mpqueue.forward.background import Peers
-from mpqueue.forward.sink import SinkChanged
+from mpqueue.forward.sink import ASYNC_FAILOVER, SinkChanged
 from mpqueue.forward.watchdog import Watchdog
 
 # Logging in takes longer than writing a batch, so checks reuse their session to a standby. The
@@ -60,7 +60,7 @@ def find_rollback_risk(session: Any, expects_standby: bool) -> str:
         )
     except (psycopg.ProgrammingError, psycopg.NotSupportedError):
         return "a failover, because the replication status cannot be read"
-    return "a failover, because replication is asynchronous" if found.rowcount else ""
+    return ASYNC_FAILOVER if found.rowcount else ""
 
 
 def await_standbys(session: Any, seconds: float, listed: int) -> str:

@@ -50,6 +50,8 @@ from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Pri
 from mpqueue.forward.redis.receipt import MODULUS, OUTGROWN, Receipt
 from mpqueue.forward.redis.removals import Comparison, compare, describe_loss
 from mpqueue.forward.sink import (
+    ASYNC_FAILOVER,
+    NO_RESPONSE,
     BaseSink,
     RecordRefused,
     SinkChanged,
@@ -202,7 +204,7 @@ class RedisStream(BaseSink):
                 self.prefetch()
                 accepted = int(connection.read_response())
         except errors.TimeoutError:
-            raise SinkUnavailable("the server did not respond within --timeout") from None
+            raise SinkUnavailable(NO_RESPONSE) from None
         except FAILURES as error:
             if ends := re.search(
                 rb"the stream ends at (\S+)( \(a forwarded)?", str(error).encode()
@@ -744,7 +746,7 @@ class RedisStream(BaseSink):
             self._histories[self._key] = self._histories[self._key]._replace(term=self._term)
         self._rollback_risk = ""
         if self._primary.topology in ("sentinel", "cluster") or replicas.count(self._client, info):
-            self._rollback_risk = "a failover, because replication is asynchronous"
+            self._rollback_risk = ASYNC_FAILOVER
         elif settings.get("appendonly") == "no":
             self._rollback_risk = "a crash, because it has no append-only file"
         elif settings.get("appendfsync") == "everysec":
