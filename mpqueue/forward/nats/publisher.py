@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import secrets
 from collections.abc import Mapping, Sequence
 from time import monotonic
@@ -88,6 +89,8 @@ class Publisher:
         self._size = self._size_max = _ATOMIC_MAX  # The batch size, and how far it may grow.
         # Whether the cluster may have rejected the next record earlier, and still remember its id.
         self._may_be_rejected = True
+        # Matching the usual response is several times faster than parsing it as JSON.
+        self._stored = re.compile(rb'{"stream":"%b", ?"seq":(\d+)}' % re.escape(stream.encode()))
         self._inbox = ""
         self._exchange_id = self._wanted = 0
         self._acks: dict[int, Any] = {}
@@ -169,6 +172,8 @@ class Publisher:
             if number == count - 1:
                 fields["Nats-Batch-Commit"], reply = "1", f"{inbox}.0"
             await self._client.publish(self._subject, record.body, reply=reply, headers=fields)
+            if number % _CHUNK == _CHUNK - 1:
+                await asyncio.sleep(0)
         await self._answered.wait()
         ack = self._acks[0]
         if error := ack.get("error"):
@@ -239,11 +244,14 @@ class Publisher:
         return f"{self._inbox}.{self._exchange_id}"
 
     async def _note_ack(self, message: Any) -> None:
-        exchange_id, number = map(int, message.subject.split(".")[-2:])
-        if exchange_id != self._exchange_id:
+        _, exchange_id, index = message.subject.rsplit(".", 2)
+        if int(exchange_id) != self._exchange_id:
             return
+        number = int(index)
         if message.headers and message.headers.get("Status") == "503":
             self._acks[number] = {"error": {"description": NO_RESPONDER}}
+        elif stored := self._stored.fullmatch(message.data):
+            self._acks[number] = {"seq": int(stored[1])}
         elif ((ack := json.loads(message.data)).get("stream") or self._stream) == self._stream:
             self._acks[number] = ack  # Ignore other streams, whose settings were not checked.
         if len(self._acks) == self._wanted:

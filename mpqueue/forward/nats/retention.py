@@ -288,7 +288,10 @@ def _find_excess(record: Record, limit: tuple[int, str]) -> str | None:
 
 def within_limit(batch: Sequence[Record], limit: tuple[int, str]) -> Sequence[Record]:
     """Return the records before the first oversized one. Raise RecordRefused if there are none."""
+    body_max = limit[0] - _OVERHEAD
     for number, record in enumerate(batch):
+        if not record.headers and len(record.body) <= body_max:
+            continue  # This is the usual case, in which `_find_excess()` finds nothing.
         if reason := _find_excess(record, limit):
             if number:
                 return batch[:number]
