@@ -81,10 +81,11 @@ class Copy:
         counts = (result.command_tuples for result in self._results())
         return next((count for count in counts if count is not None), None)
 
-    def write(self, data: bytes) -> None:
-        """Send a chunk of data immediately."""
-        while not self._connection.put_copy_data(data):
-            self._flush()
+    def write(self, *parts: bytes) -> None:
+        """Send the parts of a chunk of data immediately."""
+        for part in filter(None, parts):
+            while not self._connection.put_copy_data(part):
+                self._flush()
         self._flush()
 
     def end(self, failure: bytes | None = None) -> None:

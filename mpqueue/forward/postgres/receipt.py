@@ -19,6 +19,7 @@ This module performs no I/O.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import NamedTuple
 
 from mpqueue import _native
@@ -121,6 +122,7 @@ def is_former_primary(previous: int, receipt: int) -> bool:
     return now.table == before.table and 0 < now.timeline < before.timeline
 
 
+@lru_cache(maxsize=1)  # Every batch between two checks passes the same value.
 def after_write(receipt: int) -> int:
     """Return `receipt` with `occupied` set, because the table may now have rows of the queue."""
     return Receipt.unpack(receipt)._replace(occupied=1).pack()

@@ -185,6 +185,8 @@ _LOCATION = (
     "extract(epoch FROM pg_postmaster_start_time()))"
 )
 _PLAIN_FILE = "pg_relation_filenode('mpq_message')"  # Identifies an unpartitioned table's file.
+_MOVE_ANY = f"{_MOVE} AND {_LOCATION % _ALL_FILES} = %b".encode()
+_MOVE_PLAIN = f"{_MOVE} AND {_LOCATION % _PLAIN_FILE} = %b AND ".encode() + requirements.PLAIN
 
 # In binary COPY, each field is prefixed by its length, and times are microseconds since 2000.
 _BEGIN = b"PGCOPY\n\xff\r\n\0" + bytes(8)
@@ -501,7 +503,8 @@ class PostgresTables(BaseSink):
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
-        if max(map(len, map(_BODY, batch))) > _BODY_MAX:
+        # A batch that was encoded in advance is known to be small.
+        if batch is not self._encoded[0] and max(map(len, map(_BODY, batch))) > _BODY_MAX:
             batch = list(takewhile(lambda record: len(record.body) <= _BODY_MAX, batch))
             if not batch:
                 raise RecordRefused(f"the body exceeds the PostgreSQL limit of {_BODY_MAX} bytes")
@@ -654,9 +657,7 @@ class PostgresTables(BaseSink):
 
         The statement `verify` runs last, and rolls everything back if it fails.
         """
-        template = f"{_MOVE} AND {self._location_query()} = %b".encode()
-        if self._plain:
-            template += b" AND " + requirements.PLAIN
+        template = _MOVE_PLAIN if self._plain else _MOVE_ANY
         numbers = (b"%d" % number for number in (*offset, *self._offset))
         key, name = b"'%b'" % self._queue.hex.encode(), self._quoted
         move = self._statements.bind(template, *numbers, key, name, b"'%b'" % self._location)
@@ -668,11 +669,11 @@ class PostgresTables(BaseSink):
         if copy.wait_ready() != 1:
             copy.end(_MOVED.encode())
         else:
-            data = _BEGIN + rows
+            begin = _BEGIN
             for at in range(len(head), len(batch), _CHUNK):  # Encode while the server is working.
-                copy.write(data)
-                data = self._rows(batch[at : at + _CHUNK])
-            copy.write(data + _END)
+                copy.write(begin, rows)
+                begin, rows = b"", self._rows(batch[at : at + _CHUNK])
+            copy.write(begin, rows, _END)
             copy.end()
             # Encode the next batch during the commit, so that the server need not wait for it.
             if (upcoming := self.prefetch()) and sum(map(len, map(_BODY, upcoming))) <= _AHEAD_MAX:
