@@ -8,9 +8,13 @@ alone and then replicated. Neither time includes creating the tables or the stre
 about two seconds before a queue first uses a replicated NATS stream. The forwarder's time includes
 connecting. So does that of the PostgreSQL client, for which connecting is expensive.
 
-Every PostgreSQL run starts with empty tables, after a checkpoint, and with the standby up to date,
-so that no run pays for the previous one. These runs last three times as long as the others, because
-the time of an fsync varies widely, and connecting to two hosts takes up to 0.1 seconds.
+The speed of a disk or a virtual CPU can change from one second to the next. Within a round, the
+forwarder and the client therefore take turns of a few batches, and each is timed only during its
+own turns. The forwarder schedules its checks by the clock, so it makes about twice as many per item
+as it would if it ran alone.
+
+Every PostgreSQL round starts with empty tables, after a checkpoint, and with the standby up to
+date, so that no round pays for the previous one.
 
 The benchmark takes about four minutes on an idle machine.
 """
@@ -19,10 +23,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import os
 import shutil
 import sys
+import tempfile
 import time
 import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -37,69 +41,27 @@ from systems import load
 TESTS = Path(__file__).resolve().parent.parent / "tests"
 BATCH = 512
 BODY = b"." * 250
+TURN = 4  # The number of batches in a turn.
+
+Batches = Sequence[list[bytes]]
 
 
-def _bodies(count: int) -> list[list[bytes]]:
-    items = [b"%06d" % number + BODY for number in range(count)]
-    return [items[at : at + BATCH] for at in range(0, count, BATCH)]
+class _Client(systems.System):
+    """A broker's own client library."""
+
+    def send(self, batches: Batches) -> Generator[None, None, None]:
+        """Yield once after the setup, which is not timed, and then after each confirmed batch."""
+        raise NotImplementedError
 
 
-class _Forward(systems.System):
-    """A forwarder that drains a prefilled queue."""
-
-    def __init__(self, kind: str, url: str) -> None:
-        self.name = f"mpqueue forward, {kind}"
-        self._url = url
-
-    def cycle(self, count: int) -> Iterator[None]:
-        forward = load("mpqueue.forward")
-        with load("mpqueue").Queue("queue", durability="none") as queue:
-            for batch in _bodies(count):
-                queue.put_many(batch)
-            # A NATS cluster before 2.15 is refused by default.
-            weak = self.name.endswith("nats-cluster") and load("clusters").nats_version() < (2, 15)
-            sink = forward.open_sink(self._url, create=True, allow_weak=weak)
-            forwarder = forward.Forwarder(queue, sink, batch=BATCH)
-            forwarder.check()  # Creates the tables, or waits for the replicas of a stream.
-            os.sync()  # Otherwise the prefilled queue would be written to disk during the run.
-            yield
-            forwarder.run(once=True)
-            yield
-            assert forwarder.sent == count
-
-
-def _reset_postgres(servers: Sequence[Any]) -> None:
-    """Drop the tables and finish all background work. The first server is the primary."""
-    connect = load("psycopg").connect
-    with connect(servers[0].conninfo, autocommit=True) as primary:
-        primary.execute("DROP TABLE IF EXISTS mpq_message, mpq_source, direct, direct_offset")
-        primary.execute("CHECKPOINT")
-        (end,) = primary.execute("SELECT pg_current_wal_flush_lsn()").fetchone()
-    for server in servers[1:]:
-        with connect(server.conninfo, autocommit=True) as standby:
-            while standby.execute("SELECT 1 WHERE pg_last_wal_replay_lsn() < %s", [end]).rowcount:
-                time.sleep(0.01)
-            standby.execute("CHECKPOINT")
-
-
-class _ForwardToPostgres(_Forward):
-    def __init__(self, kind: str, url: str, servers: Sequence[Any]) -> None:
-        super().__init__(kind, url)
-        self._servers = servers
-
-    def prepare(self, directory: Path) -> None:
-        _reset_postgres(self._servers)
-
-
-class _Redis(systems.System):
+class _Redis(_Client):
     name = "redis-py, pipeline of XADD"
     package = "redis"
 
     def __init__(self, connect: Callable[[], Any]) -> None:
         self._connect = connect
 
-    def cycle(self, count: int) -> Iterator[None]:
-        batches = _bodies(count)
+    def send(self, batches: Batches) -> Generator[None, None, None]:
         with self._connect() as client:
             client.delete("direct")
             yield
@@ -110,29 +72,39 @@ class _Redis(systems.System):
                     number += 1
                     pipeline.xadd("direct", {"d": body}, id=f"1-{number}")
                 pipeline.execute()
-            yield
+                yield
 
 
-class _Postgres(systems.System):
+class _Postgres(_Client):
     name = "psycopg, COPY"
     package = "psycopg"
 
     def __init__(self, url: str, servers: Sequence[Any]) -> None:
+        """The first of `servers` is the primary."""
         self._url, self._servers = url, servers
 
-    def prepare(self, directory: Path) -> None:
-        _reset_postgres(self._servers)
-
-    def cycle(self, count: int) -> Iterator[None]:
-        batches = _bodies(count)
-        with load("psycopg").connect(self._url) as connection:
-            connection.execute(
+    def _reset(self) -> None:
+        """Drop the forwarder's tables, recreate the client's, and finish all background work."""
+        connect = load("psycopg").connect
+        with connect(self._servers[0].conninfo, autocommit=True) as primary:
+            primary.execute("DROP TABLE IF EXISTS mpq_message, mpq_source, direct, direct_offset")
+            primary.execute(
                 "CREATE TABLE direct (queue uuid, epoch bigint, seq bigint, payload bytea, "
                 "headers json, enqueued_at timestamptz, PRIMARY KEY (queue, epoch, seq))"
             )
-            connection.execute("CREATE TABLE direct_offset (seq bigint)")
-            connection.execute("INSERT INTO direct_offset VALUES (0)")
-        os.sync()
+            primary.execute("CREATE TABLE direct_offset (seq bigint)")
+            primary.execute("INSERT INTO direct_offset VALUES (0)")
+            primary.execute("CHECKPOINT")
+            (end,) = primary.execute("SELECT pg_current_wal_flush_lsn()").fetchone()
+        behind = "SELECT 1 WHERE pg_last_wal_replay_lsn() < %s"
+        for server in self._servers[1:]:
+            with connect(server.conninfo, autocommit=True) as standby:
+                while standby.execute(behind, [end]).rowcount:
+                    time.sleep(0.01)
+                standby.execute("CHECKPOINT")
+
+    def send(self, batches: Batches) -> Generator[None, None, None]:
+        self._reset()
         yield
         with load("psycopg").connect(self._url) as connection:
             number, queue, now = 0, uuid.uuid4(), datetime.now(UTC)
@@ -145,38 +117,38 @@ class _Postgres(systems.System):
                 connection.execute("UPDATE direct_offset SET seq = %s", [number])
                 connection.execute("NOTIFY direct")
                 connection.commit()
-            yield
+                yield
 
 
-class _Nats(systems.System):
+class _Nats(_Client):
     name = "nats-py, publish_async"
     package = "nats"
 
     def __init__(self, urls: list[str]) -> None:
         self._urls = urls
 
-    def cycle(self, count: int) -> Iterator[None]:
-        batches = _bodies(count)
+    def send(self, batches: Batches) -> Generator[None, None, None]:
         with asyncio.Runner() as runner:
             client = runner.run(load("nats").connect(self._urls))
-            stream = client.jetstream()
-            yield
-            runner.run(self._publish(stream, batches))
-            yield
-            runner.run(client.close())
+            stream, run = client.jetstream(), uuid.uuid4().hex
+            try:
+                yield
+                for number, batch in enumerate(batches):
+                    work = self._publish(stream, batch, f"{run}:{number}")
+                    runner.get_loop().run_until_complete(work)
+                    yield
+            finally:
+                runner.run(client.close())
 
-    async def _publish(self, stream: Any, batches: list[list[bytes]]) -> None:
-        run, number = uuid.uuid4().hex, 0
-        for batch in batches:
-            acks = []
-            for body in batch:
-                number += 1
-                headers = {"Nats-Msg-Id": f"{run}:{number}"}
-                acks.append(await stream.publish_async("mpq.direct", body, headers=headers))
-            await asyncio.gather(*acks)
+    async def _publish(self, stream: Any, batch: list[bytes], batch_id: str) -> None:
+        acks = []
+        for number, body in enumerate(batch):
+            headers = {"Nats-Msg-Id": f"{batch_id}:{number}"}
+            acks.append(await stream.publish_async("mpq.direct", body, headers=headers))
+        await asyncio.gather(*acks)
 
 
-Contenders = tuple[str, _Forward, systems.System]
+Deployment = tuple[str, str, _Client]  # A name, the forwarder's URL and the client.
 
 
 @contextlib.contextmanager
@@ -187,20 +159,20 @@ def _running(server: Any) -> Iterator[Any]:
         server.stop()
 
 
-def _redis_servers() -> Iterator[Contenders]:
+def _redis_servers() -> Iterator[Deployment]:
     if shutil.which("redis-server") is None:
         return
     clusters = load("clusters")
     with _running(load("brokers").Redis()) as server:
-        yield "redis", _Forward("redis", server.url), _Redis(server.client)
+        yield "redis", server.url, _Redis(server.client)
     for kind in ("redis-sentinel", "redis-cluster"):
         with _running(clusters.CLUSTERS[kind]()) as cluster:
             cluster.leader()
             cluster.tolerate_slow_nodes()
-            yield kind, _Forward(kind, cluster.url), _Redis(cluster.client)
+            yield kind, cluster.url, _Redis(cluster.client)
 
 
-def _postgres_servers() -> Iterator[Contenders]:
+def _postgres_servers() -> Iterator[Deployment]:
     databases = load("databases")
     if databases.binaries() is None:
         return
@@ -208,52 +180,99 @@ def _postgres_servers() -> Iterator[Contenders]:
     databases.Server.wal_segment_mb = 16
     with _running(databases.Server(databases.binaries())) as server:
         url = f"postgresql:///postgres?host={server.data.parent}&user=tester"
-        yield "postgres", _ForwardToPostgres("postgres", url, [server]), _Postgres(url, [server])
+        yield "postgres", url, _Postgres(url, [server])
     with _running(load("clusters").PostgresPair()) as pair:
         kind, url = "postgres-standby", f"{pair.url}?target_session_attrs=read-write"
         servers = [node.server for node in reversed(pair.nodes)]
-        yield kind, _ForwardToPostgres(kind, url, servers), _Postgres(url, servers)
+        yield kind, url, _Postgres(url, servers)
 
 
-def _nats_servers() -> Iterator[Contenders]:
+def _nats_servers() -> Iterator[Deployment]:
     if shutil.which("nats-server") is None:
         return
     config: dict[str, Any] = {"name": "mpq", "subjects": ["mpq.>"]}
     with _running(load("brokers").Nats()) as server:
         server.call(lambda stream: stream.add_stream(**config))
-        yield "nats", _Forward("nats", server.url), _Nats([server.url])
+        yield "nats", server.url, _Nats([server.url])
     with _running(load("clusters").NatsCluster()) as cluster:
         config["allow_atomic"] = load("clusters").nats_version() >= (2, 15) or None
         cluster.ask(cluster.nodes[0], lambda stream: stream.add_stream(**config, num_replicas=3))
         leader = cluster.leader()  # A random server would add a hop to only some of the runs.
         url = leader.url.replace("//", f"//{leader.credentials}@")
-        yield "nats-cluster", _Forward("nats-cluster", url), _Nats([url])
+        yield "nats-cluster", url, _Nats([url])
 
 
-def _servers() -> Generator[Contenders, None, None]:
-    """Run each installed deployment in turn, and yield its name, forwarder and direct client."""
+def _servers() -> Generator[Deployment, None, None]:
+    """Run each installed deployment in turn."""
     yield from _redis_servers()
     yield from _postgres_servers()
     yield from _nats_servers()
 
 
+def _take_turns(forwarder: Any, client: Iterator[None]) -> tuple[float, float]:
+    """Drain the forwarder's queue while the client keeps up. Return the seconds that each took."""
+    client_s, client_batches = 0.0, 0
+
+    def catch_up(turn: int = TURN) -> None:
+        nonlocal client_s, client_batches
+        if (behind := forwarder.sent // BATCH - client_batches) >= turn:
+            started = time.monotonic()
+            for _ in range(behind):
+                next(client)
+            client_s += time.monotonic() - started
+            client_batches += behind
+
+    started = time.monotonic()
+    # The forwarder calls `heartbeat` between batches, when it has no request in progress.
+    forwarder.run(once=True, heartbeat=catch_up)
+    catch_up(turn=1)
+    return time.monotonic() - started - client_s, client_s
+
+
+def _round(deployment: Deployment, batch_count: int, scratch: Path) -> tuple[float, float]:
+    """Return the rates of the forwarder and of the client, in items per second."""
+    (kind, url, client), count = deployment, batch_count * BATCH
+    bodies = [b"%06d" % (number % 10**6) + BODY for number in range(count)]
+    batches = [bodies[at : at + BATCH] for at in range(0, count, BATCH)]
+    forward = load("mpqueue.forward")
+    with (
+        tempfile.TemporaryDirectory(dir=scratch) as directory,
+        load("mpqueue").Queue(Path(directory, "queue"), durability="none") as queue,
+        contextlib.closing(client.send(batches)) as sending,
+    ):
+        next(sending)
+        for batch in batches:
+            queue.put_many(batch)
+        # A NATS cluster before 2.15 is refused by default.
+        weak = kind == "nats-cluster" and load("clusters").nats_version() < (2, 15)
+        sink = forward.open_sink(url, create=True, allow_weak=weak)
+        forwarder = forward.Forwarder(queue, sink, batch=BATCH)
+        forwarder.check()  # Creates the tables, or waits for the replicas of a stream.
+        os.sync()  # Otherwise the prefilled queue would be written to disk during the round.
+        forwarder_s, client_s = _take_turns(forwarder, sending)
+        assert forwarder.sent == count
+    return count / forwarder_s, count / client_s
+
+
+def _compare(deployment: Deployment, options: harness.Options) -> harness.Report:
+    """Measure one deployment, in rounds in which the client sends for `options.seconds`."""
+    kind, _, client = deployment
+    _, client_rate = _round(deployment, 8 * TURN, options.directory)
+    batch_count = max(1, round(client_rate * options.seconds / BATCH))
+    rounds = [_round(deployment, batch_count, options.directory) for _ in range(options.rounds)]
+    ours = harness.Row(f"mpqueue forward, {kind}", [rate for rate, _ in rounds])
+    theirs = harness.Row(client.name, [rate for _, rate in rounds])
+    report = harness.Report(f"{kind}: batches of {BATCH}, 256 bytes per item", [ours, theirs])
+    report.ratio(f"forward/{kind}", f"forward / {client.name}", ours.name, theirs.name)
+    return report
+
+
 def measure(options: harness.Options) -> Sequence[harness.Report]:
     """Measure each broker."""
     sys.path += [str(TESTS / "support"), str(TESTS / "integration/forward")]
-    reports = []
     with contextlib.closing(_servers()) as servers:
-        for kind, forwarder, peer in servers:
-            contenders = harness.available(forwarder, peer)
-            seconds = options.seconds * (3 if isinstance(peer, _Postgres) else 1)
-            scaled = dataclasses.replace(options, seconds=seconds)
-            # The forwarder's time to connect would make its own calibration choose short runs.
-            rows = harness.interleave(contenders, scaled, producers=0, consumers=0, reference=peer)
-            report = harness.Report(f"{kind}: batches of {BATCH}, 256 bytes per item", rows)
-            ours = contenders[0].name
-            report.ratio(f"forward/{kind}", f"forward / {peer.name}", ours, peer.name)
-            reports.append(report)
-    return reports
+        return [_compare(each, options) for each in servers if harness.available(each[2])]
 
 
 if __name__ == "__main__":
-    harness.publishing_main("forwarding", __doc__, measure, rounds=5, seconds=1.0)
+    harness.publishing_main("forwarding", __doc__, measure, rounds=5, seconds=2.0)
