@@ -114,9 +114,9 @@ class _Postgres(_Client):
                     for body in batch:
                         number += 1
                         copy.write_row((queue, 1, number, body, None, now))
-                connection.execute("UPDATE direct_offset SET seq = %s", [number])
-                connection.execute("NOTIFY direct")
-                connection.commit()
+                # One request ends this transaction and begins the next, which saves round trips.
+                move = f"UPDATE direct_offset SET seq = {number}"
+                connection.execute(f"{move}; NOTIFY direct; COMMIT AND CHAIN")
                 yield
 
 
