@@ -55,15 +55,18 @@ class ControlFlow:
             found += self._offsets[following : following + 1]
         return found
 
-    def reachable(self, starts: Iterable[int], stops: Container[int] = ()) -> set[int]:
-        """Return the offsets that can run after one of `starts` if no exception is raised.
+    def reachable(
+        self, starts: Iterable[int], stops: Container[int] = (), *, raising: bool = False
+    ) -> set[int]:
+        """Return the offsets that can run after one of `starts`.
 
         A path ends at an offset in `stops`, which is included. An offset in `starts` is included
-        only if a path leads to it.
+        only if a path leads to it. Paths lead to exception handlers only if `raising` is true.
         """
         pending, found = list(starts), set[int]()
         while pending:
-            new = set(self.successors(pending.pop())) - found
+            at = pending.pop()
+            new = {*self.successors(at), *(self.handlers_of(at)[:1] if raising else ())} - found
             found |= new
             pending += [offset for offset in new if offset not in stops]
         return found

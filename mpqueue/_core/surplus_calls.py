@@ -82,4 +82,8 @@ def _repeats(code: CodeType, offset: int, get: int | None) -> bool:
     """Return whether the call at `offset` can run again without the call at `get` in between."""
     flow = ControlFlow(code)
     call, gets = flow.at(offset), () if get is None else flow.copies(flow.at(get))
-    return call not in gets and call in flow.reachable([call], gets)
+    # The call may be in an exception handler. Do not enter the handlers that enclose get(), because
+    # a failed get() leads there too.
+    stops = {*gets, *(handler for each in gets for handler in flow.handlers_of(each))}
+    calls = flow.copies(call)
+    return call not in gets and not calls.isdisjoint(flow.reachable(calls, stops, raising=True))

@@ -63,6 +63,32 @@ def test_one_thread_may_finish_a_shared_batch(q: Any, other: Any) -> None:
     assert len(q) == 0
 
 
+def finish_in_finally(q: Any) -> None:
+    for value in [q.get(), None]:
+        try:
+            len(value)
+        finally:
+            q.task_done()
+
+
+def finish_in_except(q: Any) -> None:
+    for value in [q.get(), None]:
+        try:
+            len(value)
+        except TypeError:
+            q.task_done()
+        else:
+            q.task_done()
+
+
+@pytest.mark.parametrize("finish", [finish_in_finally, finish_in_except])
+def test_a_shared_batch_may_contain_a_failure(q: Any, other: Any, finish: Any) -> None:
+    q.put_many([b"a", b"b"])
+    q.get()
+    assert isinstance(other.submit(finish, q).exception(), TypeError | None)
+    assert len(q) == 0
+
+
 def test_an_idle_thread_may_finish_a_shared_batch(q: Any, other: Any) -> None:
     q.put_many([b"a", b"b"])
     batch = [other.submit(q.get).result()]
