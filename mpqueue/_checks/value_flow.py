@@ -9,8 +9,10 @@ either directly or through variables.
 from __future__ import annotations
 
 import sys
+from dis import Instruction
 from traceback import walk_stack
 from types import CodeType
+from typing import Any
 
 from mpqueue._checks.call_stack import Sites, is_application
 from mpqueue._checks.code_cache import code_cache
@@ -39,16 +41,23 @@ def _uses_result(code: CodeType, call: int, use: int) -> bool:
     flow = ControlFlow(code)
     start, end = min(flow.copies(flow.at(call))), flow.at(use)
     derived: dict[str, bool] = {}  # Whether each variable assigned since the call depends on it.
-    # These say whether the current statement, and the last one that read such a variable, do.
+    # Whether the current statement, and the last condition or read of such a variable, do.
     depends = last_read = True
     ended_line = None  # The line of the previous instruction, if that may have ended a statement.
+    inlined = [flow.instructions[at] for at in flow.named("LOAD_FAST_AND_CLEAR")]
+    previous = ""
     for offset, each in flow.instructions.items():
         if not start < offset <= end:
             continue
         line = each.positions and each.positions.lineno
         if ended_line and line != ended_line:
             depends = False
-        ended_line = line if each.opname.startswith(("STORE_", "POP_")) else None
+        ends = each.opname.startswith(("STORE_", "POP_"))
+        # Since Python 3.12, a comprehension stores its variables in the middle of a statement.
+        ended_line = line if ends and not any(_contains(x, each) for x in inlined) else None
+        if each.opname.startswith("POP_JUMP") and previous != "CHECK_EXC_MATCH":
+            last_read = depends
+        previous = each.opname
         if any(kind in each.opname for kind in _VARIABLES):
             # Python 3.13 can combine two instructions, as in STORE_FAST_LOAD_FAST.
             verbs = [word for word in each.opname.split("_") if word in ("LOAD", "STORE")]
@@ -63,3 +72,10 @@ def _uses_result(code: CodeType, call: int, use: int) -> bool:
     # A `raise` statement usually follows a test of the value.
     raises = flow.instructions[end].opname == "RAISE_VARARGS"
     return start < end and (last_read if raises else depends)
+
+
+def _contains(outer: Instruction, inner: Instruction) -> bool:
+    """Return whether the source of `inner` starts within the source of `outer`."""
+    positions: Any = outer.positions, inner.positions
+    (first, last, left, right), (line, _, column, _) = ([n or 0 for n in x] for x in positions)
+    return bool((first, left) <= (line, column) < (last, right))

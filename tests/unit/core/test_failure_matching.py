@@ -49,6 +49,31 @@ def raising(q: Any, _: list[Any]) -> None:
         q.task_done()
 
 
+def comprehensions(q: Any, _: list[Any]) -> None:
+    job = q.get()
+    try:
+        parts = [
+            str(part)  # Python 3.12 inlines a comprehension, including its assignments.
+            for part in job
+        ]
+        fail(
+            parts,
+            [str(number) for number in range(2)],
+        )
+    finally:
+        q.task_done()
+
+
+def translated(q: Any, _: list[Any]) -> None:
+    job = q.get()
+    try:
+        int(job[0])
+    except ValueError as error:
+        raise OSError from error
+    finally:
+        q.task_done()
+
+
 def in_helper(q: Any, _: list[Any]) -> None:
     def handle(job: Any) -> None:
         try:
@@ -93,6 +118,15 @@ def exchanged_and_raising(q: Any, shared: list[Any]) -> None:
         q.task_done()
 
 
+def raising_for_another(q: Any, shared: list[Any]) -> None:
+    shared.append(q.get())
+    try:
+        if shared.pop(0):
+            raise OSError
+    finally:
+        q.task_done()
+
+
 def whole_batch(q: Any, shared: list[Any]) -> None:
     shared.append(q.get())
     try:
@@ -114,14 +148,18 @@ def dead_after(work: Any, open_queue: OpenQueue, in_advance: bool = False) -> li
     return [q.dead.value(letter)[0] for letter in q.dead]
 
 
-@pytest.mark.parametrize("work", [plain, unpacked, raising, in_helper, in_context_manager])
+@pytest.mark.parametrize(
+    "work", [plain, unpacked, raising, comprehensions, translated, in_helper, in_context_manager]
+)
 def test_a_failure_on_the_own_value_affects_only_that_item(
     open_queue: OpenQueue, work: Any
 ) -> None:
     assert dead_after(work, open_queue) == ["second"]
 
 
-@pytest.mark.parametrize("work", [exchanged, exchanged_and_raising, whole_batch])
+@pytest.mark.parametrize(
+    "work", [exchanged, exchanged_and_raising, raising_for_another, whole_batch]
+)
 def test_a_failure_on_a_shared_value_affects_every_item(open_queue: OpenQueue, work: Any) -> None:
     assert dead_after(work, open_queue) == ["first", "second"]
 
