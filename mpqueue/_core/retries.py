@@ -10,6 +10,7 @@ helpers that apply the same rules to inboxes, to jobs and to `StoreQueue`.
 from __future__ import annotations
 
 import functools
+import itertools
 import os
 import sys
 import threading
@@ -43,6 +44,7 @@ checks: ContextVar[Iterable[Callable[..., None]]] = ContextVar("mpqueue_checks",
 # without a deduplication key are ignored. record_read() sets the value, and new tasks and
 # asyncio.to_thread() inherit it.
 _current: ContextVar[object] = ContextVar("mpqueue_item", default=False)
+_read_ids = itertools.count(1)
 # For each queue UUID, the highest sequence number of an item with a deduplication key that this
 # process has read. check_duplicate() uses it to tell whether an item was already delivered.
 _highest_read: dict[bytes | str, int] = {}
@@ -61,8 +63,15 @@ def record_read(uuid: bytes | str, seq: int) -> object:
     """
     if seq > _highest_read.get(uuid, 0):
         _highest_read[uuid] = seq
-    # Include the exception that is already being handled, which is no failure of this item.
-    _current.set(read_id := (id(sys.exception()),))
+    return begin_work()
+
+
+def begin_work() -> int:
+    """Return a new read ID, and record that the active exception is no failure of the new work."""
+    _current.set(read_id := next(_read_ids))
+    # Mark the exception itself. Its id() can be reused, and a reference would keep frames alive.
+    if (error := sys.exception()) is not None:
+        vars(error)["_mpqueue_read"] = read_id
     return read_id
 
 
@@ -76,7 +85,9 @@ def suggests_retry(delayed: object) -> bool:
     if delayed:
         return True
     error = sys.exception() or call_stack.capture(0).error
-    return not (error is None or isinstance(error, Empty) or _current.get() == (id(error),))
+    if error is None or isinstance(error, Empty):
+        return False
+    return not is_current(vars(error).get("_mpqueue_read"))
 
 
 def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, read_id: object) -> bool:

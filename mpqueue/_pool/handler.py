@@ -102,6 +102,7 @@ def _serve(
 ) -> None:
     """Load the application, and then run jobs until the supervisor says to quit."""
     with contextlib.closing(_Loop()) as loop:
+        retries.begin_work()  # A forked worker inherits any exception that was being handled.
         step = "run the initializer"
         try:
             # The initializer runs first, because importing the handler may depend on it.

@@ -6,13 +6,12 @@ be acked without their work. The worker therefore waits for them first, as for t
 
 Each call has a new event loop, so a client's background tasks cannot outlive the job. Waiting for
 them would fail every job. Two kinds of tasks are therefore still canceled: those that a library has
-started, and those whose coroutine cannot return, such as a `while True` loop.
+started, and those whose coroutine returns only if it is canceled, such as a `while True` loop.
 """
 
 from __future__ import annotations
 
 import contextlib
-import dis
 import functools
 import os
 import re
@@ -22,6 +21,8 @@ from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any
 
+from mpqueue._checks.code_cache import code_cache
+from mpqueue._checks.control_flow import ControlFlow
 from mpqueue._pool import completion, job
 
 _INSTALLED = re.compile(rf"{re.escape(os.path.dirname(os.__file__))}/|.*/(site|dist)-packages/")
@@ -94,9 +95,15 @@ def _must_finish(task: Any) -> bool:
     return not task.cancelling() and (code is None or _can_return(code))
 
 
-@functools.lru_cache(256)
+@code_cache
 def _can_return(code: CodeType) -> bool:
-    return any(each.opname in _RETURNS for each in dis.get_instructions(code))
+    """Return whether a coroutine can return without being canceled."""
+    flow = ControlFlow(code)
+    stops = flow.except_clauses({"CancelledError"})
+    if "suppress" not in code.co_names:  # Other context managers rarely swallow an exception.
+        stops |= flow.named("WITH_EXCEPT_START")
+    reached = flow.reachable([0], stops, raising=True)
+    return any(flow.instructions[offset].opname in _RETURNS for offset in reached)
 
 
 def _is_application(frame: FrameType | None, package: str) -> bool:

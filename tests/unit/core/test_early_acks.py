@@ -225,6 +225,20 @@ def test_a_duplicate_under_an_unrelated_exception_is_not_a_retry(q: Any) -> None
     q.task_done()
 
 
+def test_a_failure_is_not_mistaken_for_an_exception_that_has_ended(q: Any) -> None:
+    q.put(b"job", key="job")
+    try:
+        raise OSError
+    except OSError:
+        q.get()
+    try:
+        raise OSError  # This exception usually has the id() of the first one.
+    except OSError:
+        with pytest.raises(ValueError, match="discarded as a duplicate"):
+            q.put(b"job", key="job")
+    q.task_done()
+
+
 def unrelated_thread() -> ThreadPoolExecutor:
     """Start a thread now, because on free-threaded Python it inherits the caller's context."""
     executor = ThreadPoolExecutor(1)

@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from conftest import OpenQueue
 from pool_rig import Rig
 from pool_rig import rig as rig
 
@@ -202,8 +203,10 @@ def test_asyncio_run_does_not_cancel_the_work_of_a_job(
     exec(compile(source, f"{sysconfig.get_path('purelib')}/library.py", "exec"), library)
 
     async def save() -> None:
-        for _ in range(5):
-            await asyncio.sleep(0)
+        steps = [0] * 5
+        with contextlib.suppress(IndexError):  # Only an exception ends this loop.
+            while True:
+                await asyncio.sleep(steps.pop())
         (rig.directory / "saved").touch()
 
     async def nested(work: Any) -> None:
@@ -211,8 +214,12 @@ def test_asyncio_run_does_not_cancel_the_work_of_a_job(
         started.append(asyncio.create_task(work()))
 
     async def heartbeat() -> None:
-        while True:
-            await asyncio.sleep(1)
+        try:
+            async with asyncio.Lock():
+                while True:
+                    await asyncio.sleep(1)
+        except asyncio.CancelledError:
+            pass
 
     async def main(action: str) -> None:
         if action == "library":
@@ -235,6 +242,20 @@ def test_asyncio_run_does_not_cancel_the_work_of_a_job(
     assert (rig.directory / "saved").exists()
     assert "KeyError" in rig.dead()[0].last_failure
     assert "still running" in rig.dead()[1].last_failure
+
+
+def test_a_job_ignores_the_exception_under_which_its_worker_was_forked(
+    open_queue: OpenQueue,
+) -> None:
+    q = open_queue(key_window=10)
+    q.put(b"page", key="page")
+    pool = mpqueue.WorkerPool(
+        q, lambda page: q.put(page, key="page"), processes=1, max_attempts=1, start_method="fork"
+    )
+    try:
+        raise ImportError
+    except ImportError:
+        assert pool.run(until_empty=True).done == 1
 
 
 def test_errors_that_python_only_prints_fail_the_job(rig: Rig) -> None:
