@@ -64,8 +64,8 @@ _OTHER_PROCESSES = (
 _job_tasks: ContextVar[set[asyncio.Future[Any]] | None] = ContextVar("job_tasks", default=None)
 
 # The asyncio tasks of failed jobs that were still running when _end_failed_job() stopped waiting,
-# keyed by task_name(). While one of them is running, later failed jobs do not wait for tasks with
-# the same name. Otherwise, a handler that leaks an endless task whenever it fails would stall the
+# keyed by _name(). While one of them is running, later failed jobs do not wait for tasks with the
+# same name. Otherwise, a handler that leaks an endless task whenever it fails would stall the
 # worker after every failure.
 _long_lived: weakref.WeakValueDictionary[str, asyncio.Future[Any]] = weakref.WeakValueDictionary()
 
@@ -330,9 +330,9 @@ async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
         # task of a connection that the handler opens on first use and then keeps. If the task keeps
         # running, the next attempt can reuse the connection and succeed.
         raise StillRunning(
-            f"{task_name(pending[0])} was still running {seconds:.3g} seconds after the job's "
-            "function returned; await or cancel it. If a client owns it, close the client or "
-            "create it in an async initializer"
+            f"{_name(pending[0])} was still running {seconds:.3g} seconds after the job's function "
+            "returned; await or cancel it. If a client owns it, close the client or create it in "
+            "an async initializer"
         )
     uncommitted.refuse_uncommitted(before)
     return result
@@ -348,15 +348,14 @@ async def _end_failed_job(tasks: set[asyncio.Future[Any]]) -> None:
 
     deadline = time.monotonic() + wait_limit()
     skipped = {name for name, task in _long_lived.items() if not task.done()}
-    while pending := [each for each in tasks if not each.done() and task_name(each) not in skipped]:
+    while pending := [each for each in tasks if not each.done() and _name(each) not in skipped]:
         if (left := deadline - time.monotonic()) <= 0:
-            _long_lived.update({task_name(each): each for each in pending})
+            _long_lived.update({_name(each): each for each in pending})
             return
         await asyncio.tasks.wait(pending, timeout=left)
 
 
-def task_name(task: Any) -> str:
-    """Describe an asyncio task or an executor call for an error message."""
+def _name(task: Any) -> str:
     if not hasattr(task, "get_coro"):
         return "a run_in_executor() call"
     return f"the asyncio task {getattr(task.get_coro(), '__qualname__', task.get_name())}"

@@ -27,7 +27,6 @@ from mpqueue._pool import (
     fork_signals,
     job,
     output,
-    own_loops,
     stray_errors,
     subprocesses,
 )
@@ -120,7 +119,6 @@ def _serve(
         _restore_signals()
         files = output.OpenFiles(inherited)
         stray_errors.install()
-        own_loops.install(handler)
         # Report the errors of the asyncio tasks that ran during startup. If they were reported
         # later, they would fail the first job.
         stray_errors.collect_kept_tasks()

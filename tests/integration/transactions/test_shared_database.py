@@ -423,7 +423,6 @@ def test_row_level_security_neither_hides_nor_repeats_rows(
 ) -> None:
     role = "pg_signal_backend"  # A predefined role needs no cleanup.
     Outbox(connection := postgres.connect()).add(b"row")
-    connection.commit()
     schema = connection.execute("SELECT current_schema()").fetchone()[0]
     for number, policy in enumerate(policies):
         connection.execute(f"CREATE POLICY p{number} ON mpqueue_outbox {policy}")
@@ -441,7 +440,6 @@ def test_row_level_security_neither_hides_nor_repeats_rows(
 
 def test_a_row_with_a_repeated_id_is_not_deleted(postgres: Backend, open_queue: OpenQueue) -> None:
     Outbox(connection := postgres.connect()).add(b"first")
-    connection.commit()
     connection.execute(
         "ALTER TABLE mpqueue_outbox DROP CONSTRAINT mpqueue_outbox_pkey; "
         "INSERT INTO mpqueue_outbox (id, body) OVERRIDING SYSTEM VALUE VALUES (1, 'second')"

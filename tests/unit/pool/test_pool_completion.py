@@ -1,7 +1,6 @@
 """A job is acked only if the work that it returned or started has succeeded."""
 
 import asyncio
-import contextlib
 import functools
 import gc
 import multiprocessing
@@ -10,7 +9,6 @@ import signal
 import sqlite3
 import subprocess
 import sys
-import sysconfig
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -192,56 +190,6 @@ def test_a_job_that_always_leaves_a_task_running_is_dead_lettered(
     rig.put("ok")
     assert run(rig, handle, max_tasks_per_worker=limit).done == 0
     assert "still running" in rig.dead()[0].last_failure
-
-
-def test_asyncio_run_does_not_cancel_the_work_of_a_job(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("mpqueue._pool.completion.TASK_WAIT_SECONDS", 0.1)
-    library = {"__name__": "library", "asyncio": asyncio}
-    source = "def connect(): return asyncio.create_task(asyncio.Event().wait())"
-    exec(compile(source, f"{sysconfig.get_path('purelib')}/library.py", "exec"), library)
-
-    async def save() -> None:
-        steps = [0] * 5
-        with contextlib.suppress(IndexError):  # Only an exception ends this loop.
-            while True:
-                await asyncio.sleep(steps.pop())
-        (rig.directory / "saved").touch()
-
-    async def nested(work: Any) -> None:
-        await asyncio.sleep(0)
-        started.append(asyncio.create_task(work()))
-
-    async def heartbeat() -> None:
-        try:
-            async with asyncio.Lock():
-                while True:
-                    await asyncio.sleep(1)
-        except asyncio.CancelledError:
-            pass
-
-    async def main(action: str) -> None:
-        if action == "library":
-            started.append(library["connect"]())
-            return
-        never = asyncio.Event().wait
-        work = {"saves": save, "fails": fail, "heartbeat": heartbeat}.get(action, never)
-        started.append(asyncio.create_task(nested(work)))
-        if action == "cancels":
-            started[-1].cancel()
-        elif action == "raises":
-            raise TimeoutError
-
-    def handle(value: list[str]) -> None:
-        with contextlib.suppress(TimeoutError):
-            asyncio.run(main(value[2]))
-
-    rig.put("fails", "hangs", "saves", "library", "heartbeat", "cancels", "raises")
-    assert run(rig, handle).done == 5
-    assert (rig.directory / "saved").exists()
-    assert "KeyError" in rig.dead()[0].last_failure
-    assert "still running" in rig.dead()[1].last_failure
 
 
 def test_a_job_ignores_the_exception_under_which_its_worker_was_forked(
