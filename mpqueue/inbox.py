@@ -85,7 +85,7 @@ _HASHED = 1 << 62
 # A `seq` from this value up to _HASHED is the time of the item's put. See _put_time().
 _TIMED = 1 << 61
 # These headers can change with each attempt of the producer, so they do not count as content.
-_TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
+_TRACE_HEADERS = ("traceparent", "tracestate", "baggage", "sentry-trace")
 _CONFLICT = "conflict"  # An element of `Item._outputs`, set by _dead_letter_conflict().
 _IDS_PER_DELETE = 500
 _EXPIRE_AT_ONCE = 10_000  # Limits the duration of prune() if many rows expire at the same time.

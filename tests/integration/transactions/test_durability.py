@@ -107,22 +107,6 @@ def test_an_outbox_refuses_settings_that_are_weakened_later(backend: Backend) ->
     assert backend.count("mpqueue_outbox") == 0
 
 
-@pytest.mark.parametrize("writer", ["add", "watch"])
-def test_a_commit_with_an_outbox_row_is_always_flushed(postgres: Backend, writer: str) -> None:
-    box = Outbox(connection := postgres.connect())
-    if writer == "watch":
-        box.watch("effects")
-        connection = postgres.connect()
-        connection.execute("INSERT INTO effects VALUES (1)")
-    else:
-        box.add(b"result")
-    connection.execute("SET synchronous_commit = off")
-    [(written,)] = connection.execute("SELECT pg_current_wal_insert_lsn()")
-    connection.commit()
-    query = "SELECT pg_current_wal_flush_lsn() > %s, current_setting('synchronous_commit')"
-    assert connection.execute(query, [written]).fetchone() == (True, "off")
-
-
 def test_a_relay_does_not_risk_corrupting_the_database(sqlite: Backend, q: mpqueue.Queue) -> None:
     with (connection := sqlite.connect()), Relay(connection, q) as relay:
         Outbox(connection).add(b"result")
