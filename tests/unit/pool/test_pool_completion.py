@@ -1,6 +1,7 @@
 """A job is acked only if the work that it returned or started has succeeded."""
 
 import asyncio
+import contextlib
 import functools
 import gc
 import multiprocessing
