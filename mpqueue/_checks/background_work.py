@@ -5,7 +5,8 @@ a crash would then lose every job that was waiting in the executor.
 
 A block that does anything else may be correct. It may wait for the result, or save the item and
 then start optional work. This module therefore reads the block's source code, and refuses the block
-only if every other statement in it is bookkeeping, such as logging.
+only if every other statement in it is bookkeeping, such as logging. The same rule applies to the
+statements between get() and task_done().
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import inspect
 import linecache
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from math import inf
 from types import CodeType, FrameType, FunctionType
 
@@ -22,7 +24,7 @@ from mpqueue._checks.code_cache import code_cache
 from mpqueue.exceptions import UnsettledItem
 
 # A "starter" is a function or class that starts work without waiting for it. These are their names.
-_COROUTINE_STARTERS = {"create_task", "ensure_future", "run_coroutine_threadsafe"}
+_COROUTINE_STARTERS = {"create_task", "ensure_future", "run_coroutine_threadsafe", "gather"}
 _STARTERS = _COROUTINE_STARTERS | {
     *("submit", "apply_async", "map_async", "starmap_async", "run_in_executor"),
     *("start_soon", "Thread", "Process"),
@@ -48,6 +50,9 @@ _TRACKING = {
     *("addCallback", "addCallbacks", "addErrback", "addBoth"),
 }
 _MAY_WAIT = (ast.Await, ast.AsyncFor, ast.AsyncWith, ast.With, ast.While, ast.Yield, ast.YieldFrom)
+# The source file may have changed since its import, and some versions of ast.parse() raise
+# SystemError if two threads call it at once. Neither problem should cause the item to fail.
+_UNREADABLE = SyntaxError, ValueError, RecursionError, SystemError
 
 
 def refuse_background_work(frame: FrameType) -> None:
@@ -76,12 +81,51 @@ def candidate_blocks(code: CodeType) -> dict[int, list[str]]:
     """
     if _STARTERS.isdisjoint(code.co_names + code.co_varnames + code.co_freevars):
         return {}
-    # The file may have changed since its import, and some versions of ast.parse() raise SystemError
-    # if two threads call it at once. Neither problem should cause the item to fail.
-    try:
-        return _find_blocks(ast.parse("".join(linecache.getlines(code.co_filename))), code)
-    except (SyntaxError, ValueError, RecursionError, SystemError):
-        return {}
+    with suppress(*_UNREADABLE):
+        return _find_blocks(_parse(code), code)
+    return {}
+
+
+def refuse_early_task_done(frame: FrameType) -> None:
+    """Raise UnsettledItem if `frame` calls task_done() after only starting background work."""
+    calls = _candidate_calls(frame.f_code)
+    if not (names := calls and calls.get(frame.f_lineno)):
+        return
+    if all(_is_starter(frame, name) for name in names):
+        raise UnsettledItem(
+            f"the task_done() call at {frame.f_code.co_filename}:{frame.f_lineno} follows "
+            f"{names[0]}() without waiting for the result, so it would ack unfinished work. "
+            "Nothing was acked. Call task_done(value) in the thread or task that does the work"
+        )
+    calls.pop(frame.f_lineno, None)
+
+
+@code_cache
+def _candidate_calls(code: CodeType) -> dict[int, list[str]]:
+    """Like `candidate_blocks`, for the statements between `value = q.get()` and task_done()."""
+    found = {}
+    if not _STARTERS.isdisjoint(code.co_names + code.co_varnames + code.co_freevars):
+        with suppress(*_UNREADABLE):
+            for node in ast.walk(_parse(code)):
+                value, work = None, list[ast.stmt]()
+                for each in body if isinstance(body := getattr(node, "body", None), list) else ():
+                    match each:
+                        case ast.Assign([target], ast.Call(ast.Attribute(owner, name))) if (
+                            name in ("get", "get_nowait") and value is None
+                        ):
+                            value, queue, work = target, ast.unparse(owner), []
+                        case ast.Expr(ast.Call(ast.Attribute(owner, "task_done"))) if value:
+                            block = ast.With([ast.withitem(value)], work)
+                            if ast.unparse(owner) == queue and (names := _only_starters(block)):
+                                found[each.lineno] = names
+                            value = None
+                        case _:
+                            work.append(each)
+    return found
+
+
+def _parse(code: CodeType) -> ast.Module:
+    return ast.parse("".join(linecache.getlines(code.co_filename)))
 
 
 def _find_blocks(tree: ast.Module, code: CodeType) -> dict[int, list[str]]:
@@ -103,7 +147,12 @@ def _only_starters(block: ast.With) -> list[str]:
     nodes = [node for statement in block.body for node in _evaluated(statement)]
     starters = [node for node in nodes if isinstance(node, ast.Call) and _name(node) in _STARTERS]
     # In `create_task(handle(value))`, the inner call only creates a coroutine.
-    coroutines = [arg for c in starters if _name(c) in _COROUTINE_STARTERS for arg in c.args[:1]]
+    coroutines = [
+        arg
+        for call in starters
+        if _name(call) in _COROUTINE_STARTERS
+        for arg in (call.args if _name(call) == "gather" else call.args[:1])
+    ]
     item = block.items[0].optional_vars or block.items[0].context_expr
     match block.items[0].context_expr:
         case ast.Call(ast.Attribute(_, "process"), [argument]):  # This is otel.Traced.process().

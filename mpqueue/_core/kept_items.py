@@ -58,12 +58,25 @@ class KeptItems:
         self.failed: dict[Any, str] = {}
         self.last_error = ""  # The message of the error that last added an item to `failed`.
         self.retry_at = 0.0  # The monotonic time at which to retry a failed dead-lettering.
+        self._reported = False
 
     def advice(self) -> str:
         """Return the remedy for closing the queue while items from get() are unacked."""
         if self.failed:
             return f"Failed items could not be dead-lettered: {self.last_error}"
         return _INTERRUPTED_ADVICE if self.by_seq else _UNFINISHED_ADVICE
+
+    def report_interrupted(self) -> None:
+        """Warn once that items are kept, if the program goes on to wait for more items."""
+        if len(self.by_seq) > len(self.failed) and not self._reported:
+            self._reported = True
+            log.warn(
+                "%s: task_done() did not ack %s, because a signal, an exit or a cancellation may "
+                "have interrupted the work. The next consumer will receive such items, and join() "
+                "in other processes waits until then. To ack them anyway, use Item.ack()",
+                self._path,
+                count(len(self.by_seq) - len(self.failed), "item"),
+            )
 
     def keep(self, items: list[Any]) -> None:
         """Keep the items in flight, unless they are already settled."""

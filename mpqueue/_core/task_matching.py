@@ -9,7 +9,7 @@ from threading import get_ident, local
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
-from mpqueue._checks.call_stack import Sites
+from mpqueue._checks.call_stack import Sites, calling_task, running_loop
 from mpqueue._util import threads
 
 
@@ -115,10 +115,14 @@ def _pair_by_thread(deliveries: list[Delivery], calls: list[Call]) -> list[tuple
 
 def explain(path: str, problem: str, unfinished: int, deferred: int) -> str:
     """Return the message for a problem that missing task_done() calls may have caused."""
+    remedy = (
+        "Call task_done(value), which acks each item immediately, once for every get()"
+        if deferred
+        else "Call task_done() or task_done(value) once for every get()"
+    )
     return (
         f"{path}: {problem} (items from get() without task_done(): {unfinished}, deferred acks: "
-        f"{deferred}). Call task_done() once for every get(), as task_done(value) if several items "
-        "are in progress, or open the queue with auto_ack=True to ack in get()"
+        f"{deferred}). {remedy}, or open the queue with auto_ack=True to ack in get()"
     )
 
 
@@ -127,17 +131,25 @@ def reason_for(failure: str) -> str:
     return f"{failure} was raised before task_done()"
 
 
-def choose(same: list[Delivery], thread: ThreadState) -> Delivery:
-    """Choose the item for task_done(value) if get() has returned that object several times.
+def choose(same: list[Delivery], thread: ThreadState, failed: bool) -> Delivery:
+    """Choose the delivery that task_done(value) finishes, among those that have this value.
 
-    Prefer a delivery to the calling thread, and then one that is still in flight.
+    Python shares objects such as None and small integers, so the value may not identify the item.
+    The oldest delivery is then a safe choice: the finished work had an equal value, and did not
+    begin before that delivery.
+
+    The oldest delivery may have lost its lease. If the work has succeeded, the call then acks the
+    redelivery of that item, and never a different item.
     """
-    candidates = [each for each in same if each.thread is thread] or same
-    chosen = min(candidates, key=lambda each: each.item.settled)
-    # An item whose lease expired can have several deliveries here, and it is unknown which one each
-    # caller is finishing. Give all of them the chosen delivery's Item object, so that no
-    # task_done() call fails because it was matched with the expired delivery.
-    for each in candidates:
-        if each.item.seq == chosen.item.seq:
-            each.item = chosen.item
+    chosen = same[0]
+    if len(same) == 1 or not chosen.item.settled:
+        return chosen
+    # A thread that has called get() again has abandoned its expired deliveries.
+    own = [each for each in same if each.thread is thread]
+    if own and not (calling_task() or running_loop()):
+        return next((each for each in own if not each.item.settled), own[0])
+    for each in () if failed else same:
+        if each.item.seq == chosen.item.seq and not each.item.settled:
+            chosen.item, each.item = each.item, chosen.item
+            break
     return chosen

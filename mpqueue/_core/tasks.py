@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 from mpqueue._checks import blame, call_stack, executors, task_groups, uncommitted, unwinding
+from mpqueue._checks.background_work import refuse_early_task_done
 from mpqueue._checks.task_flow import TaskFlow, Verdict
 from mpqueue._checks.value_flow import failed_on_result
 from mpqueue._core.iteration import ack_on_read, release_if_interrupted
@@ -455,6 +456,8 @@ class Tasks(FastTasks):
         task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
+        if stack.frames and not found:
+            refuse_early_task_done(stack.frames[0])
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames)
         caught_ctrl_c = not found and thread.interrupts not in (None, interrupts())
         # Treat the work as interrupted if the process is exiting after Ctrl-C. Executors reject new
@@ -555,7 +558,7 @@ class Tasks(FastTasks):
         elif call.failure:
             failed[self._remove(value)] = reason_for(call.failure)
         else:
-            items.append(self._remove(value))
+            items.append(self._remove(value, failed=False))
         if len(calls) != self._count:
             return items, failed
         try:
@@ -583,18 +586,14 @@ class Tasks(FastTasks):
                 self._balanced.notify_all()
         return items, failed
 
-    def _remove(self, value: object) -> Any:
+    def _remove(self, value: object, failed: bool = True) -> Any:
         same = self._by_value.get(id(value))
         if not same:
             raise ValueError(
                 f"task_done() was given a {type(value).__name__} that is not an unfinished item; "
                 "pass the object that get() returned, not a copy, and pass it only once"
             )
-        # Several items can have the same object as their value, such as None, and it does not
-        # matter which of them is acked. Take the first one. If it is no longer in flight because
-        # its lease has expired, let choose() look for a better one.
-        expired = len(same) > 1 and same[0].item.settled
-        delivery = choose(same, self._local.state) if expired else same[0]
+        delivery = choose(same, self._local.state, failed)
         same.remove(delivery)
         self._reduce_owed(delivery.thread)
         if not same:
@@ -664,6 +663,7 @@ class Tasks(FastTasks):
             left = time_left(deadline)
             self._leave_fast_path()
             self.kept.retry_dead_letters()
+            self.kept.report_interrupted()
             self._report_suspended_leases()
             if self._count or self.kept.by_seq or queue.is_shutdown:
                 stats = queue._quick_stats()

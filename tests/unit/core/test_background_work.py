@@ -6,10 +6,12 @@ import runpy
 import sys
 import textwrap
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import mpqueue
+from conftest import OpenQueue
 from mpqueue.stores import MemoryStore, StoreQueue
 
 PROGRAM = """
@@ -43,6 +45,7 @@ REFUSED = [
     "with item: task = asyncio.create_task(async_work(item)); task.add_done_callback(id)",
     "with item: asyncio.get_running_loop().run_in_executor(None, work, item.value)",
     "with item: loop = asyncio.get_event_loop(); loop.create_task(async_work(item.value))",
+    "with item: asyncio.gather(async_work(item.value), async_work(item.value))",
     "with item: group.create_task(async_work(item.value))",
     "with item: threading.Thread(target=work, args=[item.value]).start()",
     "with item: executor.submit(work, item.headers.get('a')); self.count += 1",
@@ -68,6 +71,7 @@ ACCEPTED = [
     "with item:\n print(item.value)\n if item.value: executor.submit(work, item.value)",
     "with item: executor.submit(work, 'unrelated')",
     "with item: executor.submit(work, item.value).result()",
+    "with item: await asyncio.gather(async_work(item.value))",
     "with item: wait([executor.submit(work, item.value)])",
     "with item: await asyncio.create_task(async_work(item.value))",
     "with item: await asyncio.get_running_loop().run_in_executor(None, work, item.value)",
@@ -178,3 +182,25 @@ def test_a_method_of_a_compiled_event_loop_is_recognized(open_queue):
     q.put(b"1")
     with q.consumer() as consumer, pytest.raises(mpqueue.UnsettledItem, match="without waiting"):
         asyncio.run(consume(consumer.reserve()))
+
+
+def test_task_done_is_refused_if_the_work_was_only_started(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put_many([b"a", b"b"])
+
+    def correct() -> None:
+        value = q.get()
+        executor.submit(len, value).result()
+        q.task_done()
+
+    def early() -> None:
+        value = q.get()
+        executor.submit(len, value)
+        q.task_done()
+
+    with ThreadPoolExecutor() as executor:
+        correct()
+        with pytest.raises(mpqueue.UnsettledItem, match="without waiting"):
+            early()
+    assert len(q) == 1
+    q.task_done()

@@ -691,6 +691,21 @@ def test_a_redelivered_interned_value(opener: Open, same_thread: bool) -> None:
         assert len(q) == 0
 
 
+def test_waiting_for_more_items_reports_an_interrupted_item(
+    opener: Open, caplog: pytest.LogCaptureFixture
+) -> None:
+    with opener() as q:
+        q.put(b"job")
+        q.get()
+        interrupt(q, KeyboardInterrupt)
+        for _ in range(2):
+            with pytest.raises(mpqueue.Empty):
+                q.get_nowait()
+        assert caplog.text.count("task_done() did not ack 1 item") == 1
+        with pytest.warns(RuntimeWarning, match="1 unacked item"):
+            q.close()
+
+
 def test_join_with_auto_ack_waits_for_task_done(opener: Open) -> None:
     with opener(auto_ack=True) as q:
         q.put_many(jobs(2))

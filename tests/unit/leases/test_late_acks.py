@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
 from itertools import islice
 from pathlib import Path
@@ -308,3 +309,20 @@ def test_reserve_array_reports_an_expired_lease(
         (item := c.reserve()).extend_lease(1e-9)
         with c.reserve_array(1, "u1"):
             assert f"the lease of item {item.seq} expired" in caplog.text
+
+
+def test_a_late_task_done_does_not_ack_another_item_with_an_equal_value(
+    open_queue: OpenQueue,
+) -> None:
+    q = open_queue(codec="json", lease_timeout=1e-6)
+    with ThreadPoolExecutor(1) as worker:
+        q.put(1)
+        q.get()
+        worker.submit(q.task_done, q.get()).result()  # The second get() waits for the expiry.
+        assert len(q) == 0
+        q.put(1)
+        q.get()
+        worker.submit(q.task_done, 1).result()  # The attempt that lost its lease ends.
+        assert len(q) == 1
+        worker.submit(q.task_done, 1).result()
+        assert len(q) == 0
