@@ -30,6 +30,7 @@ from weakref import WeakKeyDictionary
 from typing_extensions import TypeVar
 
 import mpqueue
+from mpqueue._core.retention import sparing_retained
 from mpqueue._model import extension, layout
 from mpqueue._model.content import checksum
 from mpqueue._native import Item, process_key
@@ -477,21 +478,24 @@ class DeadLetters(Generic[T]):
         _id_indexes[queue] = seqs, hashes, complete
         return compress(seqs, map(set(map(hash, ids)).__contains__, hashes))
 
+    @contextmanager
     def _open_consumer(self, queue: Any, wait: float | None) -> Any:
         """Open a consumer on the dead-letter queue. It logs and skips corrupt dead letters."""
-        try:
-            consumer = queue.consumer(wait, views=True, on_loss=lambda loss: None)
-        except ConsumerBusy as busy:
-            holder = f"process {busy.pid}" if busy.pid > 0 else "another process"
-            busy.strerror = (
-                f"{self.path}: {holder} is already redriving, deleting or consuming the dead "
-                "letters; try again when it has finished"
-            )
-            busy.args = (busy.errno, busy.strerror)
-            raise
-        consumer._supervise(0)  # Include the dead letters that have no attempts left.
-        consumer._keep_order()  # Include the dead letters that an earlier consumer has delayed.
-        return consumer
+        with sparing_retained(queue):
+            try:
+                consumer = queue.consumer(wait, views=True, on_loss=lambda loss: None)
+            except ConsumerBusy as busy:
+                holder = f"process {busy.pid}" if busy.pid > 0 else "another process"
+                busy.strerror = (
+                    f"{self.path}: {holder} is already redriving, deleting or consuming the dead "
+                    "letters; try again when it has finished"
+                )
+                busy.args = (busy.errno, busy.strerror)
+                raise
+            with consumer:
+                consumer._supervise(0)  # Include the dead letters that have no attempts left.
+                consumer._keep_order()  # Include those that an earlier consumer has delayed.
+                yield consumer
 
     def __repr__(self) -> str:
         return f"<mpqueue.DeadLetters {self.path!r}>"

@@ -23,6 +23,7 @@ from mpqueue._core.batch import Batch
 from mpqueue._core.consumer import Consumer
 from mpqueue._core.dead_letters import DeadLetters
 from mpqueue._core.purge import purge
+from mpqueue._core.retention import sparing_retained
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout, consuming_handles
 from mpqueue._core.tasks import Tasks
 from mpqueue._core.unpickling import UnopenedQueue, reopen
@@ -485,7 +486,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             FlushFailed: The flush failed, so the items may return after a power cut.
             Poisoned: An earlier flush failed.
         """
-        return purge(self._temporary_consumer())
+        with sparing_retained(self):
+            return purge(self._temporary_consumer())
 
     def checkpoint(self) -> None:
         """Make all puts and acks durable, and reclaim the disk space of acked items.

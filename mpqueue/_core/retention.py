@@ -6,14 +6,15 @@ prevents their deletion even after that time.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._core.consumer import Consumer
 from mpqueue.exceptions import Closed
 
 if TYPE_CHECKING:
+    from mpqueue._core.consumer import Consumer
     from mpqueue._core.queue import Queue
 
 NEVER_CHECKED_NS = 1
@@ -36,6 +37,14 @@ def _suspend_expiry(queue: Queue[Any]) -> Iterator[None]:
         if queue not in _suspended:
             with suppress(Closed):
                 queue._limit_retention(0)
+
+
+def sparing_retained(queue: Queue[Any]) -> AbstractContextManager[None]:
+    """Suspend the expiry of retained items during maintenance, if the queue has been forwarded."""
+    from mpqueue._model.forward_file import NAMES  # Keep `import mpqueue` fast.
+
+    forwarded = any(os.path.exists(os.path.join(queue.path, name)) for name in NAMES)
+    return _suspend_expiry(queue) if forwarded else nullcontext()
 
 
 @contextmanager

@@ -147,6 +147,8 @@ static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
      * if that item was flushed. */
     (void)mpq_flush_now(queue, NULL);
     found.torn_items = queue->event_info.torn_items;
+    /* Let no retained item expire, because a stopped forwarder may have to resend it. */
+    mpq_limit_retention(queue, 1);
     if (mpq_consumer_open(queue, &now, &consumer, NULL) == MPQ_OK) {
         if (mpq_take_pending_loss(consumer, &loss))
             found.lost_items = loss.lost_items;

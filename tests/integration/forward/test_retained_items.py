@@ -86,6 +86,39 @@ def test_a_second_forwarder_on_the_same_handle_does_not_end_the_retention(
     assert run(q, sink, strict=True).resent == 40
 
 
+@pytest.mark.parametrize("command", ["repair", "purge --yes", "seal", "set capacity=99", "doctor"])
+def test_maintenance_keeps_the_items_that_a_stopped_forwarder_must_resend(
+    open_queue: OpenQueue, command: str
+) -> None:
+    q, sink = _forward_and_let_retention_end(open_queue)
+    sink.records.clear()
+    q.close()
+    name, *options = command.split()
+    assert main([name, q.path, *options]) == 0
+    assert run(open_queue(), sink, strict=True).resent == 40
+
+
+def test_dropping_dead_letters_keeps_those_that_a_forwarder_must_resend(
+    open_queue: OpenQueue,
+) -> None:
+    def add_dead_letters(total: int) -> None:
+        with q.consumer() as consumer:
+            for _ in range(total):
+                q.put(bytes(20_000))
+                consumer.reserve().dead_letter()
+
+    q, sink = open_queue(segment_size=1 << 16), MemorySink()
+    add_dead_letters(40)
+    with mpqueue.Queue(q.dead.path, raw=True) as dead:
+        dead.set_options(retain=3600)
+        run(dead, sink)
+        add_dead_letters(1)
+        dead.set_options(retain=1e-6)
+        sink.records.clear()
+        assert main(["dead", "drop", q.path, "--all"]) == 0
+        assert run(dead, sink, strict=True).resent == 40
+
+
 @pytest.mark.parametrize("then", ["run", "consume"])
 def test_retained_items_expire_once_they_are_not_needed(open_queue: OpenQueue, then: str) -> None:
     q, sink = _forward_and_let_retention_end(open_queue)
