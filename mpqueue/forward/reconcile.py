@@ -37,6 +37,7 @@ from mpqueue._model.ledger import (
     Kind,
     Ledger,
     Position,
+    checked,
     end_of,
     invalidated,
     offset_of,
@@ -223,8 +224,10 @@ class Reconciler:
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
         """
-        self.verify_bases()
         file = self._file
+        earlier = [(each.uuid, each.name or file.state.name) for each in checked(file.bases)]
+        earlier += [(each.uuid, each.name) for each in file.watches]
+        self.verify_bases(always=any(self._sink._stores_separately(*each) for each in earlier))
         position = position_of(self._sink.last_offset()) or end_of(file.bases)
         self._omissions.note_lost_lines(position)
         if position != self.ledger.sink:
@@ -266,20 +269,24 @@ class Reconciler:
                 state = state._replace(receipt=invalidated(state.receipt))
             file.save(state)
 
-    def verify_bases(self) -> None:
+    def verify_bases(self, *, always: bool = False) -> None:
         """Check that the sink still has the records of a former name or of the original queue.
 
         The check is needed only until the sink has a record under this queue's own UUID and name.
         Until that record exists, the sink reports no offset for this queue whether or not it has
-        lost data, so neither the offset nor a write would reveal a loss.
+        lost data, so neither the offset nor a write would reveal a loss. Pass `always` if the
+        sink can lose the earlier records separately, as another shard of a Redis cluster can.
 
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
         """
         file = self._file
-        if file.bases and file.bases[-1].uuid and self.ledger.sink <= end_of(file.bases):
+        if always or (
+            file.bases and file.bases[-1].uuid and self.ledger.sink <= end_of(file.bases)
+        ):
             found = self._decide(self.prober.probe()).found
-            if found.gaps or found.position != self.ledger.sink:
+            lost, _ = found.review_watches(self.ledger)
+            if lost or found.gaps or found.position != self.ledger.sink:
                 # Save the count, because the next connection may never succeed.
                 missing = found.count_missing(self.ledger, self._possibly_sent)
                 file.save(file.state._replace(missing=missing))

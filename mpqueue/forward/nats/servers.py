@@ -1,4 +1,4 @@
-"""Manage the connection to NATS servers, and check their topology and their restarts."""
+"""Manage the connection to NATS servers, and detect their restarts."""
 
 from __future__ import annotations
 
@@ -6,12 +6,10 @@ import asyncio
 import contextlib
 import json
 import math
-import random
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
-from urllib.parse import urlsplit
 
 from nats import errors
 from nats.aio.client import Client as BaseClient
@@ -29,7 +27,6 @@ _LATE_REPLY_S = 0.25
 _CANCEL_S = 0.05
 _LARGE_RESPONSE = 1 << 14
 _SECONDARY_ATTEMPTS = 16  # A load balancer can choose another server for each connection.
-_GREETING_S = 1.0  # A server that is down must not delay a failover for long.
 
 
 class Client(BaseClient):
@@ -154,33 +151,17 @@ def parse_url(url: str) -> tuple[str, list[str], Any]:
     return name, addresses, shared_login(listed)  # The client does not percent-decode a URL.
 
 
-async def _greeting(url: Any) -> Any:
-    """Return the server's INFO message, or a false value if it does not arrive promptly."""
-    with contextlib.suppress(OSError, ValueError):
-        async with asyncio.timeout(_GREETING_S):
-            reader, writer = await asyncio.open_connection(url.hostname, url.port)
-            with contextlib.closing(writer):
-                # The server sends its INFO line in plaintext, before it requires a login.
-                line = await reader.readline()
-                return line.startswith(b"INFO {") and json.loads(line[5:])
-
-
 async def connect(
     client: Any,
     urls: list[str],
     timeout_s: float,
     on_error: Callable[[Exception], Awaitable[None]],
     **options: Any,
-) -> list[str]:
-    """Log in to a listed or advertised server. `on_error` receives the errors after the login.
+) -> None:
+    """Log in to the first listed or advertised server that accepts the login.
 
-    If several servers are listed, return those that responded promptly. They are tried first,
-    because an attempt to connect to an unreachable server takes all of `timeout_s`.
+    `on_error` receives the errors after the login.
     """
-    urls, responsive = random.sample(urls, len(urls)), []
-    if len(urls) > 1:
-        greetings = await asyncio.gather(*(_greeting(urlsplit(url)) for url in urls))
-        responsive = [url for url, info in zip(urls, greetings, strict=True) if info]
     failures: list[SinkError] = []
     known: set[str] = set()
 
@@ -199,7 +180,7 @@ async def connect(
 
     try:
         await client.connect(
-            sorted(urls, key=lambda url: url not in responsive),
+            urls,
             dont_randomize=True,
             max_reconnect_attempts=1,
             reconnect_time_wait=0,
@@ -212,7 +193,6 @@ async def connect(
     # allow_reconnect was set only so that the client would try every server. Turn it off now,
     # because a client that reconnects would continue a batch after losing some of its messages.
     client.options["allow_reconnect"] = False
-    return responsive
 
 
 def _abort(client: Any) -> None:
@@ -325,30 +305,6 @@ class Servers:
         """
         own = self._client._server_info.get("server_name")
         return bool(cluster and {cluster.name, cluster.leader} - {None, "", own})
-
-    async def check_topology(self, urls: list[str]) -> None:
-        """Raise if a URL leads to another server that is not in the connected server's cluster."""
-
-        def describe(url: Any, info: Any) -> str:
-            name = info.get("cluster")
-            role = f"in the cluster {name}" if name else "a standalone server"
-            return f"{url.netloc.rpartition('@')[2]} is {role}"
-
-        own, connected = self._client._server_info, self._client.connected_url
-        if connected is None:
-            return
-        others = [url for url in map(urlsplit, urls) if url.netloc != connected.netloc]
-        key = "cluster" if own.get("cluster") else "server_id"
-        for url, info in zip(others, await asyncio.gather(*map(_greeting, others)), strict=True):
-            if info and info.get(key) != own[key]:
-                # Both URLs may lead to one server that has just restarted with a new id. In that
-                # case, this connection is dead, so flush() raises and the forwarder retries.
-                await self._client.flush(self._timeout_s)
-                raise SinkRefused(
-                    f"the servers in the URL are not in one cluster ({describe(connected, own)}, "
-                    f"and {describe(url, info)}), so the items could be split between them; list "
-                    "only one server, or the servers of one cluster"
-                )
 
     async def refresh(self, cluster: Any) -> None:
         """Ask the servers for their ids. `cluster` describes the replicas, if there are any.

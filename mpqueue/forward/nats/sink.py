@@ -52,8 +52,9 @@ from mpqueue.forward.nats.receipt import (
     without_survivor,
 )
 from mpqueue.forward.nats.rollout import Rollout
-from mpqueue.forward.nats.servers import Client, Servers, connect, disconnect, leader_of, parse_url
+from mpqueue.forward.nats.servers import Client, Servers, disconnect, leader_of, parse_url
 from mpqueue.forward.nats.timeout import unless_server_gone, unless_stalled
+from mpqueue.forward.nats.topology import Topology
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     BaseSink,
@@ -66,7 +67,6 @@ from mpqueue.forward.sink import (
 )
 
 T = TypeVar("T")
-
 _HEARTBEAT_S = 0.25
 
 
@@ -79,7 +79,8 @@ class NatsSubject(BaseSink):
     _notes: str | None = None
 
     def __init__(self, url: str, options: SinkOptions) -> None:
-        self.name, self._urls, self._login = parse_url(url)
+        self.name, urls, login = parse_url(url)
+        self._topology = Topology(urls, login, options.timeout_s)
         self._options = options
         self.write_timeout = options.timeout_s
         self._loop: asyncio.AbstractEventLoop
@@ -93,7 +94,6 @@ class NatsSubject(BaseSink):
         # after_skip), where `after_skip` is true for a scan of messages that a consumer skipped.
         self._read_backs: dict[tuple[str, str, bool], ReadBack] = {}
         self._furthest: dict[tuple[str, str, bool], int] = {}  # The highest seq each scan reached.
-        self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._leader = ""  # The name and election time of the stream's leader on this connection.
         self._running: Servers
@@ -108,8 +108,7 @@ class NatsSubject(BaseSink):
         self._offered: Offset = NO_OFFSET
         self._trusts_removals = False  # Whether every missing message is assumed to be consumed.
         self._acked: Callable[[], str | None]
-        self._subject = ""
-        self._uuid = ""
+        self._stream = self._subject = self._uuid = ""
         self._confirmed: Offset | None = None
         self._resend_until: Offset = NO_OFFSET  # Records up to this offset are resends.
         self._last: Offset = NO_OFFSET
@@ -178,6 +177,9 @@ class NatsSubject(BaseSink):
         thread.join()
         self._loop.close()
 
+    def _stores_separately(self, uuid: str, name: str) -> bool:
+        return not retention.stores_subject(self._settings, f"mpq.{name}.{uuid}")
+
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         # Skip large bodies, because they can cause a disconnect and this search is not retried.
         self._client.skips_bodies = True
@@ -234,9 +236,7 @@ class NatsSubject(BaseSink):
         self._client.skips_bodies = self._slow_link
         self._optional = OptionalChecks(self._request)
         self._running = Servers(self._client, self._options.timeout_s)
-        options = {"closed_cb": stop_waiting, "name": self._subject, **self._login}
-        live = await connect(self._client, self._urls, self._options.timeout_s, on_error, **options)
-        await self._running.check_topology(live)
+        await self._topology.connect(self._client, self._subject, on_error, closed_cb=stop_waiting)
         self._js = self._client.jetstream(timeout=self._options.timeout_s)
         try:
             self._stream = await self._js.find_stream_name_by_subject(self._subject)
@@ -260,6 +260,7 @@ class NatsSubject(BaseSink):
         stream's state, size limits and creation time for other methods, and discards a receipt
         that describes another stream.
         """
+        await self._topology.check()
         asked_at = monotonic()
         found, self._created, leader, raw = await self._stream_info()
         settings = raw["config"]

@@ -3,6 +3,9 @@
 A former primary that was not stopped, or that has restarted, accepts writes that are discarded when
 it rejoins. The sink cannot simply choose the most recently promoted server, because a standby can
 be promoted by mistake. It therefore waits until only one server accepts writes.
+
+It also waits while a listed server belongs to another cluster, as a reinstalled host does until it
+is made a standby.
 """
 
 from __future__ import annotations
@@ -12,7 +15,9 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Iterable
 from contextlib import ExitStack, closing, suppress
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import psycopg
@@ -21,7 +26,7 @@ from psycopg.conninfo import make_conninfo
 
 from mpqueue._util.plural import count
 from mpqueue.forward.background import Peers
-from mpqueue.forward.sink import ASYNC_FAILOVER, SinkChanged
+from mpqueue.forward.sink import ASYNC_FAILOVER, SinkChanged, SinkUnavailable
 from mpqueue.forward.watchdog import Watchdog
 
 # Logging in takes longer than writing a batch, so checks reuse their session to a standby. The
@@ -47,6 +52,7 @@ class Server(NamedTuple):
     cluster: str  # The system identifier, or "" if this user cannot read it.
     started: object
     hostaddr: str  # Distinguishes servers that the URL lists under one name and port.
+    read_only: bool = False
 
 
 def find_rollback_risk(session: Any, expects_standby: bool) -> str:
@@ -160,6 +166,17 @@ def _address(host: dict[str, str]) -> str:
     return f"{host.get('host') or host.get('hostaddr')}:{host.get('port') or 5432}"
 
 
+def _check_one_cluster(servers: Iterable[Server]) -> None:
+    for one, other in pairwise(servers):
+        if one.cluster != other.cluster:
+            raise SinkUnavailable(
+                f"{one.address} and {other.address} belong to different PostgreSQL clusters (their "
+                f"system identifiers are {one.cluster or 'unreadable'} and "
+                f"{other.cluster or 'unreadable'}), so the items could be split between them; stop "
+                "the unrelated server, make it a standby, or remove it from the URL"
+            )
+
+
 class Hosts:
     """The servers that a URL or its defaults list. A single server is never probed."""
 
@@ -191,32 +208,34 @@ class Hosts:
         """
         self._application, self._closed, self._connecting = application, False, True
         found = self._peers.ask(range(len(self._hosts)))
-        reached = [number for number, server in found.items() if isinstance(server, Server)]
+        reached = {number: each for number, each in found.items() if isinstance(each, Server)}
         with self._lock:
             self._connecting = False
-            if (first := next((each for each in reached if each in self._kept), None)) is not None:
+            _check_one_cluster(reached.values())
+            writable = (number for number, server in reached.items() if not server.read_only)
+            if (first := next((each for each in writable if each in self._kept), None)) is not None:
                 return self._kept.pop(first)[0]
         return connect(
             self._url, self._timeout_s, application_name=application, target_session_attrs=wanted
         )
 
     def check_only_primary(self, own: Server) -> None:
-        """Raise SinkChanged if another server of the same cluster accepts writes."""
+        """Raise if another listed server accepts writes or belongs to another cluster."""
         others = [
             number
             for number, host in enumerate(self._hosts)
             if _address(host) != own.address or host.get("hostaddr", "") not in ("", own.hostaddr)
         ]
         found = self._peers.ask(others)
+        _check_one_cluster([own, *(each for each in found.values() if isinstance(each, Server))])
         self.unverified = []
         for number in others:
-            other = found.get(number)
-            if number not in found or isinstance(other, Exception):
+            if not isinstance(other := found.get(number), Server):
                 self.unverified.append(
                     f"whether {_address(self._hosts[number])} also accepts writes, because it "
                     "did not answer"
                 )
-            elif other and other.cluster == own.cluster and other.started != own.started:
+            elif not other.read_only and other.started != own.started:
                 raise SinkChanged(
                     f"both {own.address} and {other.address} accept writes, so rows may be written "
                     "to the former primary and lost; stop that server, or remove it from the URL"
@@ -229,8 +248,8 @@ class Hosts:
         for session, _ in kept.values():
             session.close()
 
-    def _probe(self, number: int) -> Server | None:
-        """Return the identity of a server, or None if it is read-only."""
+    def _probe(self, number: int) -> Server:
+        """Return the identity of a server."""
         with self._lock:
             session, expires = self._kept.pop(number, (None, 0.0))
         if session is not None:
@@ -247,7 +266,7 @@ class Hosts:
         )
         return self._examine(number, session, time.monotonic() + _KEEP_SESSION_S)
 
-    def _examine(self, number: int, session: Any, expires: float) -> Server | None:
+    def _examine(self, number: int, session: Any, expires: float) -> Server:
         """Probe a server through `session`. Then close the session, unless it can be reused."""
         with ExitStack() as cleanup:
             cleanup.callback(session.close)
@@ -255,9 +274,9 @@ class Hosts:
                 read_only, standby = session.execute(
                     "SELECT current_setting('transaction_read_only')::bool, pg_is_in_recovery()"
                 ).fetchone()
-                server = None if read_only else identify(session)
+                server = identify(session)._replace(read_only=read_only)
             with self._lock:
-                reusable = self._connecting if server else standby
+                reusable = standby if read_only else self._connecting
                 if reusable and not self._closed and number not in self._kept:
                     self._kept[number] = session, expires
                     cleanup.pop_all()

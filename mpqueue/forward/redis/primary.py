@@ -9,7 +9,9 @@ from __future__ import annotations
 import os
 import random
 import re
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import combinations
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
@@ -25,6 +27,7 @@ from redis.sentinel import Sentinel
 from mpqueue.forward.background import Peers
 from mpqueue.forward.sink import LoginFailed, SinkChanged, SinkError, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import combine, concealing, is_ambiguous, redacted, servers
+from mpqueue.forward.watchdog import discard_on_close
 
 Address = tuple[str, int]
 
@@ -33,7 +36,7 @@ FAILURES = (errors.RedisError, errors.RedisClusterException)
 IS_SENTINEL = "the server is a Redis sentinel; use redis+sentinel://HOST:PORT/MASTER_NAME"
 IS_CLUSTER = "the server is a Redis Cluster node; use redis+cluster://HOST:PORT"
 
-_NODES_ASKED = 3
+_OTHERS_ASKED = 2  # The number of nodes that are asked at once, besides those in the URL.
 _SLOT_KEYS_MAX = 100_000
 _WRONG_PORT = "^Connection closed by server|^Timeout (connecting|reading)|WRONG_VERSION_NUMBER"
 _CLUSTER_DOWN = (
@@ -75,7 +78,14 @@ class _Shard(NamedTuple):
 
     primary: Address
     replicas: int
-    nodes: list[Address]  # All nodes of the cluster.
+    nodes: list[Address]  # The nodes that serve a slot, except replicas that have failed.
+    ids: frozenset[str] = frozenset()  # The IDs of all nodes, if CLUSTER NODES is permitted.
+
+    def is_related(self, other: _Shard) -> bool:
+        """Return whether the two reports describe the same cluster."""
+        if self.ids and other.ids:
+            return not self.ids.isdisjoint(other.ids)
+        return not set(self.nodes).isdisjoint(other.nodes)
 
 
 class Primary:
@@ -146,13 +156,15 @@ class Primary:
         self._listed = [(each.hostname or "localhost", each.port or port) for each in listed]
         self.reached = False  # Whether a primary has ever answered.
         self.replicas = 0  # The number of replicas that the sentinels or the cluster list.
-        self._discovered: list[Address] = []
+        self._shard = _Shard(("", 0), 0, [])  # The report that the last connect() followed.
+        self._unchecked: list[tuple[Address, int]] = []  # Requests to listed nodes that failed.
         self._elected: Address = ("", 0)  # The primary that the sentinels named at connect().
         self.timeout_s: float = self._settings["socket_timeout"]  # The URL can set its own timeout.
         self._sentinels = Peers(self._ask_sentinel, self.timeout_s)
+        self._groups = Peers(self._list_group, self.timeout_s)
         self._nodes = Peers(self._ask_node, self.timeout_s)
         self._importers = Peers(self._has_imported, self.timeout_s)
-        self.unverified: list[str] = []  # Describes the sentinels that did not answer.
+        self.unverified: list[str] = []  # Describes the sentinels or nodes that did not answer.
 
     def connect(self, key: str) -> Any:
         """Return a client with a single connection to the current primary for `key`."""
@@ -171,13 +183,32 @@ class Primary:
         pool = redis.ConnectionPool(**settings)
         return redis.Redis(connection_pool=pool, single_connection_client=True)
 
+    @staticmethod
+    @contextmanager
+    def writing(connection: Any, seconds: float) -> Iterator[None]:
+        """Change an open connection's timeout, and discard its unsent data if the block fails."""
+        if (sock := connection._sock) is None:  # The client offers no way to set socket options.
+            yield
+            return
+        sock.settimeout(seconds)
+        discard_on_close(sock)
+        try:
+            yield
+            discard_on_close(sock, enable=False)
+        finally:
+            with suppress(OSError):  # The client closes the socket after an error.
+                sock.settimeout(connection.socket_timeout)
+
     def check_elected(self) -> None:
         """Raise unless the sentinels still report the connected server as the primary.
 
         A primary that is cut off from the sentinels keeps accepting writes after they have promoted
         another server. Those writes are discarded when it rejoins as a replica. A Redis Cluster
-        node rejects such writes by itself.
+        node rejects such writes by itself, so for a cluster, this method only checks that the
+        listed nodes that have not answered before belong to it.
         """
+        if self._unchecked:
+            self._check_one_cluster(self._nodes.ask(self._unchecked), self._shard)
         if self.topology != "sentinel":
             return
         if (found := self._ask_sentinels()) != self._elected:
@@ -189,7 +220,7 @@ class Primary:
         The primary normally reports the migration itself, but a promoted replica does not know of
         it. A node that does not answer is ignored, so that a dead node cannot prevent a resend.
         """
-        answers = self._importers.ask([(each, key.encode()) for each in self._discovered])
+        answers = self._importers.ask([(each, key.encode()) for each in self._shard.nodes])
         for ((host, port), _), found in answers.items():
             if found is True:
                 raise SinkUnavailable(
@@ -204,11 +235,9 @@ class Primary:
         pool = redis.ConnectionPool(**{**self._settings, "host": host, "port": port})
         run: Any = redis.Redis(connection_pool=pool).execute_command
         try:
-            slot, own = key_slot(key), re.search(rb" myself,master.*", run("CLUSTER", "NODES"))
-            if not own:
-                return False
-            ranges = (each.split(b"-") for each in own[0].split()[6:] if b"[" not in each)
-            if any(int(each[0]) <= slot <= int(each[-1]) for each in ranges):
+            slot, lines = key_slot(key), os.fsdecode(run("CLUSTER", "NODES")).splitlines()
+            own = [line.split() for line in lines if " myself,master" in line]
+            if not own or _owns(own[0], slot):
                 return False
             # List the slot's keys, because a node that considers the cluster down rejects EXISTS,
             # even after ASKING.
@@ -223,9 +252,47 @@ class Primary:
         settings.pop("retry_on_timeout", None)
         return {**settings, "ssl": self._settings.get("connection_class") is redis.SSLConnection}
 
+    def _sentinel_client(self, address: Address) -> Any:
+        settings = {**self._discovery_settings(), **self._sentinel_login}
+        return Sentinel([address], sentinel_kwargs=settings)
+
+    def _list_group(self, address: Address) -> set[object]:
+        """Return the replicas' addresses and the sentinels' IDs, according to one sentinel."""
+        with closing(self._sentinel_client(address).sentinels[0]) as sentinel:
+            replicas = sentinel.sentinel_slaves(self._master_name)
+            found: set[object] = {(each["ip"], each["port"]) for each in replicas}
+            with suppress(errors.ResponseError):  # MYID requires Redis 6.2.
+                found |= {each["runid"] for each in sentinel.sentinel_sentinels(self._master_name)}
+                found.add(os.fsdecode(sentinel.execute_command("SENTINEL", "MYID")))
+            return found
+
+    def _check_one_group(self, views: dict[Address, _View]) -> None:
+        """Raise if sentinels that name different primaries have no server or sentinel in common."""
+        if len({view.primary for view in views.values()}) < 2:
+            return
+        groups = self._groups.ask(list(views))
+        for (one, first), (other, second) in combinations(views.items(), 2):
+            if first.primary == second.primary:
+                continue
+            problem = (
+                f"the sentinels {_show(one)} and {_show(other)} name different primaries for "
+                f"{self._master_name!r} ({_show(first.primary)} and {_show(second.primary)})"
+            )
+            ours, theirs = groups.get(one), groups.get(other)
+            if not (isinstance(ours, set) and isinstance(theirs, set)):
+                raise SinkUnavailable(
+                    f"{problem}, and one did not list its replicas; if this persists, permit "
+                    "SENTINEL SLAVES, and check that the URL lists only the sentinels of one group"
+                )
+            if not {first.primary, *ours} & {second.primary, *theirs}:
+                # A sentinel whose primary is down may only have started with an outdated address.
+                raise (SinkRefused if first.is_up and second.is_up else SinkUnavailable)(
+                    f"{problem} and monitor unrelated servers, so the items could be split between "
+                    "them; list only the sentinels of one group"
+                )
+
     def _ask_sentinel(self, address: Address) -> _View:
-        name, settings = self._master_name, {**self._discovery_settings(), **self._sentinel_login}
-        group: Any = Sentinel([address], sentinel_kwargs=settings)
+        name, group = self._master_name, self._sentinel_client(address)
         with closing(group.sentinels[0]) as sentinel:
             masters = sentinel.sentinel_masters()
             if name not in masters:
@@ -258,6 +325,9 @@ class Primary:
         ]
         views = [result for result in results.values() if isinstance(result, _View)]
         if any(view.is_up for view in views):
+            self._check_one_group(
+                {at: v for at, v in results.items() if isinstance(v, _View) and name in v.names}
+            )
             newest = max(views, key=lambda view: (view.epoch, view.is_leaving, view.is_up))
             if newest.is_leaving:
                 raise SinkUnavailable(f"the sentinels are replacing the primary of {name!r}")
@@ -292,24 +362,55 @@ class Primary:
         with closing(cluster):
             known = [(node.host, node.port) for node in cluster.nodes_cache.values()]
             owner = cluster.get_node_from_slot(slot)
-            return _Shard((owner.host, owner.port), len(cluster.slots_cache[slot]) - 1, known)
+            shard = _Shard((owner.host, owner.port), len(cluster.slots_cache[slot]) - 1, known)
+            with suppress(errors.ResponseError), closing(nodes[0].redis_connection) as client:
+                lines = client.execute_command("CLUSTER", "NODES")
+                return _with_members(shard, os.fsdecode(lines), slot)
+            return shard
+
+    def _check_one_cluster(
+        self, results: dict[tuple[Address, int], _Shard | Exception], *accepted: _Shard
+    ) -> list[_Shard]:
+        """Return the reports of the listed nodes, or raise if they describe different clusters."""
+        answers = {at: each for (at, _), each in results.items() if isinstance(each, _Shard)}
+        listed = [(at, each) for at, each in answers.items() if at in self._listed]
+        connected = [(each.primary, each) for each in accepted]
+        for (one, first), (other, second) in combinations(connected + listed, 2):
+            if not first.is_related(second):
+                # Without the IDs, an outdated report can look like that of another cluster.
+                raise (SinkRefused if first.ids and second.ids else SinkUnavailable)(
+                    f"the nodes {_show(one)} and {_show(other)} are not in one Redis cluster, so "
+                    "the items could be split between them; list only the nodes of one cluster"
+                )
+        self._unchecked = [each for each in self._unchecked if each[0] not in answers]
+        self.unverified = [
+            f"whether {_show(at)} belongs to the same cluster, because it did not list its slots"
+            for at, _ in self._unchecked
+        ]
+        return [each for _, each in listed]
 
     def _ask_cluster(self, key: str) -> Address:
-        """Ask a few random nodes for the primary, and return the most common answer.
+        """Ask the listed nodes and a few others for the primary, and return the most common answer.
 
         One node is not enough, because an isolated node either does not answer or is out of date.
         """
-        requests = [(each, key_slot(key.encode())) for each in {*self._listed, *self._discovered}]
-        random.shuffle(requests)
+        slot = key_slot(key.encode())
+        self._unchecked = [(each, slot) for each in dict.fromkeys(self._listed)]
+        others = [(each, slot) for each in self._shard.nodes if each not in self._listed]
+        random.shuffle(others)
         failures: list[SinkError] = []
-        for start in range(0, len(requests), _NODES_ASKED):
-            chosen = requests[start : start + _NODES_ASKED]
-            results = self._nodes.ask(chosen, lambda result: isinstance(result, _Shard)).values()
-            if shards := [result for result in results if isinstance(result, _Shard)]:
+        chosen = self._unchecked
+        while chosen or others:
+            chosen, others = chosen + others[:_OTHERS_ASKED], others[_OTHERS_ASKED:]
+            answers = self._nodes.ask(chosen, lambda result: isinstance(result, _Shard))
+            # Another cluster may have taken over the address of a node that is not in the URL.
+            trusted = self._check_one_cluster(answers) or [self._shard]
+            chosen, results = [], answers.values()
+            if shards := [r for r in results if isinstance(r, _Shard) and r.is_related(trusted[0])]:
                 votes = [shard.primary for shard in shards]
-                best = max(shards, key=lambda shard: votes.count(shard.primary))
-                self.replicas, self._discovered = best.replicas, best.nodes
-                return best.primary
+                self._shard = max(shards, key=lambda shard: votes.count(shard.primary))
+                self.replicas = self._shard.replicas
+                return self._shard.primary
             for error in results:
                 if isinstance(error, IndexError):  # The client raises it if no slot is assigned.
                     failures.append(SinkUnavailable(_CLUSTER_DOWN))
@@ -318,6 +419,24 @@ class Primary:
                 elif isinstance(error, Exception):
                     raise error
         raise combine(failures, "no cluster node reported which primary stores the stream")
+
+
+def _show(address: Address) -> str:
+    return f"{address[0]}:{address[1]}"
+
+
+def _owns(fields: list[str], slot: int) -> bool:
+    """Return whether the node that a line of CLUSTER NODES describes owns a slot."""
+    ranges = (each.split("-") for each in fields[8:] if "[" not in each)
+    return any(int(each[0]) <= slot <= int(each[-1]) for each in ranges)
+
+
+def _with_members(shard: _Shard, nodes: str, slot: int) -> _Shard:
+    """Add the result of CLUSTER NODES, which also lists the replicas that are marked as failed."""
+    lines = [line.split() for line in nodes.splitlines() if line]
+    owners = {fields[0] for fields in lines if _owns(fields, slot)}
+    replicas = max(shard.replicas, sum(fields[3] in owners for fields in lines))
+    return shard._replace(replicas=replicas, ids=frozenset(fields[0] for fields in lines))
 
 
 def _sentinel_error(address: str, error: Exception, reached: bool) -> SinkError:

@@ -60,7 +60,6 @@ from mpqueue.forward.sink import (
     SinkUnavailable,
     WriteConflict,
 )
-from mpqueue.forward.watchdog import discard_on_close
 
 _OVERHEAD = 1 << 16
 _SIZE_LIMITS = {"proto-max-bulk-len": 512 << 20, "client-query-buffer-limit": 1 << 30}
@@ -199,7 +198,7 @@ class RedisStream(BaseSink):
         start += [_STRING % (len(word), word) for word in words]
         connection = self._client.connection
         try:
-            with _writing(connection, self.write_timeout):
+            with self._primary.writing(connection, self.write_timeout):
                 connection.send_packed_command([b"".join(start + entries)])
                 self.prefetch()
                 accepted = int(connection.read_response())
@@ -250,6 +249,9 @@ class RedisStream(BaseSink):
             raise sink_error(error, reached=True) from None
         behind = expected - current
         return f"{count(behind, 'replica')} did not confirm them" if behind > 0 else ""
+
+    def _stores_separately(self, uuid: str, name: str) -> bool:
+        return self._primary.topology == "cluster"
 
     def _load_omissions(self) -> str:
         return omissions.load(self._client, self._key)
@@ -779,22 +781,6 @@ def _if_permitted() -> Iterator[None]:
     except errors.ResponseError as error:
         if str(error).startswith("BUSY"):
             raise
-
-
-@contextmanager
-def _writing(connection: Any, seconds: float) -> Iterator[None]:
-    """Change the timeout of an open connection, and discard its unsent data if the block fails."""
-    if (sock := connection._sock) is None:  # The client has no public way to set socket options.
-        yield
-        return
-    sock.settimeout(seconds)
-    discard_on_close(sock)
-    try:
-        yield
-        discard_on_close(sock, enable=False)
-    finally:
-        with suppress(OSError):  # The client closes the socket after an error.
-            sock.settimeout(connection.socket_timeout)
 
 
 make = RedisStream

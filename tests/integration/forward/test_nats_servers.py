@@ -227,7 +227,7 @@ def test_a_server_that_does_not_respond_is_tried_last(
 
     open_queue().put(b"1")
     with (
-        mock.patch("mpqueue.forward.nats.servers._GREETING_S", 600),
+        mock.patch("mpqueue.forward.nats.topology._PROMPT_S", 600),
         mock.patch("random.sample", lambda urls, _: urls),
         mock.patch("nats.aio.client.shuffle"),
         mock.patch.object(

@@ -484,7 +484,8 @@ def test_a_sentinel_that_missed_a_failover_is_overruled(
         RedisNode(
             deposed._port(),
             f"sentinel monitor main 127.0.0.1 {deposed.new.port} 1; "
-            f"sentinel auth-pass main {PASSWORD}; sentinel config-epoch main 1",
+            f"sentinel auth-pass main {PASSWORD}; sentinel config-epoch main 1; "
+            f"sentinel known-replica main 127.0.0.1 {deposed.old.port}",
             sentinel=True,
         )
     )
@@ -500,6 +501,8 @@ def test_one_isolated_cluster_node_does_not_choose_the_primary() -> None:
     def ask(nodes: Any, **_: object) -> Any:
         view = mock.MagicMock()
         host = "isolated" if nodes[0].host == "isolated" else "promoted"
+        view.nodes_cache = {"": mock.Mock(host="other", port=6379)}
+        nodes[0].redis_connection = mock.Mock(execute_command=lambda *_: b"")
         view.get_node_from_slot.return_value = mock.Mock(host=host, port=6379)
         return view
 

@@ -1,0 +1,186 @@
+"""Check that the servers in a URL belong to one NATS deployment.
+
+Unrelated clusters can have the same name, and a cluster has no other identifier. The check
+therefore also logs in to each server, and compares the streams that store the queue's subject.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import math
+import random
+import time
+from collections.abc import Awaitable, Callable
+from itertools import compress
+from typing import Any
+from urllib.parse import urlsplit
+
+from nats import errors
+from nats.js import api
+from nats.js import errors as js_errors
+
+from mpqueue.forward.nats.errors import check_leader
+from mpqueue.forward.nats.servers import Client, connect
+from mpqueue.forward.sink import SinkError, SinkRefused
+
+_PROMPT_S = 1.0  # A server that takes longer to answer is not waited for again until it answers.
+_RETRY_S = 2.0  # The interval between attempts to compare a server that has not answered.
+
+_OnError = Callable[[Exception], Awaitable[None]]
+
+
+class Topology:
+    """The servers that a URL lists. Each is compared with the connected one until it answers."""
+
+    def __init__(self, urls: list[str], login: Any, timeout_s: float) -> None:
+        self._urls, self._login, self._timeout_s = urls, login, timeout_s
+        self._related: set[str] = set()  # The ids of the servers known to be in one deployment.
+        self._slow: set[str] = set()
+        self._probes: dict[str, asyncio.Task[None]] = {}
+        # The time of the next attempt for each URL that is not verified on this connection.
+        self._due: dict[str, float] = {}
+        self._awaited: set[str] = set()  # The URLs for which the next check waits.
+        self._conflict = ""
+
+    async def connect(self, client: Any, subject: str, on_error: _OnError, **options: Any) -> None:
+        """Log in to one of the servers, and compare it with the others that answer promptly.
+
+        Those servers are tried first, because an attempt to connect to an unreachable server takes
+        the whole timeout.
+        """
+        self._client, self._subject, self._probes, self._conflict = client, subject, {}, ""
+        urls, live = random.sample(self._urls, len(self._urls)), set[str]()
+        if len(urls) > 1:
+            prompt = [url for url in urls if url not in self._slow]
+            live = await self._responsive(prompt) or await self._responsive(list(self._slow))
+        urls.sort(key=lambda url: url not in live)
+        began = time.monotonic()
+        await connect(
+            client, urls, self._timeout_s, on_error, name=subject, **self._login, **options
+        )
+        # Wait longer on a slow link. A comparison needs several times the round trips of a login.
+        self._wait_s = max(_PROMPT_S, min(8 * (time.monotonic() - began), self._timeout_s))
+        if (connected := client.connected_url) is None:
+            raise errors.ConnectionClosedError
+        self._own, self._place = dict(client._server_info), _place(connected.geturl())
+        if self._own["server_id"] not in self._related:
+            self._related = {self._own["server_id"]}
+        self._due = {url: 0.0 for url in urls if len(urls) > 1 and _place(url) != self._place}
+        self._awaited, self._slow = live, self._slow & self._due.keys()
+        await self.check()
+
+    async def check(self) -> None:
+        """Raise SinkRefused if a listed server has turned out to belong to another deployment."""
+        for url, due in self._due.items():
+            if due <= time.monotonic():
+                self._due[url] = math.inf
+                self._probes[url] = asyncio.create_task(self._probe(url))
+        awaited, self._awaited = self._awaited & self._due.keys(), set()
+        if awaited:
+            await asyncio.wait([self._probes[url] for url in awaited], timeout=self._wait_s)
+        if self._conflict:
+            # Two URLs may lead to one server that has just restarted with a new id. In that case,
+            # this connection is dead, so flush() raises and the forwarder retries.
+            await self._client.flush(self._timeout_s)
+            raise SinkRefused(
+                f"the servers in the URL are not in one cluster ({self._conflict}), so the items "
+                "could be split between them; list only one server, or the servers of one cluster"
+            )
+
+    async def _responsive(self, urls: list[str]) -> set[str]:
+        """Return the servers that send their greeting promptly."""
+
+        async def greets(url: str) -> bool:
+            began, info = time.monotonic(), await _greeting(url, _PROMPT_S)
+            if not info and time.monotonic() - began >= _PROMPT_S / 2:
+                self._slow.add(url)
+            return bool(info)
+
+        return set(compress(urls, await asyncio.gather(*map(greets, urls))))
+
+    async def _probe(self, url: str) -> None:
+        began = time.monotonic()
+        timer = asyncio.get_running_loop().call_later(_PROMPT_S, self._slow.add, url)
+        try:
+            with contextlib.suppress(SinkError, errors.Error, OSError):
+                await self._compare(url)
+        finally:
+            timer.cancel()
+        if url not in self._due or time.monotonic() - began < _PROMPT_S:
+            self._slow.discard(url)
+        if url in self._due:
+            self._due[url] = 0.0 if url in self._awaited else time.monotonic() + _RETRY_S
+
+    async def _compare(self, url: str) -> None:
+        """Compare a server with the connected one. Remove it from `_due` if the result is final."""
+        if not (info := await _greeting(url, self._timeout_s)):
+            return
+        key = "cluster" if self._own.get("cluster") else "server_id"
+        if info.get(key) != self._own[key]:
+            self._conflict = (
+                f"{self._place} is {_role(self._own)}, and {_place(url)} is {_role(info)}"
+            )
+        elif info["server_id"] not in self._related:
+            # One tls:// URL makes the client use TLS for every listed server.
+            secure = "tls:" + url.partition(":")[2] if self._client._tls_required else url
+            before, other = await self._stream_on(self._client), Client()
+            try:
+                await connect(other, [secure], self._timeout_s, _ignore, **self._login)
+                found = await self._stream_on(other)
+            except SinkRefused:  # The server rejects the login, so it cannot receive any items.
+                del self._due[url]
+                return
+            finally:
+                await other.drop(self._timeout_s)
+            if found == before is None:
+                self._awaited.add(url)  # Compare again after the sink has created the stream.
+                return
+            if found == before:
+                self._related.add(info["server_id"])
+            elif before == await self._stream_on(self._client):
+                self._conflict = (
+                    f"{self._place} and {_place(url)} are in different clusters named "
+                    f"{info[key]}, which do not share a stream for the subject {self._subject}"
+                )
+            else:  # The stream was created or replaced during the comparison.
+                self._awaited.add(url)
+                return
+        del self._due[url]
+
+    async def _stream_on(self, client: Any) -> object:
+        """Return a value that identifies the subject's stream, or None if there is no stream."""
+        js = client.jetstream(timeout=self._timeout_s)
+        try:
+            name = await js.find_stream_name_by_subject(self._subject)
+        except js_errors.NotFoundError:
+            return None
+        subject = f"{api.DEFAULT_PREFIX}.STREAM.INFO.{name}"
+        check_leader(response := await js._api_request(subject, timeout=self._timeout_s))
+        # A stream that was restored from another cluster's snapshot can keep its creation time.
+        return name, response["created"], (response.get("cluster") or {}).get("raft_group")
+
+
+async def _greeting(url: str, timeout_s: float) -> Any:
+    """Return the server's INFO message, or a false value if it does not arrive in time."""
+    parts = urlsplit(url)
+    with contextlib.suppress(OSError, ValueError):
+        async with asyncio.timeout(timeout_s):
+            reader, writer = await asyncio.open_connection(parts.hostname, parts.port)
+            with contextlib.closing(writer):
+                # The server sends its INFO line in plaintext, before it requires a login.
+                line = await reader.readline()
+                return line.startswith(b"INFO {") and json.loads(line[5:])
+
+
+async def _ignore(error: Exception) -> None:
+    pass
+
+
+def _place(url: str) -> str:
+    return urlsplit(url).netloc.rpartition("@")[2]
+
+
+def _role(info: Any) -> str:
+    return f"in the cluster {info['cluster']}" if info.get("cluster") else "a standalone server"
