@@ -26,6 +26,8 @@ Invariants:
         removed item. A purge breaks that assumption. If a full disk keeps the ledger from being
         saved after a purge, only `State` can show which items the sink confirmed. `State` is then
         synced after each confirmation, before the confirmed items are acked.
+    I7. Before a batch is sent, `State.passed` durably covers every item that the batch passes over.
+        The field is in the header, so that a full disk cannot keep it from being saved.
 
 If there is no space to extend the file, changes are kept in memory until forwarding has freed some.
 After a crash in that period, the next forwarder may refuse to continue with the sink, but it never
@@ -40,6 +42,7 @@ import json
 import os
 import re
 import time
+from collections import deque
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -52,6 +55,7 @@ from mpqueue._model.forward_file import (
     PURGED,
     UNSAVED,
     Resend,
+    Retraction,
     State,
     journal_line,
     newest,
@@ -60,7 +64,16 @@ from mpqueue._model.forward_file import (
     read_progress,
     salvage,
 )
-from mpqueue._model.ledger import Base, Bases, Change, Departures, Ledger, Watch, position_of
+from mpqueue._model.ledger import (
+    Base,
+    Bases,
+    Change,
+    Departures,
+    Ledger,
+    Position,
+    Watch,
+    position_of,
+)
 from mpqueue._native import xxh64
 from mpqueue._util import descriptors, sector_record
 from mpqueue.exceptions import MpqueueError
@@ -70,6 +83,7 @@ SYNC_S = 1.0
 MAX_SPANS = 1 << 16
 """The number of separate ranges of sent items that the ledger keeps. Older ones are merged."""
 
+_MAX_RETRACTED = 1024
 # The journal is rewritten when it exceeds twice its size after the last rewrite, plus this many
 # bytes.
 _REWRITE_BYTES = 1 << 16
@@ -111,6 +125,9 @@ class StateFile:
         resent: The latest resend. Change it only through `set_resent()`.
         watches: The records that the sink still has under another name or UUID, although they may
             have been counted as lost. Change it only through `set_watches()`.
+        retracted: The newest ranges (after, until] of records that were sent and then left the
+            ledger, such as those that were counted as lost. A failover can bring such a record
+            back. Change it only through `retract()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
@@ -147,6 +164,7 @@ class StateFile:
         self.questions: frozenset[int] = frozenset()
         self.resent = Resend()
         self.watches: list[Watch] = []
+        self.retracted: deque[tuple[Position, Position]] = deque(maxlen=_MAX_RETRACTED)
         self.corrupt = found is None and os.pread(self._fileno(), 2, 0) not in (b"", PLACEHOLDER)
         self._size = self._replay(state.size)
         intact = self._size == state.size and state.running in (0, queue.stats().epoch)
@@ -190,6 +208,8 @@ class StateFile:
                 self.questions = entry
             elif isinstance(entry, Resend):
                 self.resent = entry
+            elif isinstance(entry, Retraction):
+                self.retracted += entry.ranges
             elif isinstance(entry, list):
                 self.watches = entry
             elif isinstance(entry, dict):
@@ -259,6 +279,13 @@ class StateFile:
         if watches != self.watches:
             self._pending.append(_watches_entry(watches) + _bases_entry(self.bases))
             self.watches = watches
+
+    def retract(self, ranges: list[tuple[Position, Position]]) -> None:
+        """Add ranges to `retracted`. The next `save()` writes them."""
+        if ranges:
+            entry = _retracted_entry(ranges[-_MAX_RETRACTED:])
+            self._pending.append(entry + _bases_entry(self.bases))
+            self.retracted += ranges
 
     def clear(self) -> None:
         """Forget which records were sent, but keep the counters. The next `save()` commits this."""
@@ -372,6 +399,7 @@ class StateFile:
         journal += _questions_entry(self.questions) if self.questions else b""
         journal += _resent_entry(self.resent) if self.resent.time_ns else b""
         journal += _watches_entry(self.watches) if self.watches else b""
+        journal += _retracted_entry([*self.retracted]) if self.retracted else b""
         journal += _entry(Change(0, self.ledger.end, self.ledger.spans))
         journal += _notes_entry(self.notes) + _bases_entry(self.bases)
         state = self._header(len(journal))
@@ -481,6 +509,11 @@ def _resent_entry(resend: Resend) -> bytes:
 def _watches_entry(watches: list[Watch]) -> bytes:
     # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
     return journal_line(json.dumps({"position": 0, "watches": watches}).encode())
+
+
+def _retracted_entry(ranges: list[tuple[Position, Position]]) -> bytes:
+    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
+    return journal_line(json.dumps({"position": 0, "retracted": ranges}).encode())
 
 
 def _bases_entry(bases: Bases) -> bytes:

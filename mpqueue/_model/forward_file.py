@@ -5,11 +5,11 @@ from __future__ import annotations
 import base64
 import json
 import os
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue._model.ledger import Base, Bases, Change, Departures, Span, Watch
+from mpqueue._model.ledger import Base, Bases, Change, Departures, Position, Span, Watch
 from mpqueue._model.offset import Offset
 from mpqueue._native import xxh64
 from mpqueue._util import sector_record
@@ -32,6 +32,7 @@ _DECIMAL_RECEIPT_BITS = 104
 _OFFERED = ("offered_epoch", "offered_seq", "offered_time")
 _JOURNAL = ("origin", "running", "size", "bases")
 _LOSSES = ("lost", "unreported", "missing", "in_doubt")
+_ITEMS = ("epoch", "seq", "sent", "rejected", "passed")
 
 
 class Resend(NamedTuple):
@@ -46,7 +47,13 @@ class Resend(NamedTuple):
     """
 
 
-_Entry = Bases | Change | Departures | frozenset[int] | str | Resend | list[Watch]
+class Retraction(NamedTuple):
+    """Ranges (after, until] of records that were sent, but that the ledger no longer lists."""
+
+    ranges: Sequence[tuple[Position, Position]]
+
+
+_Entry = Bases | Change | Departures | frozenset[int] | str | Resend | Retraction | list[Watch]
 
 
 class State(NamedTuple):
@@ -90,6 +97,8 @@ class State(NamedTuple):
             saved for the current and earlier destinations. If the journal is incomplete, the
             checksum shows whether those ranges survived. It is 0 if there are no such ranges, and
             -1 if they were lost.
+        passed: The highest sequence number that a batch has passed over, or 0. An item up to this
+            number that the ledger does not list must not be sent under its current offset.
     """
 
     queue: str
@@ -113,18 +122,23 @@ class State(NamedTuple):
     missing: int = 0
     in_doubt: int = 0
     bases: int = 0
+    passed: int = 0
 
     def pack(self) -> bytes:
         """Return the encoded header.
 
         The header must fit in one disk sector, so space is saved in three ways. A long receipt is
-        written in base64. The fields `since`, `bases`, `events`, `missing` and `in_doubt` can be
-        omitted if they are 0. If one of the last four is needed, groups of related fields are
-        stored as lists, without their names, to make room for it.
+        written in base64. The fields `since`, `bases`, `events`, `missing`, `in_doubt` and `passed`
+        can be omitted if they are 0. If one of the last five is needed, groups of related fields
+        are stored as lists, without their names, to make room for it.
         """
         fields = self._asdict()
         if not self.since:
             del fields["since"]
+        if self.passed:
+            fields["items"] = [fields.pop(name) for name in _ITEMS]
+        else:
+            del fields["passed"]
         if self.bases:
             fields["journal"] = [fields.pop(name) for name in _JOURNAL]
         else:
@@ -186,6 +200,7 @@ def _decode(receipt: int | str = 0, **fields: Any) -> State:
     fields.update(zip(_OFFERED, fields.pop("offered", ()), strict=False))
     fields.update(zip(_JOURNAL, fields.pop("journal", ()), strict=False))
     fields.update(zip(_LOSSES, fields.pop("losses", ()), strict=False))
+    fields.update(zip(_ITEMS, fields.pop("items", ()), strict=False))
     if isinstance(receipt, str) and receipt.startswith(("=", "~")):
         value = int.from_bytes(base64.b64decode(receipt[1:]), "big")
         receipt = ~value if receipt[0] == "~" else value
@@ -237,6 +252,8 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
         return state.losing(max(0, progress.unreported - state.unreported))
     if (progress.sent, progress.lost) < (state.sent, state.lost):
         return state
+    if progress.origin == state.origin and progress.passed > state.passed:
+        state = state._replace(passed=progress.passed)
     same_bases = all(
         getattr(state, field) == getattr(progress, field) for field in ("sink", "name", "origin")
     )
@@ -297,6 +314,8 @@ def parse_journal(journal: bytes) -> tuple[list[_Entry], int]:
             entries.append(Resend(entry["resent"], entry.get("exact", True)))
         elif "questions" in entry:
             entries.append(frozenset(entry["questions"]))
+        elif "retracted" in entry:
+            entries.append(Retraction([(after, until) for after, until in entry["retracted"]]))
         elif "watches" in entry:
             entries.append([*map(Watch._make, entry["watches"])])
         elif "departures" in entry:

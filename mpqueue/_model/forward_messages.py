@@ -32,9 +32,10 @@ _UNRECORDED = (
 )
 _GONE = "items that were sent under the former name {} are gone"
 _GONE_REMEDY = (
-    "{problem}. To send them again, pass --acked resend with that --name or a new one. With the "
-    "current name, --acked resend counts them as lost. If you deleted all of them on purpose, pass "
-    "--acked skip"
+    "{problem}. To send them again, run the forwarder with that --name, or pass --acked resend "
+    "with a new --name. If you deleted all of them on purpose, pass --acked skip. They cannot be "
+    "inserted before the items under the current name, so with that name, --acked resend only "
+    "counts them as lost"
 )
 
 SINK_IS_UNSURE = "the sink may have lost items that were not read (name {}, UUID {})"
@@ -66,6 +67,10 @@ _ROLLED_BACK = "the loss was found before the queue was rolled back to a snapsho
 _RECOUNTED = (
     "this includes items that an earlier run counted as lost while the sink still had them under a "
     "former name or UUID; the sink may no longer have them there either"
+)
+_OVERTAKEN = (
+    "the items cannot be inserted before the sink's later items; if the queue retains them, pass "
+    "--acked resend with another --name to send them again"
 )
 _RESEND = (
     "if the snapshot retains the items, pass --acked resend with another --name to send them again"
@@ -130,9 +135,10 @@ class Reason(enum.Enum):
     )
     HIDDEN = (
         "the previous sink lacked up to {}",
-        "{problem}, which this sink may never have received. To resend them, forward to the "
-        "previous sink first. If this sink already has them, pass --acked skip. To continue "
-        "without them, pass --acked resend, which counts the items that it cannot resend as lost",
+        "{problem}, which this sink may never have received. To send them again, forward to the "
+        "previous sink first, or pass --acked resend with a new --name. If this sink already has "
+        "them, pass --acked skip. They cannot be inserted before this sink's later items, so with "
+        "the current name, --acked resend only counts them as lost",
     )
 
 
@@ -192,6 +198,10 @@ class Report(NamedTuple):
     def rolled_back(self, is_logd: bool) -> Report:
         """Return a copy with the advice for a loss that a rollback of the queue had erased."""
         return self._replace(advice=_ROLLED_BACK if is_logd else f"{_ROLLED_BACK}; {_RESEND}")
+
+    def overtaken(self) -> Report:
+        """Return a copy with the advice for missing records that precede the sink's last one."""
+        return self._replace(advice=_OVERTAKEN)
 
     def recounted(self) -> Report:
         """Return a copy with the advice for the loss of watched records."""

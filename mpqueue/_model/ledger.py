@@ -23,6 +23,12 @@ Every decision of the forwarder follows from this invariant:
 - A record can be counted as lost although the sink has it under another name or UUID. A `Watch`
   then tracks it, so that it is counted again if the sink really loses it.
 
+The invariant must hold for every server that can become the sink, because a failover can lead to
+any earlier state of any server, including one with a batch that was never confirmed. Removing a
+record from the ledger keeps the invariant, but adding one below some server's offset breaks it. An
+item that a batch has passed over is therefore never sent under the same offset, even if that batch
+failed. It is moved to the end of the queue instead. See `State.passed` and `_sinks.offsets`.
+
 Rolling the queue's disk back to a snapshot breaks the invariant. The older ledger still lists the
 records that were removed from it later, when they were lost or dead-lettered, and the sink does not
 have those records. The queue cannot distinguish such a rollback from a power cut, so the forwarder
@@ -287,12 +293,11 @@ def depart(departures: Departures, address: str, name: str, bases: Bases) -> Dep
     """Return a copy of `departures` with an entry for the destination that the forwarder leaves.
 
     The entry's key is (address, name). Its value is `bases`, without the ranges that the operator
-    chose not to resend. If neither this destination nor an earlier one has any entry to save, the
-    result is an empty dict.
+    chose not to resend. The result is an empty dict if no destination has ever had any bases.
     """
     named = tuple(base._replace(name=base.name or name) for base in checked(bases))
     others = {key: each for key, each in departures.items() if key != (address, name)}
-    return {**others, (address, name): named} if named or others else {}
+    return {**others, (address, name): named} if bases or departures else {}
 
 
 def recall(departures: Departures, address: str, bases: Bases, own: Base) -> Bases:
@@ -495,15 +500,24 @@ class Ledger:
         return [(end, span.first - 1) for end, span in ends if end < span.first - 1]
 
     def fills_gap(self, spans: Sequence[Span]) -> bool:
-        """Return whether `spans` has an item that an earlier, unconfirmed batch left out.
+        """Return whether `spans` has an unlisted item that precedes an unconfirmed record.
 
-        For example, a write of items 5 and 7 failed, and the next batch has items 5, 6 and 7.
+        For example, the sink rejected item 5 of a batch with items 5 to 7, the run ended before the
+        item was dead-lettered, and the next run sends the same batch.
         """
         return any(
             count_possible(self.between(part.first - 1, part.last)) < part.records
             for span in spans
             for part in span.clip(self.confirmed, self.end)
         )
+
+    def removed_by(self, change: Change) -> list[Span]:
+        """Return the ranges of records that `change` removes from the ledger."""
+        rest = Ledger()
+        rest.spans = self.between(change.after, change.until)
+        for span in change.spans if rest.spans else ():
+            rest.apply(Change(span.first - 1, span.last))
+        return rest.spans
 
     def rewind(self, position: Position, records: int) -> Position:
         """Return the sink offset that results if the last `records` records are lost.

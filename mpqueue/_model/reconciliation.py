@@ -127,6 +127,16 @@ class Facts(NamedTuple):
     bases: Bases = ()
     bases_lost: bool = False  # See `StateFile.bases_lost`.
     is_logd: bool = False
+    retracted: Sequence[Range] = ()  # See `StateFile.retracted`.
+    has_departures: bool = False  # Whether an earlier destination had any bases.
+
+    @property
+    def has_split_history(self) -> bool:
+        """Whether some destination may have this queue's later records without the earlier ones.
+
+        That requires a switch with `--acked skip` or a restore, either of which leaves a base.
+        """
+        return bool(self.bases or self.has_departures or self.bases_lost or not self.before.sink)
 
 
 class Probe(NamedTuple):
@@ -357,6 +367,8 @@ def is_foreign(facts: Facts, found: Probe) -> bool:
     if found.last is None:
         return False
     ledger, state, position = facts.ledger, found.state, position_of(found.last)
+    if facts.before.origin == state.origin and any(a < position <= b for a, b in facts.retracted):
+        return False  # A failover has brought back a record that this queue sent.
     if position <= ledger.confirmed:
         # If the sink ends at an item that this queue may not have sent, a copy of the queue may
         # have sent it. This does not apply to logd, which only estimates its offset by counting
@@ -399,9 +411,12 @@ def _assess(
             missing = max(missing, ledger.count_missing(0))
         if skips:  # The operator chose to skip the acked items.
             report = report._replace(skips=bool(missing))
+        elif not (facts.has_split_history or before.in_doubt):
+            missing = 0  # The new sink's offset shows exactly which records it lacks.
         else:  # The new sink has later records, but that does not prove that it has these.
             hidden = max(0, missing - found.count_missing(ledger, facts.possibly_sent))
             missing = hidden if resend else 0
+            report = report.overtaken() if missing else report
         # The count is only an upper bound, because another sink may have the records.
         loss = loss._replace(lost=loss.lost + missing, exact=False)
     if watched := found.review_watches(ledger)[0]:
@@ -431,6 +446,8 @@ def adopt(
     foreign = is_foreign(facts, found)
     # Take the loss counts from `before`, because logd's sink can increase them during a probe.
     state = found.state._replace(lost=before.lost, unreported=before.unreported, in_doubt=0)
+    if before.origin < state.origin:  # No server has any record under a restored queue's UUID.
+        state = state._replace(passed=0)
     confirmed = position_of(state.offset)
     if foreign or before.origin < state.origin or confirmed < ledger.confirmed:
         apply(Change(confirmed, ledger.end))

@@ -12,6 +12,9 @@ I3  An item that the sink rejects stays in the queue until there is space for it
 I4  Any other item that was overtaken without being sent is moved to the tail too. This can happen
     if an item was acked without being sent, and a power cut then undid the ack. It can also
     happen if corruption has given an earlier segment an epoch that is too high.
+I5  An item stays overtaken even if the write of the later item failed, or a failover undid it.
+    Another server may have stored that write. If the item were sent under its old offset and that
+    server became the sink again, its offset would cover an item that it never received.
 """
 
 from __future__ import annotations
@@ -76,7 +79,7 @@ class Sequencer:
         """Take over a consumer that has not reserved any item yet.
 
         `was_sent(offset)` must return whether the item with that offset was sent to the sink. It is
-        called only for offsets that the sink has reached or is about to reach.
+        called only for offsets that some server of the sink has reached or may reach.
         """
         consumer._keep_order()
         self._consumer = consumer
@@ -84,6 +87,7 @@ class Sequencer:
         self._warn = warn
         self._was_sent = was_sent
         self._last = _NO_OFFSET  # The highest offset that the sink has or is about to receive.
+        self._passed = 0  # The highest sequence number that an earlier connection passed over.
         self._returned = _NO_OFFSET  # The last offset that in_order() returned on this connection.
         self._no_space: Full | NoSpace | None = None  # Why an item was last postponed.
         # Whether an item was returned, moved or dead-lettered since await_postponed() last waited.
@@ -99,9 +103,12 @@ class Sequencer:
         items that were put with a delay.
         """
 
-    def resume_after(self, last: Offset | None) -> None:
-        """Record the sink's last offset. No item may be in flight."""
-        self._last, self._returned = last or _NO_OFFSET, _NO_OFFSET
+    def resume_after(self, last: Offset | None, passed: int) -> None:
+        """Record the sink's last offset, and the highest sequence number that a batch passed over.
+
+        No item may be in flight.
+        """
+        self._last, self._returned, self._passed = last or _NO_OFFSET, _NO_OFFSET, passed
 
     def in_order(self, items: list[Item[Any]]) -> list[Item[Any]]:
         """Return the reserved items that can be sent now without breaking the offset order.
@@ -116,7 +123,8 @@ class Sequencer:
         if self._reasons or self.rejected_up_to:
             items = [item for item in items if not self._retry_rejected(item)]
         epochs = [self._last[0], *map(_EPOCH, items)]
-        behind = items and (min(map(_SEQ, items)) <= self._last[1] or epochs != sorted(epochs))
+        reached = max(self._last[1], self._passed)
+        behind = items and (min(map(_SEQ, items)) <= reached or epochs != sorted(epochs))
         if behind or (any(map(_EXTENSION, items)) and any(map(_is_delayed, items))):
             self._failed_move = None
             items = [item for item in items if self._admit(item)]
@@ -127,7 +135,8 @@ class Sequencer:
 
     def _admit(self, item: Item[Any]) -> bool:
         offset = self._offsets.of(item)
-        if _is_delayed(item) or self._is_out_of_order(offset):
+        passed = self._was_passed_over(item)
+        if passed or _is_delayed(item) or self._is_out_of_order(offset):
             # Move a delayed item to the tail, even if no later item has been sent yet. Suppose that
             # it stayed in place, the sink offset moved beyond it, and the consumer crashed. The
             # next consumer could not tell whether the item had been sent or skipped.
@@ -137,12 +146,22 @@ class Sequencer:
             # There is no space for the move. If a later item has been sent, this one must wait.
             # Otherwise send it from its current position. A crash could then make it arrive twice,
             # but waiting could keep a full queue from ever draining.
-            if offset <= self._last:
+            if passed or offset <= self._last:
                 problem = "delayed items are due, but are waiting for space so that they can be"
                 self._postpone(item, error, f"{problem} moved to the end of the queue")
                 return False
         self._last, self._returned = max(self._last, offset), offset
         return True
+
+    def _was_passed_over(self, item: Item[Any]) -> bool:
+        """Return whether a batch of an earlier connection may have left the item out (I5)."""
+        # An item without a delay can be queued again after it was left out only if a power cut
+        # has undone its ack. It then belongs to an earlier epoch.
+        return (
+            item.seq <= self._passed
+            and (_is_delayed(item) or item.seq < self._offsets.epoch_first_seq)
+            and not self._was_sent(self._offsets.of(item))
+        )
 
     def _is_out_of_order(self, offset: Offset) -> bool:
         if offset <= self._last:

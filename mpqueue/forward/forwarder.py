@@ -480,7 +480,7 @@ class Forwarder:
             try:
                 with reconciler.saving_evidence():
                     self._connect(reconciler, file)
-                    feed.sequencer.resume_after(offset_of(file.ledger.sink))
+                    feed.sequencer.resume_after(offset_of(file.ledger.sink), file.state.passed)
                     recent_until = time.monotonic() + _IDLE_CHECK_S
                     with suppress(Sealed):
                         self._pump(feed, reconciler, once, interval)
@@ -619,7 +619,7 @@ class Forwarder:
         # much longer than the timeout of one write.
         if self._pacer.is_limiting:
             self._heartbeat()
-        offered = reconciler.ledger.end
+        before = reconciler.extent
         try:
             if isinstance(self._records, DecryptedRecords) and Undecryptable in map(type, records):
                 records = list(takewhile(lambda each: type(each) is Record, records)) or records[:1]
@@ -637,7 +637,7 @@ class Forwarder:
             if isinstance(error, WriteConflict):
                 # Remove the batch from the ledger. If another writer has moved the sink offset into
                 # the batch's range, the batch would otherwise appear to have been stored.
-                reconciler.withdraw_after(offered)
+                reconciler.withdraw_batch(*before)
             self._writes_failing = True
             raise
         reconciler.confirm(records[accepted - 1].offset)
@@ -659,7 +659,7 @@ class Forwarder:
             self._connected, self._connect_s = True, time.monotonic() - began
             if self._acked is not None and not self._problems:
                 self._warn(
-                    f"{self._sink.name}: --acked {self._acked} has no effect, because the "
+                    f"{self._sink.name}: --acked {self._acked} was not needed, because the "
                     "forwarder found no problem that requires this choice"
                 )
             self._reached, self._acked = True, None  # `acked` applies to one connection only.

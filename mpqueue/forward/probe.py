@@ -68,7 +68,7 @@ from mpqueue._util import descriptors
 from mpqueue.forward import history
 from mpqueue.forward.omissions import OmissionList
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import BaseSink, SinkError, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import FORMER_PRIMARY, BaseSink, SinkError, SinkRefused, SinkUnavailable
 
 _NO_END: Position = 1 << 128
 
@@ -146,8 +146,12 @@ class Prober:
     def facts(self) -> Facts:
         """The current contents of the state file."""
         file, unlisted = self._file, partial(possibly_sent, self._queue)
-        is_logd = file.name != NAME
-        return Facts(file.state, file.ledger, unlisted, file.bases, file.bases_lost, is_logd)
+        facts = Facts(file.state, file.ledger, unlisted, file.bases, file.bases_lost)
+        return facts._replace(
+            is_logd=file.name != NAME,
+            retracted=file.retracted,
+            has_departures=bool(file.departures),
+        )
 
     def probe(self) -> Probe:
         """Open the sink and read its offset, without changing the ledger."""
@@ -397,6 +401,8 @@ class Prober:
         """
         own, has_ledger = self._sink._problem, self._file.state.sink and not self._file.bases_lost
         self._sink_problem = own or messages.SINK_IS_UNSURE.format(name, uuid)
+        if own == FORMER_PRIMARY:  # Nothing is in doubt, because the offset shows what is missing.
+            return self._choice(own)
         self.questions, choice = self.questions.ask_for_sink(
             self._sink_problem, ALL_NAMES if own else scope_of(uuid, name), bool(has_ledger)
         )

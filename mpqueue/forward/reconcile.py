@@ -330,7 +330,7 @@ class Reconciler:
     # ---- Sending
 
     def is_stored(self, offset: Offset) -> bool:
-        """Return whether the sink has the item at `offset`, which must not exceed the sink offset.
+        """Return whether a sink that has reached `offset` has the item at that offset.
 
         The sink has the item if the ledger lists it as sent, and the sink does not list it as lost
         or dead-lettered.
@@ -369,13 +369,18 @@ class Reconciler:
         limit = position_of((self._permitted[0], self._backlog_end))
         skips = any(ledger.end < after + 1 < limit for after, _ in skipped)
         self._omissions.note_lost_lines(ledger.sink)
-        self._apply(ledger.offer(spans))
+        retracts = self._apply(ledger.offer(spans))
+        # Durably record what the batch passes over. A server may store the batch even if the write
+        # fails, so those items must never be sent under their current offsets.
+        passed = max([file.state.passed, *(offset_of(until)[1] for _, until in skipped)])
+        passes, file.state = passed > file.state.passed, file.state._replace(passed=passed)
         # After a power cut, the unsynced part of the ledger is reconstructed by assuming that
         # consecutive items were sent. Sync now if this batch breaks that assumption. If `fills_gap`
-        # is true, the batch has an item that an earlier batch left out, and the reconstruction
-        # would list it as unsent. If `skips` is true, the batch leaves out an item that another
-        # consumer may have acked, and the reconstruction would list it as sent.
-        if fills_gap or (skips and any(self._permitted)):
+        # is true, the batch has an item that was withdrawn, and the reconstruction would list it as
+        # unsent. If `skips` is true, the batch leaves out an item that another consumer may have
+        # acked, and the reconstruction would list it as sent. It would also list an item that the
+        # batch removes from the ledger.
+        if fills_gap or (retracts and not resending) or (skips and any(self._permitted)):
             file.save(file.state)
             file.sync_or_discard_journal()
         if self._omissions.is_kept:
@@ -384,6 +389,8 @@ class Reconciler:
         latest = max(map(_ENQUEUED_AT, records))
         if resending or ((epoch, seq) <= self._permitted and latest <= state.offered_time):
             file.save(state)
+            if passes:
+                file.sync()
             return
         # Save `offered`, the offset of the last item that may have been sent. Set it ahead of this
         # batch, so that later batches need no sync, but not beyond the newest existing item.
@@ -433,11 +440,16 @@ class Reconciler:
         file.save(state)
         file.sync()
 
-    def withdraw_after(self, position: Position) -> None:
-        """Remove the records after `position` from the ledger, because none of them was stored."""
-        if position < self.ledger.end:
-            self._file.apply(Change(position, self.ledger.end))
-            self._file.save(self._file.state)
+    @property
+    def extent(self) -> tuple[Position, int]:
+        """The arguments with which `withdraw_batch()` undoes the next `offer()`."""
+        return self.ledger.end, self._file.state.passed
+
+    def withdraw_batch(self, end: Position, passed: int) -> None:
+        """Remove the records after `end` from the ledger, because no server has stored them."""
+        if end < self.ledger.end:
+            self._file.apply(Change(end, self.ledger.end))
+            self._file.save(self._file.state._replace(passed=passed))
             self._file.sync_or_discard_journal()
 
     def note_rejected(self, seq: int) -> None:
@@ -552,15 +564,19 @@ class Reconciler:
         if change.lost and self._run.strict:
             raise SinkLost(self._describe_loss(change.lost, self._diagnose(change).exact))
 
-    def _apply(self, change: Change) -> None:
+    def _apply(self, change: Change) -> bool:
+        """Apply a change and count its loss. Return whether it removes records that were sent."""
         self._enforce_strict(change)
         change, file = self._diagnose(change), self._file
+        removed = [span for span in self.ledger.removed_by(change) if span.kind == Kind.SENT]
+        file.retract([(span.first - 1, span.last) for span in removed])
         file.apply(change)
         self.report = self.report.counting(change)
         if change.lost:
             self._permitted = (0, 0)
             file.save(reconciliation.count_lost(file.state, self.ledger, change.lost))
             file.sync()
+        return bool(removed)
 
     def _describe_loss(self, lost: int, exact: bool, resendable: int = 0) -> str:
         exact &= self._offset_is_exact

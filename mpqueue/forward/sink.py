@@ -42,6 +42,7 @@ GROUP = "mpqueue.sinks"
 IN_DOUBT = "an earlier run found that unread items may have been lost"
 NO_RESPONSE = "the server did not respond within --timeout"
 ASYNC_FAILOVER = "a failover, because replication is asynchronous"  # See `BaseSink._rollback_risk`.
+FORMER_PRIMARY = "the server may be a former primary"
 
 _MODULES = {
     "exec": "exec",

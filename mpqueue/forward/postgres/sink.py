@@ -79,6 +79,7 @@ from mpqueue.forward.postgres.receipt import (
 )
 from mpqueue.forward.record import Record, Source, batches
 from mpqueue.forward.sink import (
+    FORMER_PRIMARY,
     IN_DOUBT,
     BaseSink,
     LoginFailed,
@@ -372,8 +373,7 @@ class PostgresTables(BaseSink):
         timeline, empty = read_timeline(self._session), oldest is None
         checks = self._count_rows, partial(find_incomplete, self._session)
         receipt, changed = renew(self.receipt, identity, listing, last[1], empty, timeline, *checks)
-        self._resends_everything = False  # On a former primary, only missing records are resent.
-        self._problem = "the server may be a former primary"
+        self._problem = FORMER_PRIMARY
         if is_former_primary(self.receipt, receipt) and not self._acked():
             raise SinkUnavailable(
                 f"{self._server.address} is on an earlier timeline than the server that was used "

@@ -97,7 +97,7 @@ def test_an_offset_that_the_ledger_does_not_list_requires_a_choice(case: str) ->
         assert [record.body for record in world.broker.stream] == world.accepted
 
 
-def test_the_operator_can_accept_an_offset_that_was_counted_as_lost() -> None:
+def test_an_offset_that_was_counted_as_lost_is_not_taken_for_that_of_a_copy() -> None:
     with simulation({}) as world:
         for kinds in ["far", "now"], ["now"]:
             world.put(kinds, 10)
@@ -108,9 +108,7 @@ def test_the_operator_can_accept_an_offset_that_was_counted_as_lost() -> None:
         with mock.patch("mpqueue.forward.history.missing_records", return_value=()):
             world.settle()
         world.broker.stream[:] = before
-        with pytest.raises(SinkRefused, match="pass --acked skip instead"):
-            Forwarder(world.queue, world.broker).run(once=True)
-        world.settle()
+        Forwarder(world.queue, world.broker).run(once=True)
         assert [record.body for record in world.broker.stream] == world.accepted[1:]
 
 

@@ -124,7 +124,8 @@ def ambiguous(sent: list[int], signs: set[str]) -> tuple[Facts, Probe]:
         gone = reconciliation.gone(Base(sent[0], "uuid", name="former"), "uuid")
         found = found._replace(gaps=[(0, sent[0])], gone=[gone])
     if "previous sink" in signs:
-        facts = facts._replace(before=facts.before._replace(sink="other", missing=len(sent)))
+        before = facts.before._replace(sink="other", missing=len(sent))
+        facts = facts._replace(before=before, has_departures=True)
     return facts, found
 
 
@@ -299,5 +300,6 @@ def test_the_largest_state_fits_in_a_sector() -> None:
     rest["in_doubt"] = 99_999
     rest |= {"since": 0, "receipt": -(2**192)}  # The forwarder resets `since` before it saves.
     state = State(**{**counts, **epochs, **rest, "offered_time": 1798251194.0755923})
-    for each in (state, state._replace(receipt=~state.receipt), state._replace(missing=0)):
+    others = {"receipt": ~state.receipt}, {"missing": 0}, {"passed": 0}
+    for each in (state, *(state._replace(**fields) for fields in others)):
         assert sector_record.unpack(each.pack(), _decode) == each

@@ -221,7 +221,8 @@ def test_forwarding_does_not_return_to_a_former_primary(
     assert f"{hosts([old])} accept writes" in forward_once(url, code=74)
     new.kill()
     assert "earlier timeline" in forward_once(url, code=74)
-    assert "1 resent, 0 lost" in forward_once(url, "--acked=resend", "--strict")
+    text = forward_once(url, "--acked=resend", "--strict")
+    assert "1 item was missing" in text and "1 resent, 0 lost" in text
     forward_once(url)
     assert bodies(old, q) == [*reclaimed, b"2", b"3"]
 

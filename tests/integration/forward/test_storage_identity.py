@@ -152,7 +152,9 @@ def test_returning_to_a_sink_does_not_clear_the_loss_of_another(open_queue: Open
         run(q, old, acked="resend")
     with pytest.raises(SinkRefused, match="previous sink lacked up to 2"):
         run(q, new)
-    assert run(q, new, acked="resend").lost == 2
+    forwarder = Forwarder(q, new, acked="resend", on_warning=(warnings := []).append)
+    forwarder.run(once=True)
+    assert forwarder.lost == 2 and "cannot be inserted" in warnings[-1]
 
 
 def test_a_copied_once_id_does_not_make_readers_drop_an_item(open_queue: OpenQueue) -> None:

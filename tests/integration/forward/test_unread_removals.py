@@ -116,9 +116,9 @@ def test_acked_option_without_effect_is_reported(
     open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
     open_queue().put(b"x")
-    assert "no effect" not in forward_once(f"file:{tmp_path}/a")
-    assert "--acked resend has no effect" in forward_once(f"file:{tmp_path}/a", "--acked=resend")
-    assert "no effect" not in forward_once(f"file:{tmp_path}/b", "--acked=resend")
+    assert "not needed" not in forward_once(f"file:{tmp_path}/a")
+    assert "--acked resend was not needed" in forward_once(f"file:{tmp_path}/a", "--acked=resend")
+    assert "not needed" not in forward_once(f"file:{tmp_path}/b", "--acked=resend")
 
 
 @pytest.mark.parametrize("broker", ["redis"], indirect=True)
