@@ -31,6 +31,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from functools import cache, partial
 from itertools import takewhile
 from typing import Any, Literal
 
@@ -623,10 +624,10 @@ class Forwarder:
         try:
             if isinstance(self._records, DecryptedRecords) and Undecryptable in map(type, records):
                 records = list(takewhile(lambda each: type(each) is Record, records)) or records[:1]
-            reconciler.offer(records)
-            if isinstance(records[0], Undecryptable):
-                raise RecordRefused("the body cannot be decrypted")
-            accepted = self._pacer.write(records)
+            with self._offering(reconciler, records):
+                if isinstance(records[0], Undecryptable):
+                    raise RecordRefused("the body cannot be decrypted")
+                accepted = self._pacer.write(records)
             if accepted < 1:
                 raise SinkUnavailable("the sink accepted no items")
         except RecordRefused as error:
@@ -643,6 +644,21 @@ class Forwarder:
         reconciler.confirm(records[accepted - 1].offset)
         self._note_success()
         return accepted
+
+    @contextmanager
+    def _offering(self, reconciler: Reconciler, records: Sequence[Record]) -> Iterator[None]:
+        """Add the records to the ledger before the write in the block can store them."""
+        # Check the class, because a proxy might not pass `_before_commit` on to the real sink.
+        overlaps = getattr(type(self._sink), "_calls_before_commit", False)
+        if not (overlaps and reconciler.is_continuation(records)):
+            reconciler.offer(records)
+            yield
+            return
+        self._sink._before_commit = cache(partial(reconciler.offer, records))
+        try:
+            yield
+        finally:
+            self._sink._before_commit = list
 
     # ---- Connecting
 

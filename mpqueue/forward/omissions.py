@@ -36,6 +36,11 @@ class OmissionList:
     def __contains__(self, position: Position) -> bool:
         return any(after < position <= until for after, until in self.ranges)
 
+    @property
+    def is_ahead(self) -> bool:
+        """Whether the sink's list has a range above the sink offset."""
+        return bool(self.saved.ranges) and self.saved.ranges[-1][1] > self._file.ledger.sink
+
     def load(self, saved: Omissions | None, after: Position, until: Position) -> None:
         """Remember `saved`, the list that was read from a newly opened sink.
 
@@ -78,7 +83,7 @@ class OmissionList:
                 self._failures = failures
                 self._failures_end = min(stats.next_seq, offset_of(ledger.end)[1] + lookahead)
             ranges = [each for each in ranges if offset_of(each[0])[1] < self._failures_end]
-        if ranges or (saved and saved[-1][1] > ledger.sink):
+        if ranges or self.is_ahead:
             # If the list is too long, extended() merges the oldest ranges. For example, items 3 and
             # 7 become 3 to 7, although the sink has 4 to 6. If a power cut then undid the acks of 4
             # to 6, they would be sent twice, so make the acks durable first. Skip that step during

@@ -355,6 +355,15 @@ class Reconciler:
                 raise self._refusal(Problem(Reason.NEVER_SENT, record.offset))
         return len(records)
 
+    def is_continuation(self, records: Sequence[Record]) -> bool:
+        """Return whether the records follow the sink's last one without a gap.
+
+        `offer()` then neither counts a loss nor uses the sink.
+        """
+        ledger, after = self.ledger, position_of(records[0].offset) - 1
+        consecutive = position_of(records[-1].offset) == after + len(records)
+        return consecutive and ledger.sink == ledger.end == after and not self._omissions.is_ahead
+
     def offer(self, records: Sequence[Record]) -> None:
         """Record that these records are about to be sent.
 

@@ -201,6 +201,10 @@ class BaseSink(Sink):
 
     _is_base_sink = True
     _checking = False  # Set by the forwarder while the sink is open for a check, not for sending.
+    # Whether `write()` calls `_before_commit` before the server can store the batch. The forwarder
+    # can then add the batch to its ledger while the server is busy, instead of before the write.
+    _calls_before_commit = False
+    _before_commit: Callable[[], object] = list
     _offset_is_exact = True  # False if records after the reported offset may have been stored.
     # Whether a queue that is restored from a backup writes to the same place as its original,
     # although it has a new UUID.

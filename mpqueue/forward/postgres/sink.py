@@ -226,7 +226,7 @@ class PostgresTables(BaseSink):
     """A `Sink` that copies records into a PostgreSQL table."""
 
     receipt = 0
-    _limits_resend = True
+    _limits_resend = _calls_before_commit = True
     _may_prepare = True  # False once a session has lost a prepared statement.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
@@ -674,6 +674,7 @@ class PostgresTables(BaseSink):
                 copy.write(begin, rows)
                 begin, rows = b"", self._rows(batch[at : at + _CHUNK])
             copy.write(begin, rows, _END)
+            self._before_commit()
             copy.end()
             # Encode the next batch during the commit, so that the server need not wait for it.
             if (upcoming := self.prefetch()) and sum(map(len, map(_BODY, upcoming))) <= _AHEAD_MAX:
