@@ -12,11 +12,13 @@ statements between get() and task_done().
 from __future__ import annotations
 
 import ast
+import dis
 import inspect
 import linecache
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from math import inf
 from types import CodeType, FrameType, FunctionType
 
@@ -30,6 +32,8 @@ _STARTERS = _COROUTINE_STARTERS | {
     *("start_soon", "Thread", "Process"),
     *("deferToThread", "deferToThreadPool", "callInThread", "spawn_callback", "add_callback"),
 }
+# These methods count as starters if their result is discarded. See _is_starter() for map().
+_MAPS = {"map", "imap", "imap_unordered"}
 # A starter must be defined in one of these packages. Elsewhere, a method such as Celery's
 # apply_async() may store the job durably before it returns.
 _PACKAGES = {
@@ -49,6 +53,7 @@ _TRACKING = {
     *("append", "add", "add_done_callback", "start"),
     *("addCallback", "addCallbacks", "addErrback", "addBoth"),
 }
+_LAZY = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _MAY_WAIT = (ast.Await, ast.AsyncFor, ast.AsyncWith, ast.With, ast.While, ast.Yield, ast.YieldFrom)
 # The source file may have changed since its import, and some versions of ast.parse() raise
 # SystemError if two threads call it at once. Neither problem should cause the item to fail.
@@ -79,7 +84,7 @@ def candidate_blocks(code: CodeType) -> dict[int, list[str]]:
     Return the starters that each block calls, such as "self.pool.submit", keyed by the block's line
     number. The result is empty if the source code is unavailable.
     """
-    if _STARTERS.isdisjoint(code.co_names + code.co_varnames + code.co_freevars):
+    if not (_mentions_starter(code) or _returns_call(code)):
         return {}
     with suppress(*_UNREADABLE):
         return _find_blocks(_parse(code), code)
@@ -103,25 +108,35 @@ def refuse_early_task_done(frame: FrameType) -> None:
 @code_cache
 def _candidate_calls(code: CodeType) -> dict[int, list[str]]:
     """Like `candidate_blocks`, for the statements between `value = q.get()` and task_done()."""
-    found = {}
-    if not _STARTERS.isdisjoint(code.co_names + code.co_varnames + code.co_freevars):
-        with suppress(*_UNREADABLE):
-            for node in ast.walk(_parse(code)):
-                value, work = None, list[ast.stmt]()
-                for each in body if isinstance(body := getattr(node, "body", None), list) else ():
-                    match each:
-                        case ast.Assign([target], ast.Call(ast.Attribute(owner, name))) if (
-                            name in ("get", "get_nowait") and value is None
-                        ):
-                            value, queue, work = target, ast.unparse(owner), []
-                        case ast.Expr(ast.Call(ast.Attribute(owner, "task_done"))) if value:
-                            block = ast.With([ast.withitem(value)], work)
-                            if ast.unparse(owner) == queue and (names := _only_starters(block)):
-                                found[each.lineno] = names
-                            value = None
-                        case _:
-                            work.append(each)
-    return found
+    with suppress(*_UNREADABLE):
+        nodes = ast.walk(_parse(code)) if _mentions_starter(code) else ()
+        bodies = (body for node in nodes if isinstance(body := getattr(node, "body", 0), list))
+        return dict(each for body in bodies for each in _early_calls(body))
+    return {}
+
+
+def _early_calls(body: list[ast.stmt]) -> Iterator[tuple[int, list[str]]]:
+    """Yield the line of each task_done() that only starters separate from its get()."""
+    for start, first in enumerate(body):
+        match first:
+            case ast.Assign([value], ast.Call(ast.Attribute(queue, "get" | "get_nowait"))):
+                done = f"{ast.unparse(queue)}.task_done"
+                calls = f"{done}()", f"{done}({ast.unparse(value)})"
+                for end, last in enumerate(body[start:], start):
+                    if isinstance(last, ast.Expr) and ast.unparse(last) in calls:
+                        block = ast.With([ast.withitem(value)], body[start + 1 : end])
+                        yield last.lineno, _only_starters(block)
+
+
+def _mentions_starter(code: CodeType) -> bool:
+    names = code.co_names + code.co_varnames + code.co_freevars
+    return not (_STARTERS | _MAPS).isdisjoint(names)
+
+
+def _returns_call(code: CodeType) -> bool:
+    """Return whether a `with` block may return the result of a call, which compiles to SWAP."""
+    names = (each.opname for each in dis.get_instructions(code))
+    return any(call.startswith("CALL") and then == "SWAP" for call, then in pairwise(names))
 
 
 def _parse(code: CodeType) -> ast.Module:
@@ -146,6 +161,11 @@ def _only_starters(block: ast.With) -> list[str]:
     """Return the starters that `block` calls, or an empty list if it may do other work."""
     nodes = [node for statement in block.body for node in _evaluated(statement)]
     starters = [node for node in nodes if isinstance(node, ast.Call) and _name(node) in _STARTERS]
+    match block.body[-1:]:
+        case [ast.Expr(ast.Call() as call)] if _name(call) in _MAPS:
+            starters.append(call)
+        case [ast.Return(ast.Call() as call)] if not starters:  # It may only create a coroutine.
+            starters.append(call)
     # In `create_task(handle(value))`, the inner call only creates a coroutine.
     coroutines = [
         arg
@@ -261,9 +281,11 @@ def _is_variable(target: ast.expr) -> bool:
 def _is_starter(frame: FrameType, name: str) -> bool:
     """Return whether a dotted name refers to a method of an event loop or to code in _PACKAGES.
 
-    The lookup runs no application code.
+    A function without a starter's name counts if it only creates a coroutine or a generator. The
+    lookup runs no application code.
     """
-    if name.rpartition(".")[0].endswith(_LOOP_GETTERS):
+    prefix, _, last = name.rpartition(".")
+    if last in _STARTERS and prefix.endswith(_LOOP_GETTERS):
         return True
     first, *attributes = name.split(".")
     variables, code = frame.f_locals, frame.f_code
@@ -280,6 +302,8 @@ def _is_starter(frame: FrameType, name: str) -> bool:
     owner = None
     for attribute in attributes:
         owner, value = value, inspect.getattr_static(value, attribute, None)
+    if last not in _STARTERS | _MAPS:
+        return type(value) is FunctionType and bool(value.__code__.co_flags & _LAZY)
     if issubclass(type(owner), getattr(sys.modules.get("asyncio"), "AbstractEventLoop", ())):
         return True
     # Unwrap a function that OpenTelemetry has instrumented with a wrapper from the `wrapt` package.
@@ -287,4 +311,5 @@ def _is_starter(frame: FrameType, name: str) -> bool:
     while type(value).__name__ in ("FunctionWrapper", "BoundFunctionWrapper"):
         value = getattr(value, "__wrapped__", None)
     is_code = issubclass(type(value), FunctionType | type)
-    return is_code and str(value.__module__).partition(".")[0] in _PACKAGES
+    packages = {"concurrent"} if last == "map" else _PACKAGES  # Pool.map() waits for the results.
+    return is_code and str(value.__module__).partition(".")[0] in packages

@@ -456,7 +456,8 @@ class Tasks(FastTasks):
         task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
-        if stack.frames and not found:
+        # If other items are unfinished, the call may refer to one of them.
+        if stack.frames and not found and self._count == 1:
             refuse_early_task_done(stack.frames[0])
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames)
         caught_ctrl_c = not found and thread.interrupts not in (None, interrupts())

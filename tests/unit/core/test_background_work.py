@@ -46,6 +46,9 @@ REFUSED = [
     "with item: asyncio.get_running_loop().run_in_executor(None, work, item.value)",
     "with item: loop = asyncio.get_event_loop(); loop.create_task(async_work(item.value))",
     "with item: asyncio.gather(async_work(item.value), async_work(item.value))",
+    "with item: return async_work(item.value)",
+    "with item: executor.map(work, [item.value])",
+    "with item: pool.imap_unordered(work, [item.value])",
     "with item: group.create_task(async_work(item.value))",
     "with item: threading.Thread(target=work, args=[item.value]).start()",
     "with item: executor.submit(work, item.headers.get('a')); self.count += 1",
@@ -72,6 +75,10 @@ ACCEPTED = [
     "with item: executor.submit(work, 'unrelated')",
     "with item: executor.submit(work, item.value).result()",
     "with item: await asyncio.gather(async_work(item.value))",
+    "with item: pool.map(work, [item.value])",
+    "with item: list(executor.map(work, [item.value]))",
+    "with item: return work(item.value)",
+    "with item: return pool.apply(work, [item.value])",
     "with item: wait([executor.submit(work, item.value)])",
     "with item: await asyncio.create_task(async_work(item.value))",
     "with item: await asyncio.get_running_loop().run_in_executor(None, work, item.value)",
@@ -204,3 +211,15 @@ def test_task_done_is_refused_if_the_work_was_only_started(open_queue: OpenQueue
             early()
     assert len(q) == 1
     q.task_done()
+
+
+def test_task_done_may_finish_an_earlier_item_after_work_was_started(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put_many([b"first", b"second"])
+    with ThreadPoolExecutor() as executor:
+        previous = q.get()
+        value = q.get()
+        executor.submit(len, value)
+        q.task_done(previous)
+    q.task_done(value)
+    assert len(q) == 0
