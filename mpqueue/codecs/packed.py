@@ -298,12 +298,16 @@ def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator
                 "the consumer would receive two dict keys as one; use keys of one type"
             )
         # Match each entry by its key, or else by its position. The key can differ after decoding,
-        # because JSON converts numeric keys to strings.
+        # because it is converted to the declared type.
         keys = {key: key for key in received}
         for (key, field), other in zip(sent.items(), received, strict=False):
             kept = keys.get(key, other)
-            numeric_key = type(key) in (int, float) or type(kept) in (int, float)
-            if not numeric_key:
+            if type(key) in (int, float) and type(kept) is str:
+                raise ValueError(
+                    f"the consumer would receive a dict's {type(key).__name__} key as a string; "
+                    "declare the key's type, as in dict[int, str], or use format='msgpack'"
+                )
+            if type(key) not in (int, float) and type(kept) not in (int, float):
                 yield key, kept
             yield field, received[kept]
     elif isinstance(sent, dict):

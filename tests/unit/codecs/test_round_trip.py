@@ -303,3 +303,10 @@ def test_msgspec_accepts_a_set_that_decoding_reorders() -> None:
         [Left(n) for n in range(20)] + [Right(0)],
     ):
         assert codec.decode(codec.encode(value)) == set(value)
+
+
+def test_msgspec_rejects_an_integer_key_that_would_become_a_string() -> None:
+    with pytest.raises(ValueError, match="key as a string"):
+        Msgspec(dict).encode({17: 2})
+    for codec in (Msgspec(dict[int, int]), Msgspec(dict, "msgpack")):
+        assert codec.decode(codec.encode({17: 2})) == {17: 2}
