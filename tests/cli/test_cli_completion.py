@@ -167,6 +167,6 @@ def test_manual_is_complete_and_renders_without_warnings(tmp_path: Path) -> None
 
 def test_documented_exit_codes_match_the_program() -> None:
     rows = re.findall(
-        r"^\| ([\d, ]+) \| (.+) \|$", (DOCS / "reference/cli.md").read_text(), re.MULTILINE
+        r"^\| ([\d, ]+) \| ([^|\n]+) \|$", (DOCS / "reference/cli.md").read_text(), re.MULTILINE
     )
     assert tuple(rows) == exit_codes.DESCRIPTIONS
