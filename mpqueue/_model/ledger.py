@@ -219,7 +219,7 @@ class Watch(NamedTuple):
     sink: str  # The hash of the address at which the range was first watched.
     uuid: str
     name: str
-    receipt: int = 0
+    receipt: int = 0  # See `Base.receipt`.
 
     def unlisted(self, ledger: Ledger, sink: Position, after: Position, until: Position) -> int:
         """Return an upper bound on the watched records in (after, until] that the ledger lacks.
@@ -401,7 +401,8 @@ def watches_for(ledger: Ledger, bases: Bases, after: Position, sink: str) -> lis
         start = max(after, previous.position)
         records = count_possible(ledger.between(start, base.position))
         if records and base in checked(bases):
-            watches.append(Watch(start, base.position, records, sink, base.uuid, base.name))
+            place = sink, base.uuid, base.name
+            watches.append(Watch(start, base.position, records, *place, base.receipt))
     return watches
 
 

@@ -147,6 +147,7 @@ class Forwarder:
     # Whether check() found that the queue was just restored from a backup. The next run then needs
     # `trust_backup` or `acked="resend"`.
     _restored = False
+    _has_sent = False  # Whether check() found that this queue or its original has sent any item.
     _unverified: tuple[str, ...] = ()  # What check() could not verify.
     # The exception types that indicate a requested stop, such as SIGTERM. If one of them is raised,
     # run() checks the sink once more and re-raises it. The caller then shows the count of lost
@@ -351,6 +352,7 @@ class Forwarder:
                 reconciler = self._reconciler(file)
                 found, self.missing = reconciler.check(renew=False)
                 self._unverified = tuple(reconciler.prober.unverified)
+                self._has_sent = bool(file.state.sent)
                 self.lost = self._reported_lost + file.state.unreported
             self._restored, self._lag = found.restored, self._await_replicas(nullcontext)
             inherited = found.bases and found.bases[-1].uuid

@@ -5,7 +5,7 @@ packed into one integer. A receipt is a value in which the sink describes its ow
 forwarder saves it, and the sink uses it later to detect that it has lost data.
 
 A base is a range of early records that count as sent, although the sink does not store them under
-this queue's UUID and name. There are three kinds, and every connection checks the first two:
+this queue's UUID and name. There are three kinds, and every check covers the first two:
 
 - This queue was restored from a backup, and the original queue sent the records under its UUID.
 - The records were sent under a former name, and the name was changed with `--acked skip`.
@@ -349,6 +349,9 @@ class Prober:
 
     def _resending(self, state: State, bases: Bases, sent: Bases, stored: Position) -> Probe:
         """Watch the records after `stored` that were sent under other names, and will be resent."""
+        # This probe gives each watch a new receipt. With the old one, an earlier sign of a loss
+        # would end the watch, although the sink may still have the records.
+        sent = tuple(base._replace(receipt=0) for base in sent)
         watches = watches_for(self._ledger, sent, stored, state.sink)
         watched = [(each, each.until) for each in watches if each.name != state.name]
         return Probe(state, bases, unused=not stored, watched=watched)

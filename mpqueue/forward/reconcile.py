@@ -221,13 +221,14 @@ class Reconciler:
 
         Then save the sink's receipt, a value that the sink uses to detect a later loss.
 
+        The check covers every name and UUID under which the sink has this queue's records. Some
+        evidence of a loss is temporary, so a sink must see each of them equally often.
+
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
         """
         file = self._file
-        earlier = [(each.uuid, each.name or file.state.name) for each in checked(file.bases)]
-        earlier += [(each.uuid, each.name) for each in file.watches]
-        self.verify_bases(always=any(self._sink._stores_separately(*each) for each in earlier))
+        # Use the open connection first, because it can reveal changes that a new one cannot.
         position = position_of(self._sink.last_offset()) or end_of(file.bases)
         self._omissions.note_lost_lines(position)
         if position != self.ledger.sink:
@@ -236,6 +237,8 @@ class Reconciler:
         receipt = self._sink.receipt
         if receipt and (self._copy_notes() or receipt != file.state.receipt):
             file.save(file.state._replace(receipt=receipt))
+        if checked(file.bases) or file.watches:
+            self._verify_all_names()
 
     def _copy_notes(self) -> bool:
         """Copy the sink's notes, its data for detecting a loss, into the state to be saved next.
@@ -269,32 +272,33 @@ class Reconciler:
                 state = state._replace(receipt=invalidated(state.receipt))
             file.save(state)
 
-    def verify_bases(self, *, always: bool = False) -> None:
-        """Check that the sink still has the records of a former name or of the original queue.
+    def verify_bases(self) -> None:
+        """Before a write, check that the sink still has the records of a former name or UUID.
 
         The check is needed only until the sink has a record under this queue's own UUID and name.
         Until that record exists, the sink reports no offset for this queue whether or not it has
-        lost data, so neither the offset nor a write would reveal a loss. Pass `always` if the
-        sink can lose the earlier records separately, as another shard of a Redis cluster can.
+        lost data, so a write would not reveal a loss.
 
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
         """
-        file = self._file
-        if always or (
-            file.bases and file.bases[-1].uuid and self.ledger.sink <= end_of(file.bases)
-        ):
-            found = self._decide(self.prober.probe()).found
-            lost, _ = found.review_watches(self.ledger)
-            if lost or found.gaps or found.position != self.ledger.sink:
-                # Save the count, because the next connection may never succeed.
-                missing = found.count_missing(self.ledger, self._possibly_sent)
-                file.save(file.state._replace(missing=missing))
-                raise SinkUnavailable(_MOVED)
-            counted = found.removed and self._copy_notes()
-            if counted or found.bases != file.bases:  # A receipt has changed.
-                file.rebase(found.bases)
-                file.save(file.state)
+        if checked(bases := self._file.bases) and self.ledger.sink <= end_of(bases):
+            self._verify_all_names()
+
+    def _verify_all_names(self) -> None:
+        """Reopen the sink under each name and UUID, and save the new receipts and notes."""
+        file, found = self._file, self._decide(self.prober.probe()).found
+        lost, watches = found.review_watches(self.ledger)
+        if lost or found.gaps or found.position != self.ledger.sink:
+            # Save the count, because the next connection may never succeed.
+            missing = found.count_missing(self.ledger, self._possibly_sent)
+            file.save(file.state._replace(missing=missing))
+            raise SinkUnavailable(_MOVED)
+        receipts = found.bases, watches, self._sink.receipt or file.state.receipt
+        if self._copy_notes() or receipts != (file.bases, file.watches, file.state.receipt):
+            file.rebase(found.bases)
+            file.set_watches(watches)
+            file.save(file.state._replace(receipt=receipts[-1]))
 
     @contextmanager
     def saving_evidence(self) -> Iterator[None]:

@@ -243,13 +243,6 @@ class BaseSink(Sink):
         """Whether `run(once=True)` should give up, because many writes failed and none worked."""
         return False
 
-    def _stores_separately(self, uuid: str, name: str) -> bool:
-        """Return whether the records of another UUID or name can be lost without the current ones.
-
-        If so, the forwarder opens the sink under that UUID and name at every check.
-        """
-        return False
-
     def _load_omissions(self) -> str | None:
         """Return the sink's list of lost and dead-lettered items (`Omissions`), as JSON.
 

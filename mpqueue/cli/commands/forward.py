@@ -146,6 +146,8 @@ def _check(forwarder: Forwarder, sink: Sink, queue: mpqueue.Queue, allow_weak: b
     """Report the state of the sink without sending anything, and return the exit code."""
     last = forwarder.check()
     offset = f"last item sent is {last[0]}:{last[1]}" if last else "nothing sent yet"
+    if forwarder._has_sent and not last:
+        offset = "the sink has no items under this queue's current name and UUID"
     if forwarder.missing:
         offset = (
             f"the sink lacks up to {count(forwarder.missing, 'acked item')}, which the "
@@ -172,7 +174,7 @@ def _check(forwarder: Forwarder, sink: Sink, queue: mpqueue.Queue, allow_weak: b
             "whether the sink keeps confirmed items, because --allow-weak skips checks"
         )
     status = "connected" if unverified or incomplete else "OK"
-    output.report(f"{sink.name}: {status}; {offset}, {count(len(queue), 'item')} queued")
+    output.report(f"{sink.name}: {status}; {offset}; {count(len(queue), 'item')} queued")
     for subject in unverified:
         output.report(f"{sink.name}: unknown: {subject}")
     return exit_codes.CORRUPT if incomplete else exit_codes.OK

@@ -177,9 +177,6 @@ class NatsSubject(BaseSink):
         thread.join()
         self._loop.close()
 
-    def _stores_separately(self, uuid: str, name: str) -> bool:
-        return not retention.stores_subject(self._settings, f"mpq.{name}.{uuid}")
-
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         # Skip large bodies, because they can cause a disconnect and this search is not retried.
         self._client.skips_bodies = True

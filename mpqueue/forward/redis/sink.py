@@ -250,9 +250,6 @@ class RedisStream(BaseSink):
         behind = expected - current
         return f"{count(behind, 'replica')} did not confirm them" if behind > 0 else ""
 
-    def _stores_separately(self, uuid: str, name: str) -> bool:
-        return self._primary.topology == "cluster"
-
     def _load_omissions(self) -> str:
         return omissions.load(self._client, self._key)
 
@@ -329,8 +326,10 @@ class RedisStream(BaseSink):
         # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
         elif self._acked() != "skip":
             raise SinkRefused(
-                f"{self._key} has been replaced by a copy or another stream, to which at least "
-                f"{count(absent, 'acked item', 'were')} never added. {_RECOVERY}"
+                f"at least {count(absent, 'acked item', 'were')} never added to {self._key}. "
+                "Either the stream was replaced by a copy or another stream, or a failover has "
+                "brought back a server that has those items only under a former name or UUID of "
+                f"this queue. {_RECOVERY}"
             )
 
     def _check_removals(

@@ -109,7 +109,9 @@ def test_a_stream_without_a_receipt_is_compared_with_the_whole_ledger(
         client.delete(key)
         for name in ids[7:]:
             client.xadd(key, {"d": "x"}, name)
-        assert "7 acked items were never added" in forward_once(server.url, code=7)
+        text = forward_once(server.url, code=7)
+        assert "7 acked items were never added" in text
+        assert "only under a former name" in text
         forward_once(server.url, "--acked=skip")
     else:
         client.xtrim(key, 3, approximate=False)

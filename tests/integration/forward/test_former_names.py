@@ -1,0 +1,109 @@
+"""The items of a former name or UUID are checked as closely as those of the current one."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+import mpqueue
+from brokers import Redis
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, broker, forward_once
+from mpqueue.cli import main
+from mpqueue.forward import Forwarder, SinkRefused, open_sink
+from mpqueue.forward.reconcile import Reconciler
+from test_refusals import Schema, postgres, schema
+
+pytestmark = pytest.mark.extended
+
+__all__ = ["broker", "forward_once", "postgres", "schema"]  # fixtures
+
+Step = Callable[[], object]
+
+
+def run_through_checks(forwarder: Forwarder, queue: mpqueue.Queue, *steps: Step) -> None:
+    """Call each step in turn with at least one periodic check after it, and then end the run."""
+
+    def heartbeat() -> None:
+        nonlocal due
+        if due and (step := next(remaining, None)):
+            due = False
+            step()
+
+    def verify(self: Forwarder, reconciler: Reconciler) -> None:
+        nonlocal due
+        check(self, reconciler)
+        due = True
+
+    remaining, check, due = itertools.chain(steps, [queue.seal]), Forwarder._verify, False
+    with (
+        mock.patch("mpqueue.forward.forwarder._IDLE_CHECK_S", 0),
+        mock.patch.object(Forwarder, "_verify", verify),
+    ):
+        forwarder.run(heartbeat=heartbeat)
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+@pytest.mark.parametrize("restored", [False, True])
+def test_a_later_read_does_not_hide_a_trim_of_unread_entries(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, restored: bool
+) -> None:
+    q, copy = open_queue(), tmp_path / "copy"
+    q.put_many([b"x"] * 10)
+    forward_once(broker.url)
+    mpqueue.backup(q.path, copy)
+    with broker.client() as client, mpqueue.Queue(copy if restored else q.path) as queue:
+        (key,) = client.keys(f"mpq:*:{q.uuid}")
+        client.xgroup_create(key, "group", "0")
+        queue.put(b"next")
+        options = ["--trust-backup"] if restored else ["--name=b", "--acked=skip"]
+        forward_once(broker.url, *options, path=queue.path)
+        with pytest.raises(SinkRefused, match="8 items were removed"):
+            run_through_checks(
+                Forwarder(queue, open_sink(broker.url)),
+                queue,
+                lambda: client.xtrim(key, 2, approximate=False),
+                lambda: client.xreadgroup("group", "reader", {key: ">"}, noack=True),
+            )
+
+
+@pytest.mark.parametrize("choice", ["skip", "resend"])
+def test_a_running_forwarder_notices_that_a_former_name_was_drained(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path, choice: str
+) -> None:
+    """TRUNCATE is harmless if the previous check found no rows."""
+    (q, url, client), copy = schema, tmp_path / "copy"
+    q.put(b"x")
+    forward_once(url)
+    mpqueue.backup(q.path, copy)  # The backup omits the acked item, so it cannot be resent.
+    with mpqueue.Queue(copy) as queue:
+        queue.put(b"next")
+        options = "--trust-backup", "--name=b", f"--acked={choice}"
+        forward_once(url, *options, path=copy, code=5 if choice == "resend" else 0)
+        forwarder = Forwarder(queue, open_sink(url))
+        run_through_checks(
+            forwarder,
+            queue,
+            lambda: client.execute("DELETE FROM mpq_message"),
+            lambda: client.execute("TRUNCATE mpq_message"),
+        )
+        assert forwarder.lost == 0
+
+
+def test_a_truncate_is_reported_directly_after_a_restored_queue_has_resent(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    (q, url, client), copy = schema, tmp_path / "copy"
+    q.put_many([b"x"] * 3)
+    forward_once(url)
+    mpqueue.backup(q.path, copy)
+    with mock.patch.object(Forwarder, "_verify"):  # The run ends before its first check.
+        forward_once(url, "--acked=resend", path=copy, code=5)
+    assert main(["forward", str(copy), url, "--check"]) == 0
+    assert "no items under this queue's current name and UUID; 0 items" in capfd.readouterr().err
+    client.execute("TRUNCATE mpq_message")
+    assert "at most 3 lost" in forward_once(url, path=copy, code=5)
