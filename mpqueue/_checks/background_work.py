@@ -29,7 +29,7 @@ from mpqueue.exceptions import UnsettledItem
 _COROUTINE_STARTERS = {"create_task", "ensure_future", "run_coroutine_threadsafe", "gather"}
 _STARTERS = _COROUTINE_STARTERS | {
     *("submit", "apply_async", "map_async", "starmap_async", "run_in_executor"),
-    *("start_soon", "Thread", "Process"),
+    *("start_soon", "Thread", "Timer", "Process"),
     *("deferToThread", "deferToThreadPool", "callInThread", "spawn_callback", "add_callback"),
 }
 # These methods count as starters if their result is discarded. See _is_starter() for map().
@@ -47,6 +47,7 @@ _LOOP_GETTERS = "get_running_loop()", "get_event_loop()", "IOLoop.current()"
 _BOOKKEEPING = {
     *("debug", "info", "warning", "error", "format"),
     *("len", "str", "int", "bytes", "loads", "decode", "Path", "partial"),
+    *("monotonic", "perf_counter"),
 }
 # These calls are bookkeeping only if they use the starter's result, as in `tasks.add(task)`.
 _TRACKING = {
@@ -63,18 +64,25 @@ _UNREADABLE = SyntaxError, ValueError, RecursionError, SystemError
 def refuse_background_work(frame: FrameType) -> None:
     """Raise UnsettledItem if `frame` is entering a block that only starts background work."""
     blocks = candidate_blocks(frame.f_code)
-    if not (names := blocks and blocks.get(frame.f_lineno)):
-        return
-    if all(_is_starter(frame, name) for name in names):
+    if starter := _starter_at(frame, blocks):
         raise UnsettledItem(
-            f"the `with` block at {frame.f_code.co_filename}:{frame.f_lineno} calls {names[0]}() "
+            f"the `with` block at {frame.f_code.co_filename}:{frame.f_lineno} calls {starter}() "
             "without waiting for the result, so it would ack unfinished work. Nothing was acked. "
             "Wait for the result inside the block, or pass the item itself to the thread or task "
             "and move `with item:` there. To run jobs in several processes, use mpqueue.WorkerPool"
         )
-    # Looking up the names is slow, so accept this block from now on without checking it.
-    for line in [line for line, each in blocks.copy().items() if each is names]:
-        blocks.pop(line, None)
+
+
+def _starter_at(frame: FrameType, candidates: dict[int, list[str]]) -> str | None:
+    """Return a starter's name if the frame's line is a candidate and calls only real starters."""
+    if not (names := candidates and candidates.get(frame.f_lineno)):
+        return None
+    if all(_is_starter(frame, name) for name in names):
+        return names[0]
+    # Looking up the names is slow, so accept this code from now on without checking it.
+    for line in [line for line, each in candidates.copy().items() if each is names]:
+        candidates.pop(line, None)
+    return None
 
 
 @code_cache
@@ -84,7 +92,7 @@ def candidate_blocks(code: CodeType) -> dict[int, list[str]]:
     Return the starters that each block calls, such as "self.pool.submit", keyed by the block's line
     number. The result is empty if the source code is unavailable.
     """
-    if not (_mentions_starter(code) or _returns_call(code)):
+    if not (_mentions_starter(code) or _returns_in_block(code)):
         return {}
     with suppress(*_UNREADABLE):
         return _find_blocks(_parse(code), code)
@@ -93,23 +101,19 @@ def candidate_blocks(code: CodeType) -> dict[int, list[str]]:
 
 def refuse_early_task_done(frame: FrameType) -> None:
     """Raise UnsettledItem if `frame` calls task_done() after only starting background work."""
-    calls = _candidate_calls(frame.f_code)
-    if not (names := calls and calls.get(frame.f_lineno)):
-        return
-    if all(_is_starter(frame, name) for name in names):
+    if starter := _starter_at(frame, _candidate_calls(frame.f_code)):
         raise UnsettledItem(
             f"the task_done() call at {frame.f_code.co_filename}:{frame.f_lineno} follows "
-            f"{names[0]}() without waiting for the result, so it would ack unfinished work. "
+            f"{starter}() without waiting for the result, so it would ack unfinished work. "
             "Nothing was acked. Call task_done(value) in the thread or task that does the work"
         )
-    calls.pop(frame.f_lineno, None)
 
 
 @code_cache
 def _candidate_calls(code: CodeType) -> dict[int, list[str]]:
     """Like `candidate_blocks`, for the statements between `value = q.get()` and task_done()."""
     with suppress(*_UNREADABLE):
-        nodes = ast.walk(_parse(code)) if _mentions_starter(code) else ()
+        nodes = ast.walk(_parse(code)) if _mentions_starter(code) or code.co_exceptiontable else ()
         bodies = (body for node in nodes if isinstance(body := getattr(node, "body", 0), list))
         return dict(each for body in bodies for each in _early_calls(body))
     return {}
@@ -126,6 +130,12 @@ def _early_calls(body: list[ast.stmt]) -> Iterator[tuple[int, list[str]]]:
                     if isinstance(last, ast.Expr) and ast.unparse(last) in calls:
                         block = ast.With([ast.withitem(value)], body[start + 1 : end])
                         yield last.lineno, _only_starters(block)
+            # A decorator may wrap a coroutine function, whose call does not do the work yet.
+            case ast.Try(
+                [ast.Return(ast.Call(function))],
+                finalbody=[ast.Expr(ast.Call(ast.Attribute(_, "task_done"))) as last],
+            ):
+                yield last.lineno, [ast.unparse(function)]
 
 
 def _mentions_starter(code: CodeType) -> bool:
@@ -133,10 +143,10 @@ def _mentions_starter(code: CodeType) -> bool:
     return not (_STARTERS | _MAPS).isdisjoint(names)
 
 
-def _returns_call(code: CodeType) -> bool:
-    """Return whether a `with` block may return the result of a call, which compiles to SWAP."""
+def _returns_in_block(code: CodeType) -> bool:
+    """Return whether a `with` block may return a value, which compiles to SWAP."""
     names = (each.opname for each in dis.get_instructions(code))
-    return any(call.startswith("CALL") and then == "SWAP" for call, then in pairwise(names))
+    return any(a.startswith(("CALL", "LOAD_FAST")) and b == "SWAP" for a, b in pairwise(names))
 
 
 def _parse(code: CodeType) -> ast.Module:
@@ -166,6 +176,11 @@ def _only_starters(block: ast.With) -> list[str]:
             starters.append(call)
         case [ast.Return(ast.Call() as call)] if not starters:  # It may only create a coroutine.
             starters.append(call)
+        case [ast.Return(ast.Name(result))] if not starters:
+            for statement in block.body:
+                match statement:
+                    case ast.Assign([ast.Name(name)], ast.Call() as call) if name == result:
+                        starters.append(call)
     # In `create_task(handle(value))`, the inner call only creates a coroutine.
     coroutines = [
         arg

@@ -11,14 +11,19 @@ Neither rule applies in the following situations, in which a foreign call is to 
 
 - The call is in a loop that does not call get(). Such a loop finishes a batch, which several
   threads may have filled.
-- The function that called get() is no longer on the stack, or an event loop is running. The thread
-  then runs the calls of unrelated callers, as in an executor.
+- The function that called get() is no longer on the stack. The thread then runs the calls of
+  unrelated callers, as in an executor.
+
+An asyncio task may get its item in many ways, so a narrower rule applies to it. Its call is
+rejected only in the `finally` clause around an `await to_thread(q.get)` that has just failed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
 from types import CodeType
+from typing import Any
+from weakref import WeakKeyDictionary
 
 from mpqueue._checks import call_stack
 from mpqueue._checks.code_cache import code_cache
@@ -38,10 +43,41 @@ _REPEATED = (
 
 
 class SurplusCalls:
-    """Checks the foreign task_done() calls for one queue. The caller holds the lock of `Tasks`."""
+    """Checks the foreign task_done() calls for one queue."""
 
     def __init__(self) -> None:
         self._accepted = False  # Whether the program has shown that its threads share items.
+        # For each task that calls get() in a thread, the number of its unfinished items.
+        self._owed: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+        # The callers of each task's last failed get(), and the number of deliveries at that time.
+        self._failures: WeakKeyDictionary[Any, tuple[call_stack.Sites, int]] = WeakKeyDictionary()
+
+    def note_get(self, task: Any) -> None:
+        """Record that an executor has got an item for an asyncio task."""
+        self._owed[task] = self._owed.get(task, 0) + 1
+
+    def note_failed_get(self, stack: call_stack.Stack, delivered: int) -> None:
+        """Record that get() has raised, after `delivered` deliveries to all callers."""
+        if stack.task:
+            self._failures[stack.task] = stack.sites(), delivered
+
+    def check_task(self, stack: call_stack.Stack, delivered: int, may_raise: bool) -> None:
+        """Count a task_done() call of an asyncio task, or raise ValueError if it is surplus."""
+        if not (self._owed or self._failures):
+            return
+        if (task := stack.task or call_stack.calling_task()) is None:
+            return
+        sites, before = self._failures.get(task, ([], -1))
+        if self._owed.get(task):
+            self._owed[task] -= 1
+        elif may_raise and before == delivered:
+            gets = dict(sites)
+            for frame in filter(call_stack.is_application, stack.frames):
+                code = frame.f_code
+                if _repeats(code, frame.f_lasti, gets.get(code)):
+                    return
+                if code in gets and _is_finally_of(code, frame.f_lasti, gets[code]):
+                    raise ValueError(_AFTER_FAILED_GET.replace("thread", "task"))
 
     def check(
         self,
@@ -87,3 +123,13 @@ def _repeats(code: CodeType, offset: int, get: int | None) -> bool:
     stops = {*gets, *(handler for each in gets for handler in flow.handlers_of(each))}
     calls = flow.copies(call)
     return call not in gets and not calls.isdisjoint(flow.reachable(calls, stops, raising=True))
+
+
+@code_cache
+def _is_finally_of(code: CodeType, offset: int, get: int) -> bool:
+    """Return whether the call at `offset` is in a `finally` clause around the call at `get`."""
+    flow = ControlFlow(code)
+    calls, gets = flow.copies(flow.at(offset)), flow.copies(flow.at(get))
+    # Only the copy of the clause that runs during an exception leads to RERAISE.
+    unwinding = {each for each in calls if flow.reachable([each], gets) & flow.named("RERAISE")}
+    return len(calls) > 1 and bool(unwinding & flow.reachable(flow.handlers_of(flow.at(get)), gets))

@@ -270,6 +270,7 @@ class Tasks(FastTasks):
         self._flow.record_get(stack.frames)
         self._last_caller, thread.got_at = stack.caller, stack.sites(_CALLERS_KEPT)
         if stack.task:
+            self._surplus.note_get(stack.task)
             items = self._task_items.setdefault(stack.task, deque())
             items.append((item, uncommitted.puts_started()))
             self._only_item(stack.task)  # Forget some settled items.
@@ -371,7 +372,9 @@ class Tasks(FastTasks):
         # interruptions, so that the next task_done() does not mistake it for a new one.
         thread.interrupts = interrupts()
         # Remember the callers, so that a task_done() from them can be rejected.
-        thread.failed_get, thread.got_at = True, call_stack.capture(1).sites()
+        stack = call_stack.capture(1)
+        thread.failed_get, thread.got_at = True, stack.sites()
+        self._surplus.note_failed_get(stack, self.delivered)
 
     def _reduce_owed(self, thread: ThreadState) -> None:
         if (owed := self._owed.pop(thread, 0)) > 1:
@@ -481,6 +484,7 @@ class Tasks(FastTasks):
             executors.refuse_rejected(thread.puts_started)
         with self._lock:
             self._merge_fast_path()
+            self._surplus.check_task(stack, self.delivered, value is ... and self._count > 0)
             sole = self._sole
             simple = sole and sole[1] is thread and found is None
             # Refuse to finish the item if a put that began after its get() is unfinished, as in an

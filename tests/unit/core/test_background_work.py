@@ -7,6 +7,7 @@ import sys
 import textwrap
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
@@ -47,6 +48,8 @@ REFUSED = [
     "with item: loop = asyncio.get_event_loop(); loop.create_task(async_work(item.value))",
     "with item: asyncio.gather(async_work(item.value), async_work(item.value))",
     "with item: return async_work(item.value)",
+    "with item:\n result = async_work(item.value)\n print(result)\n return result",
+    "with item: threading.Timer(0, work, [item.value]).start()",
     "with item: executor.map(work, [item.value])",
     "with item: pool.imap_unordered(work, [item.value])",
     "with item: group.create_task(async_work(item.value))",
@@ -75,6 +78,8 @@ ACCEPTED = [
     "with item: executor.submit(work, 'unrelated')",
     "with item: executor.submit(work, item.value).result()",
     "with item: await asyncio.gather(async_work(item.value))",
+    "with item:\n result = work(item.value)\n return result",
+    "with item:\n result = async_work(item.value)\n await result\n return None",
     "with item: pool.map(work, [item.value])",
     "with item: list(executor.map(work, [item.value]))",
     "with item: return work(item.value)",
@@ -222,4 +227,24 @@ def test_task_done_may_finish_an_earlier_item_after_work_was_started(open_queue:
         executor.submit(len, value)
         q.task_done(previous)
     q.task_done(value)
+    assert len(q) == 0
+
+
+def test_a_decorator_may_call_task_done_only_for_a_plain_function(open_queue: OpenQueue) -> None:
+    async def handle(value: bytes) -> None:
+        pass
+
+    def finishing(function: Any, value: bytes) -> Any:
+        try:
+            return function(value)
+        finally:
+            q.task_done(value)
+
+    q = open_queue()
+    q.put(b"job")
+    value = q.get()
+    with pytest.warns(RuntimeWarning, match="never awaited"), pytest.raises(mpqueue.UnsettledItem):
+        finishing(handle, value)
+    assert len(q) == 1
+    finishing(len, value)
     assert len(q) == 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from queue import Empty
@@ -108,4 +109,42 @@ def test_an_executor_may_run_any_call_in_any_thread(q: Any, other: Any) -> None:
     fetch(q)
     other.submit(lambda: q.task_done()).result()
     other.submit(q.task_done).result()
+    assert len(q) == 0
+
+
+def test_an_idle_task_does_not_finish_the_item_of_a_busy_task(q: Any) -> None:
+    async def poll() -> None:
+        while True:
+            try:
+                await asyncio.to_thread(q.get_nowait)
+            except Empty:
+                break
+            finally:
+                q.task_done()
+
+    q.put_many([b"running", b"finished"])
+    q.get()
+    with pytest.raises(ValueError, match="in this task raised"):
+        asyncio.run(poll())
+    assert len(q) == 2
+    q.task_done()
+    assert len(q) == 0
+
+
+@pytest.mark.parametrize("earlier", [False, True])
+def test_a_task_may_finish_its_item_after_a_failed_get(q: Any, earlier: bool) -> None:
+    async def work() -> None:
+        if earlier:
+            q.put(b"job")
+            await asyncio.to_thread(q.get)
+        try:
+            await asyncio.to_thread(q.get_nowait)
+        except Empty:
+            if not earlier:
+                q.put(b"job")
+                await asyncio.create_task(asyncio.to_thread(q.get))
+        finally:
+            q.task_done()
+
+    asyncio.run(work())
     assert len(q) == 0
