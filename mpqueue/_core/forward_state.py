@@ -176,7 +176,9 @@ class StateFile:
             self.synced = found if same and found.sent < state.sent else None
         self._saved: State | None = None
         self._pending: list[bytes] = []
-        self.bases_lost = state.bases not in (0, self._checksum_bases())
+        # The checksum that earlier versions wrote also covers the receipts.
+        accepted = 0, self._checksum_bases(), _checksum(self.departures, self.bases)
+        self.bases_lost = state.bases not in accepted
         outdated = self._size != state.size or state.running in (UNSAVED, PURGED)
         if self.bases_lost or (outdated and not state.bases):
             # The journal is incomplete, so its list of the ranges that were sent under earlier
@@ -219,9 +221,10 @@ class StateFile:
         return length
 
     def _checksum_bases(self) -> int:
-        if not self.departures and not any(base.uuid for base in self.bases):
-            return 0
-        return xxh64(_departures_entry(self.departures) + _bases_entry(self.bases)) >> 32 | 1
+        # Omit the receipts, because any periodic check can change them. If a full disk or a power
+        # cut drops such a change, the ranges are still correct and the previous receipts apply.
+        departures = {key: _without_receipts(bases) for key, bases in self.departures.items()}
+        return _checksum(departures, _without_receipts(self.bases))
 
     def _header(self, size: int) -> State:
         """Return the state to write at the start of the file, for a journal of `size` bytes."""
@@ -477,6 +480,16 @@ class StateFile:
         self._file.close()
         if self._progress is not None:
             self._progress.close()
+
+
+def _without_receipts(bases: Bases) -> Bases:
+    return tuple(base._replace(receipt=0) for base in bases)
+
+
+def _checksum(departures: Departures, bases: Bases) -> int:
+    if not departures and not any(base.uuid for base in bases):
+        return 0
+    return xxh64(_departures_entry(departures) + _bases_entry(bases)) >> 32 | 1
 
 
 def _entry(change: Change) -> bytes:

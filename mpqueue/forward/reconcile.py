@@ -322,8 +322,11 @@ class Reconciler:
                 file.set_questions(questions)
                 if error._annotate:
                     file.annotate(error._annotate(file.notes))
+                distrusted = bases != file.bases
                 file.rebase(bases)
                 file.save(state)
+                if distrusted:  # On a full disk, the next run must not use the trusted receipts.
+                    file.sync_or_discard_journal()
                 file.sync()
             raise
 

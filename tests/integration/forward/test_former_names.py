@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from unittest import mock
 
@@ -13,6 +14,8 @@ import mpqueue
 from brokers import Redis
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, broker, forward_once
+from mpqueue._core.forward_state import StateFile
+from mpqueue._model.ledger import Base
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, open_sink
 from mpqueue.forward.reconcile import Reconciler
@@ -107,3 +110,29 @@ def test_a_truncate_is_reported_directly_after_a_restored_queue_has_resent(
     assert "no items under this queue's current name and UUID; 0 items" in capfd.readouterr().err
     client.execute("TRUNCATE mpq_message")
     assert "at most 3 lost" in forward_once(url, path=copy, code=5)
+
+
+def test_a_receipt_that_a_full_disk_has_dropped_does_not_discard_the_former_names(
+    open_queue: OpenQueue,
+) -> None:
+    q, base = open_queue(), Base(5, "uuid", receipt=1, name="former")
+
+    def save_on_a_full_disk(changed: Base) -> tuple[bool, tuple[Base, ...]]:
+        def write_only_the_header(data: bytes, offset: int) -> bool:
+            return not offset and write(data, offset)
+
+        with closing(StateFile(q)) as file:
+            write = file._write
+            file._write, file._rewrite = write_only_the_header, lambda: None
+            file.rebase((changed,))
+            file.save(file.state)
+        with closing(StateFile(q)) as file:
+            return file.bases_lost, file.bases
+
+    # Write the checksum of earlier versions, which covers the receipts.
+    with closing(StateFile(q)) as file:
+        file.rebase((base,))
+        with mock.patch("mpqueue._core.forward_state._without_receipts", tuple):
+            file.save(file.state)
+    assert save_on_a_full_disk(base._replace(receipt=2)) == (False, (base,))
+    assert save_on_a_full_disk(base._replace(position=4)) == (True, ())
