@@ -40,7 +40,8 @@ _GONE_REMEDY = (
 
 SINK_IS_UNSURE = "the sink may have lost items that were not read (name {}, UUID {})"
 UNREADABLE = "no items can be read under the former name {}"
-UNWATCHED = "whether the sink still has the items under the name {} that could not be resent"
+UNWATCHED = "the items that could not be resent cannot be checked (name {}, UUID {})"
+WATCHED = "this error concerns the items that were sent earlier under the name {} and the UUID {}"
 FORMER_NAME = (
     "this error concerns the former name {}; if all items sent under that name were read, pass "
     "--acked skip"

@@ -68,7 +68,14 @@ from mpqueue._util import descriptors
 from mpqueue.forward import history
 from mpqueue.forward.omissions import OmissionList
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import FORMER_PRIMARY, BaseSink, SinkError, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import (
+    FORMER_PRIMARY,
+    BaseSink,
+    SinkChanged,
+    SinkError,
+    SinkRefused,
+    SinkUnavailable,
+)
 
 _NO_END: Position = 1 << 128
 
@@ -204,9 +211,19 @@ class Prober:
     def _check_watch(self, found: Probe, watch: Watch) -> tuple[Watch, Position | None]:
         """Return the watch with its current receipt, and the position up to which it is intact.
 
-        The position is None if the sink offset under the current UUID and name applies. The check
-        never requires --acked. If the sink suspects a loss, all of the records count as gone.
+        The position is None if the sink offset under the current UUID and name applies. If the
+        sink suspects a loss, all of the records count as gone, and --acked is not required.
+
+        Raises:
+            SinkUnavailable: The records cannot be checked now. With --acked skip, they count as
+                gone instead.
         """
+
+        def answer() -> str | None:
+            # Whether to use a former primary is the operator's choice for all names and UUIDs.
+            asks = self._sink._problem == FORMER_PRIMARY
+            return self._answer_sink(watch.uuid, watch.name, 0) if asks else None
+
         state = found.state
         skipped = any(not base.uuid and base.position >= watch.until for base in found.bases)
         if skipped and watch.sink != state.sink:
@@ -222,15 +239,26 @@ class Prober:
         sent = partial(unknown.between_seqs, 0, watch.until)
         fields = {"sent": sent, "notes": self._file.notes, "inherited": True, "in_doubt": False}
         try:
-            last = self._open(
-                watch.uuid, inherited, (0, 0), watch.name, acked=_unanswered, **fields
-            )
-        except SinkUnavailable:
-            self.unverified[messages.UNWATCHED.format(watch.name)] = None
-            return watch, watch.until
+            last = self._open(watch.uuid, inherited, (0, 0), watch.name, acked=answer, **fields)
+        except SinkUnavailable as error:
+            if not _is_deleted(error):
+                error.args = (f"{error} ({messages.WATCHED.format(watch.name, watch.uuid)})",)
+                self._require_skip(error, state, messages.UNWATCHED.format(watch.name, watch.uuid))
+            return watch, 0
         except SinkRefused:
             return watch, 0
         return watch._replace(receipt=self._sink.receipt or 0), position_of(last)
+
+    def _require_skip(self, error: SinkError, state: State, problem: str) -> None:
+        """Raise an error about a former name or UUID, unless --acked skip dismisses `problem`."""
+        if error._problem:
+            raise error
+        # Try the current name too. If that also fails, the whole sink is down, and that error
+        # propagates so that the former name is not abandoned by mistake.
+        self._open(self._queue.uuid, _unconfirmed(state))
+        error._problem = problem
+        if self._choice(problem) != "skip":
+            raise error
 
     def _check_bases(self, state: State, saved: Bases) -> tuple[Bases, Bases, list[Range]]:
         """Check the ranges of records that were sent under the queue's former names or UUIDs.
@@ -263,14 +291,7 @@ class Prober:
                 blocked = error._problem and renaming
                 advice = messages.BEFORE_RENAMING if blocked else messages.FORMER_NAME
                 error.args = (f"{error} ({advice.format(base.name, self._file.state.name)})",)
-                if error._problem:
-                    raise
-                # Try the current name too. If that also fails, the whole sink is down, and the
-                # error propagates so that the former name is not abandoned by mistake.
-                self._open(self._queue.uuid, _unconfirmed(state))
-                error._problem = messages.UNREADABLE.format(base.name)
-                if self._choice(error._problem) != "skip":
-                    raise
+                self._require_skip(error, state, messages.UNREADABLE.format(base.name))
                 abandoned.append(base)
                 return 0
             receipt = base.receipt if self._sink.receipt is None else self._sink.receipt
@@ -566,8 +587,9 @@ def _unconfirmed(state: State) -> State:
     return state._replace(epoch=0, seq=0, receipt=0, offered_epoch=0, offered_seq=0)
 
 
-def _unanswered() -> None:
-    return None
+def _is_deleted(error: SinkError) -> bool:
+    """Return whether the sink has answered that the stream or table does not exist."""
+    return error._kept == (0, 0) and not isinstance(error, SinkChanged)
 
 
 def _without_skips(bases: Bases) -> Bases:

@@ -6,18 +6,20 @@ import itertools
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
 
 import mpqueue
-from brokers import Redis
+from brokers import Nats, Redis
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, broker, forward_once
 from mpqueue._core.forward_state import StateFile
 from mpqueue._model.ledger import Base
 from mpqueue.cli import main
-from mpqueue.forward import Forwarder, SinkRefused, open_sink
+from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
+from mpqueue.forward.postgres import sink as postgres_sink
 from mpqueue.forward.reconcile import Reconciler
 from test_refusals import Schema, postgres, schema
 
@@ -26,6 +28,7 @@ pytestmark = pytest.mark.extended
 __all__ = ["broker", "forward_once", "postgres", "schema"]  # fixtures
 
 Step = Callable[[], object]
+Restore = Callable[..., Path]
 
 
 def run_through_checks(forwarder: Forwarder, queue: mpqueue.Queue, *steps: Step) -> None:
@@ -136,3 +139,52 @@ def test_a_receipt_that_a_full_disk_has_dropped_does_not_discard_the_former_name
             file.save(file.state)
     assert save_on_a_full_disk(base._replace(receipt=2)) == (False, (base,))
     assert save_on_a_full_disk(base._replace(position=4)) == (True, ())
+
+
+@pytest.fixture
+def restore(open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path) -> Restore:
+    """Provide a function that returns a restored queue with three watched items in the sink."""
+
+    def run(url: str, *options: str) -> Path:
+        q, copy = open_queue(), tmp_path / "copy"
+        q.put_many([b"x"] * 3)
+        forward_once(url, "--create", *options)
+        mpqueue.backup(q.path, copy)
+        forward_once(url, "--acked=resend", *options, path=copy, code=5)
+        return copy
+
+    return run
+
+
+def test_a_fail_back_reports_the_loss_of_watched_items(
+    schema: Schema, forward_once: ForwardOnce, restore: Restore
+) -> None:
+    _, url, client = schema
+    with mock.patch.object(postgres_sink, "read_timeline", return_value=2):
+        copy = restore(url)
+    # The former primary has only the first item.
+    client.execute("DELETE FROM mpq_message WHERE seq > (SELECT min(seq) FROM mpq_message)")
+    client.execute("UPDATE mpq_source SET next_seq = next_seq - 2 WHERE next_seq > 2")
+    assert "earlier timeline" in forward_once(url, path=copy, code=74)
+    assert "at most 2 lost" in forward_once(url, "--acked=resend", path=copy, code=5)
+    forward_once(url, path=copy)
+
+
+@pytest.mark.parametrize("broker", ["nats"], indirect=True)
+@pytest.mark.parametrize("deleted", [False, True])
+def test_watched_items_that_cannot_be_read_do_not_count_as_intact(
+    broker: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, restore: Restore, deleted: bool
+) -> None:
+    def open_only_the_new_uuid(self: Any, source: Any) -> None:
+        if source.uuid == uuid:
+            error = SinkUnavailable("no answer")
+            raise error._with_offset(None) if deleted else error
+        real(self, source)
+
+    uuid, copy, sink_type = open_queue().uuid, restore(broker.url), type(open_sink(broker.url))
+    real, options = sink_type.open, [] if deleted else ["--acked=skip"]
+    with mock.patch.object(sink_type, "open", open_only_the_new_uuid):
+        if not deleted:
+            assert "no answer" in forward_once(broker.url, path=copy, code=74)
+        assert "at most 3 lost" in forward_once(broker.url, *options, path=copy, code=5)
+        forward_once(broker.url, path=copy)
