@@ -238,6 +238,7 @@ class Prober:
         unknown.spans = [Span(1, watch.until, seq, Kind.SUMMARY)]
         sent = partial(unknown.between_seqs, 0, watch.until)
         fields = {"sent": sent, "notes": self._file.notes, "inherited": True, "in_doubt": False}
+        fields["write_off"] = lambda _: False  # Make the sink refuse, even with --allow-weak.
         try:
             last = self._open(watch.uuid, inherited, (0, 0), watch.name, acked=answer, **fields)
         except SinkUnavailable as error:

@@ -188,3 +188,16 @@ def test_watched_items_that_cannot_be_read_do_not_count_as_intact(
             assert "no answer" in forward_once(broker.url, path=copy, code=74)
         assert "at most 3 lost" in forward_once(broker.url, *options, path=copy, code=5)
         forward_once(broker.url, path=copy)
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_allow_weak_does_not_hide_a_trim_of_watched_entries(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, restore: Restore
+) -> None:
+    copy = restore(broker.url, "--allow-weak")
+    with broker.client() as client:
+        (key,) = client.keys(f"mpq:*:{open_queue().uuid}")
+        client.xgroup_create(key, "group", "0")
+        client.xtrim(key, 1, approximate=False)
+    assert "at most 3 lost" in forward_once(broker.url, "--allow-weak", path=copy, code=5)
+    forward_once(broker.url, "--allow-weak", path=copy)
