@@ -162,7 +162,7 @@ class Reconciler:
         If the last run used the same address and name, also save that number in the state file. The
         next run then knows of the loss even if it uses another sink, or if writes by other clients
         have hidden the loss. With `renew`, a check of that same sink also saves the sink's new
-        receipt, provided that nothing is missing.
+        receipts for every name and UUID, provided that nothing is missing.
         """
         saved = self._file.state
         current = saved.target == self.prober.target
@@ -173,10 +173,13 @@ class Reconciler:
             self._omissions.note_lost_lines(found.position)
             behind = found.position < position_of(saved.offset)
             receipt = invalidated(saved.receipt) if behind else saved.receipt
-            if renew and found.last and found.last == saved.offset and not missing:
-                # Save the new receipt, so that the next run detects changes since this check.
-                receipt = self._sink.receipt or receipt
-                self._copy_notes()
+            if renew and not (missing or behind or found.gaps):
+                # Save the new receipts, so that the next run detects changes since this check.
+                self._file.rebase(found.bases)
+                self._file.set_watches(found.review_watches(self.ledger)[1])
+                if found.position == position_of(saved.offset):
+                    receipt = (found.last and self._sink.receipt) or receipt
+                    self._copy_notes()
             self._file.save(saved._replace(missing=missing, receipt=receipt))
         return found, missing
 

@@ -201,3 +201,25 @@ def test_allow_weak_does_not_hide_a_trim_of_watched_entries(
         client.xtrim(key, 1, approximate=False)
     assert "at most 3 lost" in forward_once(broker.url, "--allow-weak", path=copy, code=5)
     forward_once(broker.url, "--allow-weak", path=copy)
+
+
+@pytest.mark.parametrize("choice", ["--trust-backup", "--acked=resend"])
+def test_the_check_at_shutdown_notices_that_a_former_uuid_was_drained(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path, choice: str
+) -> None:
+    def drain_and_stop(*_: object) -> None:
+        client.execute("DELETE FROM mpq_message")
+        raise KeyboardInterrupt
+
+    (q, url, client), copy = schema, tmp_path / "copy"
+    q.put(b"x")
+    forward_once(url)
+    mpqueue.backup(q.path, copy)
+    forward_once(url, choice, path=copy, code=0 if choice == "--trust-backup" else 5)
+    with mpqueue.Queue(copy) as queue, mock.patch.object(Forwarder, "_pump", drain_and_stop):
+        forwarder = Forwarder(queue, open_sink(url))
+        forwarder._reported_after = (KeyboardInterrupt,)  # The command does so for SIGTERM.
+        with pytest.raises(KeyboardInterrupt):
+            forwarder.run()
+    client.execute("TRUNCATE mpq_message")
+    forward_once(url, path=copy)
