@@ -42,9 +42,10 @@ SINK_IS_UNSURE = "the sink may have lost items that were not read (name {}, UUID
 UNREADABLE = "no items can be read under the former name {}"
 UNWATCHED = "the items that could not be resent cannot be checked (name {}, UUID {})"
 WATCHED = "this error concerns the items that were sent earlier under the name {} and the UUID {}"
-FORMER_NAME = (
-    "this error concerns the former name {}; if all items sent under that name were read, pass "
-    "--acked skip"
+FORMER_NAME = "this error concerns the former name {}"
+ABANDON_NAME = (
+    "this error concerns the former name {}; if the items under that name are no longer needed, "
+    "you can instead pass --acked skip to stop checking them"
 )
 BEFORE_RENAMING = (
     "this error concerns the former name {}, and --acked skip cannot dismiss it during a change "

@@ -289,8 +289,12 @@ class Prober:
             except SinkError as error:
                 if not base.name:
                     raise
-                blocked = error._problem and renaming
-                advice = messages.BEFORE_RENAMING if blocked else messages.FORMER_NAME
+                if error._problem:  # The sink's message already says which --acked choices apply.
+                    advice = messages.BEFORE_RENAMING if renaming else messages.FORMER_NAME
+                elif isinstance(error, SinkUnavailable) and not _is_deleted(error):
+                    advice = messages.FORMER_NAME  # The error may be temporary.
+                else:
+                    advice = messages.ABANDON_NAME
                 error.args = (f"{error} ({advice.format(base.name, self._file.state.name)})",)
                 self._require_skip(error, state, messages.UNREADABLE.format(base.name))
                 abandoned.append(base)

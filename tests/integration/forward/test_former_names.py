@@ -223,3 +223,22 @@ def test_the_check_at_shutdown_notices_that_a_former_uuid_was_drained(
             forwarder.run()
     client.execute("TRUNCATE mpq_message")
     forward_once(url, path=copy)
+
+
+def test_an_error_about_a_former_name_suggests_skip_only_if_that_is_the_remedy(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    def open_only_the_new_name(self: Any, source: Any) -> None:
+        if source.name != "b":
+            raise SinkUnavailable("no answer")
+        real(self, source)
+
+    (q, url, client), suffix = schema, "(this error concerns the former name a)"
+    q.put(b"x")
+    forward_once(url, "--name=a")
+    forward_once(url, "--name=b", "--acked=skip")
+    real = (sink_type := type(open_sink(url))).open
+    with mock.patch.object(sink_type, "open", open_only_the_new_name):
+        assert f"no answer {suffix}" in forward_once(url, code=74)
+    client.execute("TRUNCATE mpq_message")
+    assert suffix in forward_once(url, code=7)
