@@ -41,7 +41,8 @@ def _uses_result(code: CodeType, call: int, use: int) -> bool:
     flow = ControlFlow(code)
     start, end = min(flow.copies(flow.at(call))), flow.at(use)
     derived: dict[str, bool] = {}  # Whether each variable assigned since the call depends on it.
-    # Whether the current statement, and the last condition or read of such a variable, do.
+    # `depends` is true if the current statement uses the result. `last_read` is the value that
+    # `depends` had at the most recent condition, or read of a variable in `derived`.
     depends = last_read = True
     ended_line = None  # The line of the previous instruction, if that may have ended a statement.
     inlined = [flow.instructions[at] for at in flow.named("LOAD_FAST_AND_CLEAR")]

@@ -58,7 +58,7 @@ class KeptItems:
         self.failed: dict[Any, str] = {}
         self.last_error = ""  # The message of the error that last added an item to `failed`.
         self.retry_at = 0.0  # The monotonic time at which to retry a failed dead-lettering.
-        self._reported = False
+        self._reported = False  # Whether report_interrupted() has logged its warning.
 
     def advice(self) -> str:
         """Return the remedy for closing the queue while items from get() are unacked."""
@@ -73,7 +73,8 @@ class KeptItems:
             log.warn(
                 "%s: task_done() did not ack %s, because a signal, an exit or a cancellation may "
                 "have interrupted the work. The next consumer will receive such items, and join() "
-                "in other processes waits until then. To ack them anyway, use Item.ack()",
+                "in other processes waits until then. To receive them again, close and reopen the "
+                "queue",
                 self._path,
                 count(len(self.by_seq) - len(self.failed), "item"),
             )
