@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import pairwise, takewhile
 
 from mpqueue.forward.shell.simulation import DISABLES_ERREXIT, find_hidden_failure
 from mpqueue.forward.shell.syntax import Node, parse
 
-_RETURNS_STATUS = ("exit", "exit $?", "return", "return $?")
+_RETURNS_STATUS = ("exit", "exit $?", "return", "return $?", 'exit "$?"', 'return "$?"')
 
 _BACKGROUND = (
     "the '&' runs a command in the background, so its failure would be ignored. If the '&' is part "
@@ -31,6 +32,7 @@ _HINTS = {  # The remedy for each kind of construct that can contain the program
     "shell": "Start a nested shell as 'bash -e -o pipefail -O inherit_errexit -c'",
     "|": "To test only the last command of a pipeline, start with 'set +o pipefail;'",
 }
+_TRAP_HINT = "An 'exit' in a trap can replace the exit status, so remove it or write 'exit 1'"
 _WAITS_FOR_SEVERAL = "'wait $A $B' ignores a failure of process A. Write 'wait $A; wait $B'"
 _IGNORED_NOT = "in '! A; B', the shell ignores the result of A. Write '! A || exit 1; B'"
 _UNREADABLE_STATUS = (
@@ -50,7 +52,7 @@ def _ignores_background_command(tree: Node) -> bool:
     """
     if _mentions(tree, r"\bkill (?:-\w+ )?(?:%|\$\(jobs)|^trap .*kill [^;&|]*\$!|^wait %"):
         return False
-    collects = _mentions(tree, r"(?:\bkill|^wait|^trap .*\bwait) [^;&|\n]*\$")
+    collects = _mentions(tree, r"(?:\bkill|^wait) [^;&|\n]*\$")
     if _mentions(tree, "^jobs -p") and (collects or _mentions(tree, r"^xargs .*\bkill")):
         return False
     for node in tree.walk():
@@ -67,41 +69,63 @@ def _mentions(node: Node, pattern: str) -> bool:
     return any(re.search(pattern, each.source) for each in node.walk())
 
 
+def _waits_for_several(tree: Node) -> bool:
+    """Return whether one `wait` gets several process IDs, other than directly after a `kill`."""
+    sources = "\n".join(each.source for each in tree.walk())
+    lists = re.findall(r"""(\w+)(?:\+=|="?\$\{?\1\b).*\$!""", sources)  # As in `A="$A $!"`.
+    several = [r"\S+ \S*\$", r".*\[[@*]\]", *(rf"\{{?{name}\b(?!\[)" for name in lists)]
+    waits = {n for n in tree.walk() if re.match(rf"wait \S*\$(?:{'|'.join(several)})", n.text)}
+    for node in tree.walk():
+        for part, following in pairwise(node.parts):
+            if node.kind == ";" and part.edge(0).startswith("kill "):
+                waits -= {*following.walk()}
+    return bool(waits)
+
+
+def _with_errexit(node: Node) -> Node:
+    """Return a copy of a script in which each list of commands ends before its `set +e`."""
+    parts = takewhile(lambda part: not DISABLES_ERREXIT.match(part.text), node.parts)
+    return replace(node, parts=list(map(_with_errexit, parts)))
+
+
 def _sequence_problems(node: Node) -> Iterator[str]:
     """Yield a message for each command whose exit status the next command cannot use."""
     for part, following in pairwise(node.parts if node.kind == ";" else ()):
         returns = following.edge(0) in _RETURNS_STATUS
         if part.kind == "!" and not returns:
             yield _IGNORED_NOT
-        if re.search(r"\$\{?\?", following.edge(0)) and not returns:
+        if re.search(r"(?<!\\)\$\{?\?", following.edge(0)) and not returns:
             yield _UNREADABLE_STATUS
 
 
 def _problems(tree: Node) -> Iterator[str]:
+    checked = _with_errexit(tree)
+    if _waits_for_several(checked):
+        yield _WAITS_FOR_SEVERAL
     if failing := find_hidden_failure(tree):
         # Show only a plain program name, because the rest of the command may contain secrets.
         name = failing.text.partition(" ")[0]
         shown = f"'{name}'" if re.fullmatch(r"[\w./+-]+", name) else "one of its programs"
-        around = {each.kind for each in tree.walk() if any(failing is it for it in each.walk())}
-        yield ". ".join(
-            [_HIDDEN.format(shown), *(_HINTS[kind] for kind in _HINTS if kind in around)]
-        )
-    for node in takewhile(lambda each: not DISABLES_ERREXIT.match(each.text), tree.walk()):
-        if not any(DISABLES_ERREXIT.match(part.text) for part in node.parts):
-            yield from _sequence_problems(node)
+        around = {each.kind for each in tree.walk() if failing in each.walk()}
+        hints = [_HINTS[kind] for kind in _HINTS if kind in around]
+        if any(each.kind == "trap" and _mentions(each, r"^ex(?:it|ec)\b") for each in tree.walk()):
+            hints.append(_TRAP_HINT)
+        yield ". ".join([_HIDDEN.format(shown), *hints])
+    for node in checked.walk():
+        yield from _sequence_problems(node)
 
 
 def find_problem(command: str) -> str | None:
     """Describe a construct in `command` that could hide a failure, and the remedy, if any."""
     tree = parse(command)
-    if _ignores_background_command(tree):
+    # After `set +e`, a script that waits may learn of a failure in another way, as from a file.
+    checked = _with_errexit(tree) if _mentions(tree, r"^wait\b") else tree
+    if _ignores_background_command(tree) and _ignores_background_command(checked):
         return _BACKGROUND
-    if _mentions(tree, r"^wait \S*\$\S+ \S*\$"):
-        return _WAITS_FOR_SEVERAL
-    for each in tree.walk():
-        reads_batch = each.kind == "|" or (each is tree and len(tree.parts) == 1)
-        if reads_batch and each.parts[-1].kind == "until":
-            return _RETRIES_WITHOUT_INPUT
+    steps = [part for part in tree.parts if not re.match("(?:set|trap|cd|export) ", part.text)]
+    readers = [each.parts[-1] for each in tree.walk() if each.kind == "|"]
+    if any(each.kind == "until" for each in readers + (steps if len(steps) == 1 else [])):
+        return _RETRIES_WITHOUT_INPUT
     if problem := next(_problems(tree), None):
         return f"{problem}. If the command checks every exit status itself, start it with 'set +e;'"
     return None

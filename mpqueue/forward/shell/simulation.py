@@ -1,7 +1,7 @@
 """Simulate a shell script in which one program fails, to find out whether it can still exit with 0.
 
-The simulation follows the shell's rules for lists, conditions, loops and the options errexit and
-pipefail. It does not know the values of variables, so it follows both outcomes of a test. It
+The simulation follows the shell's rules for lists, conditions, loops, traps and the options errexit
+and pipefail. It does not know the values of variables, so it follows both outcomes of a test. It
 assumes that all other programs succeed, except that repeating the same command fails again.
 
 A script may ignore a failure on purpose with `|| true` or `else true`, or take responsibility for
@@ -29,7 +29,7 @@ _TEST = re.compile(
 _COMPARES_STATUS = re.compile(
     r"""(?:\[+|test) .*\S (==?|-eq|!=|-ne|-gt(?= "?0)) "?(0|2\d\d)"?(?: \]+)?"""
 )
-_RECORDS_FAILURE = re.compile(r"\w+=(?:[1-9]\d*|\$\(\( *\$?\w+ *\+ *1 *\)\))")
+_RECORDS_FAILURE = re.compile(r"(?:local )?\w+=(?:[1-9]\d*|\$\(\( *\$?\w+ *\+ *1 *\)\))")
 _CANNOT_FAIL = re.compile(
     r"(?:exit|return|break|continue|set|true|false|export|local|umask|trap|sleep|:|echo|printf)"
     r"(?![^ ])"
@@ -50,6 +50,7 @@ class _State(NamedTuple):
     lost: bool = False  # Whether the program has failed, and the script has not accepted that.
     saved: bool = False  # Whether a variable records that failure, as after `status=$?`.
     jump: str = ""  # The exit, return, break or continue that is skipping commands, if any.
+    traps: frozenset[Node] = frozenset()  # The traps that this shell has set.
 
 
 @dataclass(frozen=True)
@@ -61,6 +62,8 @@ class _Shell:
     pipefail: bool = True
     inherit_errexit: bool = True  # Whether errexit stays in effect inside `$(...)`.
     last_only: bool = False  # Whether the user has chosen to ignore failures within pipelines.
+    ok_before_trap: bool | None = None  # In a trap, this is the status of a plain `exit`.
+    argument: str = "$1"  # The first argument of the current function.
 
     def run(self, node: Node, states: set[_State]) -> set[_State]:
         """Return the possible states after `node`, given the possible states before it."""
@@ -69,12 +72,27 @@ class _Shell:
             results |= {state} if state.jump else self._run(node, state)
         return results
 
+    def run_to_exit(self, script: Node, state: _State) -> set[_State]:
+        """Return the possible final states of a shell. Any of its traps may run before it exits."""
+        results, ends = set[_State](), self.run(script, {state})
+        while ends := ends - results:
+            results.add(end := ends.pop())
+            for trap in end.traps:
+                # In a trap for ERR, a plain `exit` uses the status of the trap's previous command.
+                shell = replace(self, ok_before_trap=None if "ERR" in trap.text.upper() else end.ok)
+                after = shell.run(trap.parts[0], {end._replace(jump="", traps=end.traps - {trap})})
+                ends |= {each if each.jump else each._replace(ok=end.ok) for each in after}
+        return results
+
     def _test(self, node: Node, states: set[_State]) -> set[_State]:
         """Run a condition, in which the shell suspends errexit."""
         return replace(self, errexit=False).run(node, states)
 
     def _subshell(self, node: Node, state: _State) -> set[_State]:
-        return {each._replace(jump="", saved=state.saved) for each in self.run(node, {state})}
+        # The result is empty after `set +e`, which applies only until the subshell ends.
+        start = state._replace(traps=frozenset())
+        ends = self.run_to_exit(node, start) or {start._replace(ok=True)}
+        return {state._replace(ok=each.ok, lost=each.lost) for each in ends}
 
     def _run(self, node: Node, state: _State) -> set[_State]:
         parts, states = node.parts, {state}
@@ -110,7 +128,8 @@ class _Shell:
             case "redirected":
                 return self.run(parts[0], self._substitute(parts[1:], state))
             case "call":
-                states = {_catch(each, "return") for each in self.run(parts[0], states)}
+                shell = replace(self, argument=node.text.replace("$?", "0" if state.ok else "1"))
+                states = {_catch(each, "return") for each in shell.run(parts[0], states)}
             case "(":
                 states = self._subshell(parts[0], state)
             case "|":
@@ -158,15 +177,22 @@ class _Shell:
         """Run the substitutions and nested shells of a command, and keep the last exit status."""
         states = {state}
         for part in parts:
+            if part.kind == "trap":
+                return {each._replace(traps=each.traps | {part}) for each in states}
             shell = replace(self, errexit=self.errexit and self.inherit_errexit)
             if part.kind == "shell":
                 shell = _start(self.failing, part.parts[0], part.text)
             states = {s for each in states for s in shell._subshell(part.parts[0], each)}
         return states
 
+    def _expand(self, text: str) -> str:
+        """Remove double quotes, and replace `$1` or `${1:-DEFAULT}` with its value."""
+        first = r"\$1|\$\{1(?::?-(\d+))?\}"
+        return re.sub(first, lambda found: self.argument or found[1] or "", text.replace('"', ""))
+
     def _command(self, node: Node, state: _State) -> set[_State]:
         """Run a simple command whose substitutions have already run."""
-        name, _, argument = node.text.partition(" ")
+        name, _, argument = self._expand(node.text).partition(" ")
         succeeded, failed = state._replace(ok=True), state._replace(ok=False)
         if node is self.failing or (state.lost and node.source == self.failing.source):
             # A script that records a failure and continues may succeed with its next item.
@@ -174,7 +200,12 @@ class _Shell:
         if name in ("exit", "return"):
             if argument not in ("", "$?"):
                 state = state._replace(ok=not state.saved if "$" in argument else argument == "0")
+            elif not argument and self.ok_before_trap is not None:
+                # Shells differ in which of the two statuses a plain `return` uses.
+                state = state._replace(ok=self.ok_before_trap or (name == "return" and state.ok))
             return {state._replace(jump=name)}
+        if name == "exec" and not (node.parts or re.match(r"\S*[<>]", argument)):
+            return {succeeded._replace(jump="exit")}
         if name in ("break", "continue"):
             return {succeeded._replace(jump=name)}
         if DISABLES_ERREXIT.match(node.text) and not state.lost:
@@ -182,7 +213,8 @@ class _Shell:
         if node.parts and (node.only_assigns or node.parts[-1].kind == "shell"):
             return {state}
         sees_failure = "$?" in node.text and not state.ok
-        records = node.only_assigns and (sees_failure or _RECORDS_FAILURE.fullmatch(node.source))
+        source = self._expand(node.source)
+        records = node.only_assigns and (sees_failure or _RECORDS_FAILURE.fullmatch(source))
         if state.lost and (records or re.fullmatch(r"\w+=0", node.source)):
             return {succeeded._replace(saved=bool(records))}
         # After a failure, a saved exit status is not 0, and an HTTP status is not 2xx.
@@ -243,6 +275,6 @@ def find_hidden_failure(script: Node) -> Node | None:
     """Return a command whose failure can leave the script with the exit status 0, if any."""
     for command in _programs(script):
         shell = _start(command, script, "sh -e -o pipefail")
-        if any(each.ok and each.lost for each in shell.run(script, {_State()})):
+        if any(each.ok and each.lost for each in shell.run_to_exit(script, _State())):
             return command
     return None

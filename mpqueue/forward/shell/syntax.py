@@ -7,15 +7,16 @@ has already checked the syntax.
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 _HERE_DOCUMENT = re.compile(r"""(?ms)(?<!<)<<-? *(['"\\]?)(\w+)['"]?([^\n]*)\n(.*?)^\t*\2$""")
+_QUOTED = r"""'[^']*'|\\.|"(?:\\.|[^"\\])*\""""
 _NESTED_SHELL = re.compile(
-    r"""(?:^|[ /])((?:ba|da)?sh [-\w ]*c|(?:flock|su|runuser) (?:(?!\S*sh )\S+ )*?-c) +"""
-    r"""((?:'[^']*'|\\.|"(?:\\.|[^"\\])*")+)"""
+    r"(?:^|[ /])((?:ba|da)?sh [-\w ]*c|(?:flock|su|runuser) (?:(?!\S*sh )\S+ )*?-c) +"
+    rf"((?:{_QUOTED})+)"
 )
+_TRAP = re.compile(rf"trap +(?:-- +)?(?!-)((?:{_QUOTED}|\S)+) (.*)", re.DOTALL)
 _SPACE = r"(?:[ \t]|\\\n|#[^\n]*)*"
 _WORD_END = r"(?![^\s;&|()<>])"
 _LIST_END = rf"\Z|\)|;;&?|;&|(?:then|elif|else|fi|do|done|esac|\}}){_WORD_END}"
@@ -23,11 +24,11 @@ _QUOTED_PART = r"\\.|\$\{[^{}]*\}|[^\"]"
 _UNQUOTED_PART = r"\\.|\$\{[^{}]*\}|\$'(?:\\.|[^'\\])*'|'[^']*'|[<>][&|]|&>|[^ \t\n;&|()]"
 _PARENTHESES = r"\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)"
 _ARITHMETIC = rf"\({_PARENTHESES}\)"
-_ASSIGNMENTS = r"""(?:\w+\+?=(?:"(?:\\.|[^"\\])*"|[^ "])*+ *)+"""
+_ASSIGNMENTS = r"""(?:local (?=\w+="?\$[?1]))?(?:\w+\+?=(?:"(?:\\.|[^"\\])*"|[^ "])*+ *)+"""
 _CLOSERS = {"{": "}", "(": ")", "if": "fi", "for": "done", "while": "done", "until": "done"}
 
 
-@dataclass
+@dataclass(eq=False)
 class Node:
     """A command. `kind` is its operator or keyword, ";" for a list, or "" for a simple command.
 
@@ -36,8 +37,9 @@ class Node:
     variables without running a program.
 
     A command such as `sh -c SCRIPT` has a last part of the kind "shell", whose `text` is the shell
-    and its options. The first part of a `case` or `for` expands its words. The `text` of a `case`
-    is its last pattern.
+    and its options. `trap` has a last part of the kind "trap", whose `text` lists the conditions.
+    The first part of a `case` or `for` expands its words. The `text` of a `case` is its last
+    pattern, and that of a function "call" is its first argument.
     """
 
     kind: str
@@ -61,9 +63,9 @@ class Node:
 class _Parser:
     """A recursive descent parser that replaces each function call with the function's body."""
 
-    def __init__(self, command: str) -> None:
+    def __init__(self, command: str, functions: dict[str, Node]) -> None:
         self._rest = _HERE_DOCUMENT.sub(_replace_here_document, command)
-        self._functions: dict[str, Node] = {}
+        self._functions = functions
 
     def _take(self, pattern: str) -> str:
         """Consume and return the text that matches `pattern`, or return an empty string."""
@@ -101,7 +103,7 @@ class _Parser:
 
     def _command(self) -> Node:
         if header := self._token(r"function +[\w-]+(?: *\(\))?|[\w-]+ *\( *\)"):
-            # Keep the definition too, because some calls are not visible, as in `trap NAME EXIT`.
+            # Keep the definition too, because some calls are not visible, as in `A=1 NAME`.
             definition = Node("function", [self._pipeline()])
             self._functions[re.findall(r"[\w-]+", header)[-1]] = definition.parts[0]
             return definition
@@ -110,8 +112,9 @@ class _Parser:
         node = Node(self._token(rf"\(|(?:\{{|if|for|while|until|case){_WORD_END}"))
         if not node.kind:
             node = self._words()
-            body = self._functions.get(node.text.partition(" ")[0])
-            return Node("call", [body]) if body else node
+            name, argument, *_ = *node.text.replace('"', "").split(" "), ""
+            body = self._functions.get(name)
+            return Node("call", [body], argument) if body else node
         if node.kind == "case":
             node.parts.append(parse("true " + self._token(rf"(?:{_PARENTHESES}|.)*?\sin\s")))
             while pattern := self._token(r"(?!\s*esac\b)[^)]*\)"):
@@ -156,9 +159,24 @@ class _Parser:
         node.text = node.text.strip()
         node.source = start.removesuffix(self._rest).strip()
         node.only_assigns = bool(re.fullmatch(_ASSIGNMENTS, node.text))
-        if re.search(r" -\w*c ", node.text) and (nested := _NESTED_SHELL.search(node.source)):
-            node.parts.append(Node("shell", [parse(shlex.split(nested[2])[0])], nested[1]))
+        if trap := _TRAP.match(node.source):
+            action = _Parser(_unquote(trap[1]), self._functions).sequence()
+            node.parts.append(Node("trap", [action], trap[2]))
+        elif re.search(r" -\w*c ", node.text) and (nested := _NESTED_SHELL.search(node.source)):
+            node.parts.append(Node("shell", [parse(_unquote(nested[2]))], nested[1]))
         return node
+
+
+def _unquote(word: str) -> str:
+    """Return the script that a word contains. The shell expands `$?` in double quotes at once."""
+
+    def contents(quoted: re.Match[str]) -> str:
+        text = quoted[0]
+        if text[0] == '"':
+            return re.sub(r'\\([$`"\\])|\$\?', lambda each: each[1] or "0", text[1:-1])
+        return text[1:-1] if text[0] == "'" else text[1:]
+
+    return re.sub(_QUOTED, contents, word, flags=re.DOTALL)
 
 
 def _replace_here_document(document: re.Match[str]) -> str:
@@ -169,4 +187,6 @@ def _replace_here_document(document: re.Match[str]) -> str:
 
 def parse(command: str) -> Node:
     """Return the syntax tree of `command`."""
-    return _Parser(command).sequence()
+    functions: dict[str, Node] = {}
+    _Parser(command, functions).sequence()  # A trap or function can call one that is defined later.
+    return _Parser(command, functions).sequence()

@@ -224,6 +224,18 @@ def test_a_pipeline_is_refused_if_no_shell_has_pipefail(
         ('if [ "$(send)" = 500 ]; then exit 1; fi', "use its output"),
         ("cat <<END\n$(send)\nEND", "use its output"),
         ('flock lock bash -ec "gzip | send"', "nested"),
+        ("trap 'rm -f x; exit $?' EXIT; send", "in a trap"),
+        ('trap "exit $?" EXIT; send', "in a trap"),
+        ("trap 'rm -f x; exit' ERR; gzip | send", "in a trap"),
+        ("trap 'exec rm -f x' EXIT; send", "in a trap"),
+        ("trap stop TERM; stop() { exit 0; }; send", "in a trap"),
+        ("stop() { exit $1; }; send || stop 0", HIDDEN),
+        ("(set +e; date); send || echo failed", HIDDEN),
+        ('send & all="$all $!"; send & all="$all $!"; wait $all', "failure of process A"),
+        ('a | b & all+=($!); c & all+=($!); wait "${all[@]}"', "failure of process A"),
+        ("trap 'set +e; kill $a $b' INT; send & a=$!; send & b=$!; wait $a $b", "process A"),
+        ("set +e; send https://host/?a=1&b=2", "background"),
+        ("set -e; until send; do sleep 1; done", "empty input"),
     ],
 )
 def test_a_failure_that_errexit_would_miss_is_refused(command: str, cause: str) -> None:
@@ -270,6 +282,16 @@ def test_a_failure_that_errexit_would_miss_is_refused(command: str, cause: str) 
         "while :; do if send <batch; then break; fi; sleep 1; done",
         "while read l; do if wanted; then send; else true; fi; done",
         "gzip | send || { echo failed; exit 1; }",
+        'send || exit "$?"',
+        "trap 'rm -f x; exit' EXIT INT; exec 3>x; send",
+        'date; trap "s=\\$?; rm -f x; exit \\$s" EXIT; send',
+        'stop() { local s=$?; set +e; rm x; exit "$s"; }; trap stop EXIT; send',
+        "stop() { rm -f x; exit $1; }; trap 'stop $?' EXIT; send",
+        'die() { local s="$1"; exit $s; }; send || die 1',
+        "ssh x & a=$!; ssh y & b=$!; send; kill $a $b; wait $a $b || true",
+        'send & all="$all $!"; send & all="$all $!"; for p in $all; do wait $p; done',
+        "set +e; (send || touch bad) & a=$!; date & b=$!; wait $a $b; [ ! -e bad ]",
+        "set +e; for i in 1 2; do (send || touch bad) & done; wait; [ ! -e bad ]",
     ],
 )
 def test_a_command_that_works_with_errexit_is_accepted(command: str) -> None:
@@ -287,6 +309,7 @@ CONSTRUCTS = [
     *("X || sleep 0", "X || X", "s=0; X || s=$?; exit $s", "for i in 1 2; do X && break; done"),
     *("case $( X ) in a) exit 1;; esac", "X && exit 0; exit 1", "f() { X || return; }; f"),
     *("case a in a) X;; esac", "cat <( X )", "sh -c Q", "sh -ec Q", "bash -eo pipefail -c Q"),
+    *("trap 'exit 0' EXIT; X", "trap 'date; exit' EXIT; X", "trap 'date; exit' ERR; X"),
 ]
 
 
