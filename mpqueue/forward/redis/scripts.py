@@ -7,7 +7,9 @@ The script first checks that the stream ends at the expected id. Behind a proxy,
 stay open during a failover to a server that has lost entries. Without the check, the next write
 would move the last id past those entries, and their loss would go unnoticed.
 
-The script records the batch's last id in its second key. See `redis.foreign`.
+The script records the batch's last id in its second key. See `redis.foreign`. It does so last,
+because Redis rejects the batch if another client has added an entry and deleted it again. The key
+must not then claim that entry's id.
 """
 
 ADD = """
@@ -31,7 +33,6 @@ if last ~= ARGV[1] then
     local found = 'ERR the stream ends at ' .. last .. writer
     return redis.error_reply(found .. ' instead of ' .. ARGV[1])
 end
-redis.call('XADD', KEYS[2], 'MAXLEN', 1, '*', 'id', ARGV[#ARGV - 2])
 for i = 2, #ARGV, 3 do
     if ARGV[i + 2] == '' then
         redis.call('XADD', KEYS[1], ARGV[i], 'd', ARGV[i + 1])
@@ -39,6 +40,7 @@ for i = 2, #ARGV, 3 do
         redis.call('XADD', KEYS[1], ARGV[i], 'd', ARGV[i + 1], 'h', ARGV[i + 2])
     end
 end
+redis.call('XADD', KEYS[2], 'MAXLEN', 1, '*', 'id', ARGV[#ARGV - 2])
 return (#ARGV - 1) / 3
 """
 PROBE = "return redis.call('XADD', KEYS[1], 'probe', 'd', '')"

@@ -95,6 +95,21 @@ def test_foreign_entries_do_not_hide_a_rollback(
         assert "2 resent, 0 lost" in forward_once(url, "--name=new", "--acked=skip")
 
 
+def test_a_deleted_foreign_entry_is_not_mistaken_for_the_next_item(
+    server: Redis, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    def add_and_delete() -> None:
+        with server.client() as client:
+            client.xdel(key, client.xadd(key, {"d": "foreign"}))
+
+    q = open_queue()
+    key = f"mpq:spool:{q.uuid}"
+    q.put_many([b"1", b"2"])
+    with after_the_first_batch(add_and_delete):
+        assert "another writer has added" in forward_once(server.url, "--batch=1", code=7)
+    assert (bodies(server, q), len(q)) == ([b"1"], 1)
+
+
 @pytest.mark.parametrize("running", [False, True])
 def test_a_denied_xadd_is_named(
     server: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, running: bool
