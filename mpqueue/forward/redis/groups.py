@@ -122,15 +122,6 @@ class History(NamedTuple):
     @classmethod
     def load(cls, term: int, groups: Mapping[str, Any], *rest: Any) -> History:
         """Return the history whose fields were saved as JSON."""
-        # Convert the format of earlier versions, which saved only the ranges that groups had read.
-        if len(rest) == 1:
-            # Treat those ranges as acked until a check finds that their entries are pending.
-            former = dict(rest[0])
-            groups = {
-                name: (each[1], False, merge([each]), merge([each, *former.pop(name, ())]))
-                for name, each in groups.items()
-            }
-            rest = (), merge(chain(*former.values()))
         return cls(term, {name: Progress(*each) for name, each in groups.items()}, *rest)
 
     def pending_checked(self, checked: int) -> int:

@@ -20,7 +20,6 @@ from typing import NamedTuple
 from mpqueue._model.ledger import Sent, Span, count_certain, count_possible, offset_of
 
 MODULUS = 1 << 16
-UNKNOWN = -1
 OUTGROWN = MODULUS - 1
 """The value of `Receipt.server` once a replacement stream has grown past the stream it replaced.
 
@@ -32,7 +31,6 @@ the server's run ID is therefore no longer needed.
 _SIZE = 24
 # The tag distinguishes this receipt from the receipts of other sinks.
 _TAG, _FIELD_BYTES = b"r4", (6, 5, 5, 2, 2, 2)
-_OLD_TAG, _OLD_FIELD_BYTES = b"rd3", (6, 5, 6, 2, 2)
 _DISTANCE_MAX = (1 << 40) - 1
 
 
@@ -56,13 +54,10 @@ class Receipt(NamedTuple):
     same counters. Both events change the run ID, so the sink can notice them. See also OUTGROWN.
     """
     removed: int = 0
-    """The number of entries that were ever removed. It is saved modulo MODULUS, and is UNKNOWN in a
-    receipt of the old format."""
+    """The number of entries that were ever removed. It is saved modulo MODULUS."""
 
     def pack(self) -> int:
-        """Encode the receipt as one integer. The current format stores `seq - trimmed`."""
-        if self.removed == UNKNOWN:
-            return int.from_bytes(_OLD_TAG + b"".join(map(int.to_bytes, self, _OLD_FIELD_BYTES)))
+        """Encode the receipt as one integer. The format stores `seq - trimmed`."""
         distance = min(max(0, self.seq - self.trimmed), _DISTANCE_MAX)
         fields = self._replace(trimmed=distance, removed=self.removed % MODULUS)
         return int.from_bytes(_TAG + b"".join(map(int.to_bytes, fields, _FIELD_BYTES)))
@@ -74,14 +69,11 @@ class Receipt(NamedTuple):
         The forwarder saves `~receipt` if the sink lacks the confirmed record (see
         `ledger.invalidated()`). That negative value decodes to the same fields.
         """
-        for tag, sizes in (_TAG, _FIELD_BYTES), (_OLD_TAG, _OLD_FIELD_BYTES):
-            data = BytesIO(max(receipt, ~receipt).to_bytes(_SIZE))
-            if data.read(len(tag)) == tag:
-                saved = cls(*(int.from_bytes(data.read(size)) for size in sizes))
-                if tag == _OLD_TAG:
-                    return saved._replace(removed=UNKNOWN)
-                return saved._replace(trimmed=saved.seq - saved.trimmed)
-        return cls()
+        data = BytesIO(max(receipt, ~receipt).to_bytes(_SIZE))
+        if data.read(len(_TAG)) != _TAG:
+            return cls()
+        saved = cls(*(int.from_bytes(data.read(size)) for size in _FIELD_BYTES))
+        return saved._replace(trimmed=saved.seq - saved.trimmed)
 
     @property
     def is_counted(self) -> bool:
@@ -153,7 +145,7 @@ class Receipt(NamedTuple):
         were removed, but the stream had at most 7 up to `after`, then at least 3 were above it.
         """
         candidates = count_possible(sent(after, max(now.trimmed, deleted)))
-        if not candidates or self.removed == UNKNOWN:
+        if not candidates:
             return 0
         # The receipt has the earlier count of removals only modulo MODULUS. Assume the highest
         # possible count with that remainder, so that the result is a lower bound.

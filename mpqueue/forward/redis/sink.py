@@ -256,9 +256,10 @@ class RedisStream(BaseSink):
     def _save_omissions(self, text: str) -> None:
         omissions.save(self._client, self._key, text)
 
-    def _offsets_between(self, end: bytes, start: bytes) -> Iterator[Offset]:
-        """Yield the offsets of the entries from the id `end` back to the id `start`."""
-        while entries := self._client.xrevrange(self._key, end, start, count=16):
+    def _offsets_back_from(self, end: bytes) -> Iterator[Offset]:
+        """Yield the offsets of the entries from the id `end` back to the first entry."""
+        while entries := self._client.xrevrange(self._key, end, NO_ID, count=16):
+            self._heartbeat()
             for entry_id, _ in entries:
                 offset = _offset(entry_id) or (0, 0)
                 yield offset
@@ -430,11 +431,10 @@ class RedisStream(BaseSink):
         """Return an upper bound on the entries that were added after `seq`, up to `last_id`."""
         found, unread = 0, seq_of(last_id)
         with suppress(errors.NoPermissionError):
-            for _, each in self._offsets_between(last_id, NO_ID):
+            for _, each in self._offsets_back_from(last_id):
                 if each <= seq:
                     return found
                 found, unread = found + 1, each - 1
-                self._heartbeat()
         return found + unread - seq  # A reader may have trimmed the remaining entries just now.
 
     def _groups(self, stream: dict[str, Any]) -> Any:
@@ -633,11 +633,7 @@ class RedisStream(BaseSink):
         The result is cached until the next call to `_check_entries()`.
         """
         if entry_id not in self._stored_until:
-            found = 0
-            for _ in self._offsets_between(entry_id, NO_ID):
-                found += 1
-                self._heartbeat()
-            self._stored_until[entry_id] = found
+            self._stored_until[entry_id] = sum(1 for _ in self._offsets_back_from(entry_id))
         return self._stored_until[entry_id]
 
     def _skipped(self, stream: dict[str, Any], group: dict[str, Any]) -> Missed:
@@ -738,13 +734,6 @@ class RedisStream(BaseSink):
         # A promotion changes master_replid2. Avoid master_replid, which a backup can change too.
         term = f"{info.get('run_id')} {info.get('master_replid2')}"
         self._term = _native.xxh64(term.encode()) if "run_id" in info else 0
-        # Earlier versions of mpqueue saved a hash of master_replid instead. Convert such a hash, so
-        # that an upgrade of mpqueue is not mistaken for a failover.
-        former = _native.xxh64(f"{info.get('run_id')} {info.get('master_replid')}".encode())
-        if self._deficits[self._key][0] == former:
-            self._deficits[self._key] = self._term, self._deficits[self._key][1]
-        if self._histories[self._key].term == former:
-            self._histories[self._key] = self._histories[self._key]._replace(term=self._term)
         self._rollback_risk = ""
         if self._primary.topology in ("sentinel", "cluster") or replicas.count(self._client, info):
             self._rollback_risk = ASYNC_FAILOVER

@@ -18,7 +18,7 @@ from forward_rig import Forward, ForwardOnce, forward, forward_once, run_server,
 from mpqueue._core.forward_state import StateFile
 from mpqueue._model.ledger import Change, Kind, Ledger, Sent, Span
 from mpqueue.forward import RecordRefused, open_sink
-from mpqueue.forward.redis.receipt import UNKNOWN, Receipt
+from mpqueue.forward.redis.receipt import Receipt
 
 pytestmark = pytest.mark.exhaustive
 
@@ -156,19 +156,6 @@ def test_an_upgrade_to_redis_7_is_not_mistaken_for_a_copy() -> None:
     """Redis 7 initializes the counter with the length of the trimmed stream."""
     before = Receipt(8).after_write(10, 2)
     assert not before.count_never_added(Receipt(10, 3), ledger_of(10, Kind.SENT))
-
-
-def test_a_receipt_in_the_previous_format_is_read() -> None:
-    fields = b"".join(map(int.to_bytes, (9, 8, 7, 6, 5), (6, 5, 6, 2, 2)))
-    assert Receipt.unpack(int.from_bytes(b"rd3" + fields)) == Receipt(9, 8, 7, 6, 5, UNKNOWN)
-
-
-def test_an_upgrade_does_not_report_an_accepted_deletion_again() -> None:
-    """Entries 1 to 4 were read and trimmed, and the operator accepted the deletion of entry 8."""
-    fields = b"".join(map(int.to_bytes, (10, 10, 4, 8, 0), (6, 5, 6, 2, 2)))
-    old, now = Receipt.unpack(int.from_bytes(b"rd3" + fields)), Receipt(10, 10, 4, 8, removed=5)
-    for before in old, Receipt.unpack(old.pack()):
-        assert before.count_removed_after(4, now, 8, ledger_of(10, Kind.SENT)) == 0
 
 
 @pytest.mark.parametrize("acked", [False, True])
@@ -463,29 +450,3 @@ def test_a_redis_backup_is_neither_a_failover_nor_a_replica(
         text = forward_once(server.url, code=code)
         assert ("at least 3 items were removed" in text) == bool(code)
         assert "failover" not in text
-
-
-@pytest.mark.parametrize(("kept", "code"), [(8, 0), (5, 7)])
-def test_an_upgrade_is_not_mistaken_for_a_failover(
-    open_queue: OpenQueue,
-    forward_once: ForwardOnce,
-    monkeypatch: pytest.MonkeyPatch,
-    kept: int,
-    code: int,
-) -> None:
-    def use_former_id(sink: object, info: dict[str, object]) -> None:
-        info["master_replid2"] = info["master_replid"]
-
-    open_queue().put_many([b"x"] * 10)
-    for server in run_server("redis"):
-        with server.client() as client, monkeypatch.context() as patch:
-            patch.setattr("mpqueue.forward.redis.sink.RedisStream._check_role", use_former_id)
-            forward_once(server.url)
-            key, _ = read(client, 2)
-            forward_once(server.url)
-            client.xtrim(key, kept, approximate=False)
-            client.xreadgroup("g", "reader", {key: ">"}, 2, noack=True)
-            if client.xinfo_groups(key)[0]["entries-read"] == 7:
-                pytest.skip("this version of Redis counts skipped entries as read")
-        text = forward_once(server.url, code=code)
-        assert ("at least 3 items were removed" in text) == bool(code)

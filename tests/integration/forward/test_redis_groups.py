@@ -6,7 +6,6 @@ no code with the sink, and does not use XINFO.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from contextlib import closing
 from copy import deepcopy
@@ -277,17 +276,6 @@ def test_a_handover_between_two_checks_is_not_a_loss(server: Any) -> None:
         assert "at least 2 items" in deployment.run_sink(None)
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("extra", [{}, {"redis_starts": {KEY: {b"B".hex(): 10}}}])
-def test_notes_in_the_previous_formats_are_read(server: Any, extra: dict[str, Any]) -> None:
-    with server.client() as client:
-        deployment = Deployment(server, client)
-        deployment.run("create A 0, create B 0, process B 10, restart")
-        deployment.notes = json.dumps({"redis": json.loads(deployment.notes)["redis"], **extra})
-        assert deployment.run("trim 9") == 0
-        assert deployment.run("put 2, trim 3") == 2
-
-
 @pytest.mark.parametrize("position", ["0", "$"])
 def test_moving_a_group_does_not_hide_its_pending_entries(server: Any, position: str) -> None:
     with server.client() as client:
@@ -321,15 +309,6 @@ def test_entries_that_a_group_skips_during_a_check_are_not_credited(server: Any)
         assert deployment.check() == 4
 
 
-def test_a_start_that_was_saved_in_the_previous_format_is_kept(server: Any) -> None:
-    with server.client() as client:
-        deployment = Deployment(server, client)
-        deployment.run("create A 0, create B 8, check, process B 2")
-        history = [0, {b"B".hex(): [8, 10]}, {b"C".hex(): [[0, 3]]}]
-        deployment.notes = json.dumps({"redis_groups": {KEY: history}})
-        assert deployment.run("trim 10") == 5
-
-
 @pytest.mark.extended
 @pytest.mark.parametrize("steps", ["", "check,", "check, destroy A, create B 0,"])
 def test_an_entry_that_is_pending_again_is_not_credited(server: Any, steps: str) -> None:
@@ -338,19 +317,6 @@ def test_an_entry_that_is_pending_again_is_not_credited(server: Any, steps: str)
         deployment.run("create A 0, read A 5")
         client.xgroup_delconsumer(KEY, "A", "reader")
         assert deployment.run(f"setid A 5, read A 5, {steps} trim 5") == 5
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(
-    ("steps", "lost"),
-    [("", 2), ("check,", 2), ("destroy A, create B 0,", 0), ("create A 0,", 0)],
-)
-def test_credit_in_the_previous_format_is_kept(server: Any, steps: str, lost: int) -> None:
-    with server.client() as client:
-        deployment = Deployment(server, client)
-        deployment.run(f"create A 0, read A 5, ack A {lost}")
-        deployment.notes = json.dumps({"redis_groups": {KEY: [0, {b"A".hex(): [0, 5]}, {}]}})
-        assert deployment.run(f"{steps} trim 5") == lost
 
 
 def test_a_deficit_that_has_disappeared_does_not_hide_a_later_skip(server: Any) -> None:
