@@ -33,6 +33,7 @@ from typing import Any, TypeGuard
 from mpqueue._native import has_value
 from mpqueue._pool import compressed, stray_errors
 from mpqueue._pool.deleted_files import DeletionCheck
+from mpqueue._pool.heap import NewObjects, find_instances
 from mpqueue._util import linux
 from mpqueue.exceptions import Reject
 
@@ -117,10 +118,14 @@ def truncated_files() -> set[str]:
     return {linux.descriptor_path(file.fileno()) for file in named if file.mode == "wb"}
 
 
-def _compressed_files() -> Files:
+def _may_wrap_file(kind: type) -> bool:
+    return kind in _WRAPPERS or bool(compressed.format_of(kind))
+
+
+def _compressed_files(candidates: Iterable[Any]) -> Files:
     """Return the compressed output files and their wrappers, outermost first."""
     found = []
-    for file in _find_instances(lambda kind: kind in _WRAPPERS or bool(compressed.format_of(kind))):
+    for file in {id(each): each for each in candidates}.values():
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
             descriptor = compressed.descriptor_of((layers := _layers(file))[-1])
             if descriptor and _is_output_descriptor(descriptor) and os.fstat(descriptor).st_nlink:
@@ -160,10 +165,11 @@ class OpenFiles:
         self._new: Files = []
         self._stdout = getattr(sys.stdout, "buffer", None)
         # The highest reference count that each binary file has had at the end of a job. A higher
-        # count suggests that a job has wrapped the file; see _add_new_wrappers().
+        # count suggests that a job has wrapped the file; see _has_new_references().
         self._references: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         # The reference counts of `_stdout` and `_files` at the end of the previous job.
         self._last_counts: list[int] = []
+        self._new_objects = NewObjects()
         self._compressed: Files = []
         self._positions: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
         # The thread that opened each buffered binary output file, by descriptor.
@@ -224,10 +230,7 @@ class OpenFiles:
         to a compressed file or archive and left it open, because such a file is unreadable until it
         is closed.
         """
-        # Searching the heap for compressed files is slow, so search only at startup, after the
-        # first job, and after a job that left a binary file open.
         self._flushes += 1
-        search = self._flushes <= 2
         linux.flush_c_stdout()
         if self._new:
             self._last_counts = []
@@ -235,10 +238,10 @@ class OpenFiles:
             while self._new:
                 if _needs_flush((reference := self._new.pop())()):
                     self._files.append(reference)
-                    search |= type(reference()) in _BUFFERED
-        self._add_new_wrappers()
-        if search:
-            self._compressed = _compressed_files()
+        # Searching the heap can be slow, so search only at startup, after the first job, and after
+        # a job that may have wrapped a binary file.
+        if self._has_new_references() or self._flushes <= 2:
+            self._find_wrappers()
         self.compressed_path = ""
         unreadable = self._changed_compressed_files() if self._compressed else []
         if unreadable:
@@ -278,26 +281,25 @@ class OpenFiles:
                     f"an uncompressed file: {linux.descriptor_path(descriptor)}"
                 )
 
-    def _add_new_wrappers(self) -> None:
-        """Find and track file objects that a job created without open(), such as a TextIOWrapper.
-
-        The search is slow. Wrapping a binary file increases its reference count, so search only if
-        a binary file is new or its reference count has reached a new maximum.
-        """
+    def _has_new_references(self) -> bool:
+        """Return whether a binary file is new or has a higher reference count than ever before."""
         files = [self._stdout, *map(operator.call, self._files)]
         if (counts := list(map(sys.getrefcount, files))) == self._last_counts:
-            return
-        self._last_counts, grown = counts, []
+            return False
+        self._last_counts, grown = counts, False
         for file in files:
             if type(file) in _BINARY and sys.getrefcount(file) > self._references.get(file, 0):
-                self._references[file] = sys.getrefcount(file)
-                grown.append(file)
-        while grown:
-            known = {id(reference()) for reference in self._files}
-            found = [each for each in gc.get_referrers(*grown) if type(each) in _WRAPPERS]
-            new = [each for each in found if id(each) not in known and _needs_flush(each)]
-            self._files += map(weakref.ref, new)
-            grown = [each for each in new if type(each) in _BINARY]
+                self._references[file], grown = sys.getrefcount(file), True
+        return grown
+
+    def _find_wrappers(self) -> None:
+        """Track the file objects that were created without open(), such as a TextIOWrapper."""
+        found = find_instances(_may_wrap_file, self._new_objects.take())
+        known = {id(self._stdout), *(id(reference()) for reference in self._files)}
+        for file in filter(_needs_flush, found):
+            if id(file) not in known and not known.isdisjoint(map(id, _layers(file))):
+                self._files.append(weakref.ref(file))
+        self._compressed = _compressed_files([*map(operator.call, self._compressed), *found])
 
     def lasting_error(self) -> OSError | None:
         """Flush after a failed job, and return any error that would also fail the next jobs."""
@@ -440,18 +442,6 @@ def _is_stateful(kind: type) -> bool:
     return hasattr(kind, "close") and not _STATEFUL.isdisjoint(modules)
 
 
-def _find_instances(wanted: Callable[[type], bool]) -> list[Any]:
-    """Return the objects for whose class `wanted` returns true, unless gc.freeze() hides them."""
-    objects = gc.get_objects()
-    try:
-        chosen = set(filter(wanted, set(map(type, objects))))
-    except Exception:  # A metaclass has made a class unhashable. Using id() is much slower.
-        kinds = {id(type(each)): type(each) for each in objects}
-        ids = {key for key, kind in kinds.items() if wanted(kind)}
-        return [each for each in objects if id(type(each)) in ids]
-    return [each for each in objects if type(each) in chosen]
-
-
 def _layers(file: Any) -> list[Any]:
     """Return `file` and the objects below its text and buffering layers, outermost first."""
     if type(file) not in _WRAPPERS:
@@ -519,7 +509,7 @@ def before_fork() -> tuple[Files, list[Any]]:
     with contextlib.suppress(OSError):
         linux.flush_c_stdout()
     flushed, shared = [], []
-    for file in _find_instances(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind)):
+    for file in find_instances(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind)):
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
             if _is_stateful(type(_layers(file)[-1])):
                 shared.append(file)
@@ -602,7 +592,7 @@ def _run_finalizers(needed: object) -> list[str]:
     """
     seen: set[int] = set()
     _inner_first([needed, sys.stderr], seen)
-    found = _find_instances(lambda kind: hasattr(kind, "__del__"))
+    found = find_instances(lambda kind: hasattr(kind, "__del__"))
     # The two sorts below decide the order where references do not. Within a reference cycle, the
     # object that is earliest in `found` is finalized first. A GzipFile is in a cycle with its
     # buffers and must be closed before them, so move buffers and other private objects to the end.

@@ -290,11 +290,13 @@ class Scheduler(Supervisor):
             self.stop(KeyMismatch(report.cause))
         elif report.kind == "unwritable":
             self.deliveries.release([item])
-            advice = (
-                "unfinished jobs stay queued. Remove any incomplete line from the file, and "
-                "restart the pool when the file can be written"
+            remedy = "Remove any incomplete line from the file, and restart the pool when the "
+            remedy += "file can be written"
+            if report.errno == errno.ESTALE:
+                remedy = "Restart the pool. If the handler deletes the file, make it close it too"
+            self.stop(
+                OSError(report.errno, f"{report.cause}; unfinished jobs stay queued. {remedy}")
             )
-            self.stop(OSError(report.errno, f"{report.cause}; {advice}"))
         else:
             self.summary.undecodable += report.kind == "undecodable"
             self.deliveries.reject(item, report.reason, report.cause)

@@ -1,0 +1,60 @@
+"""Search a process's heap for the instances of certain classes.
+
+Only objects that the garbage collector tracks are found, and gc.freeze() hides them.
+"""
+
+from __future__ import annotations
+
+import gc
+import sysconfig
+from collections.abc import Callable
+from typing import Any
+
+_FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
+
+
+def find_instances(wanted: Callable[[type], bool], objects: list[Any] | None = None) -> list[Any]:
+    """Return the objects for whose class `wanted` returns true. By default, search all objects."""
+    objects = gc.get_objects() if objects is None else objects
+    try:
+        chosen = set(filter(wanted, set(map(type, objects))))
+    except Exception:  # A metaclass has made a class unhashable. Using id() is much slower.
+        kinds = {id(type(each)): type(each) for each in objects}
+        ids = {key for key, kind in kinds.items() if wanted(kind)}
+        return [each for each in objects if id(type(each)) in ids]
+    return [each for each in objects if type(each) in chosen]
+
+
+class NewObjects:
+    """Lists new objects without visiting the rest of the heap, which can take seconds.
+
+    An object stays in the garbage collector's young generations until a collection moves it to the
+    oldest one. Unless such a collection has run, all new objects are therefore still young.
+    """
+
+    def __init__(self) -> None:
+        self._collections: list[int] = []
+
+    def take(self) -> list[Any]:
+        """Return every object that was created since the last call, and possibly older ones."""
+        previous, self._collections = self._collections, _count_collections()
+        if is_generational():
+            # List generation 0 first, because a collection can move its objects to generation 1.
+            young = gc.get_objects(0) + gc.get_objects(1)
+            if _count_collections() == previous:
+                return young
+        return gc.get_objects()
+
+
+def is_generational() -> bool:
+    """Return whether objects change their generation only in a counted collection.
+
+    That is not true of the incremental collector in early releases of Python 3.14, whose third
+    threshold is always 0. Free-threaded Python has no generations.
+    """
+    return not _FREE_THREADED and gc.get_threshold()[2] > 0
+
+
+def _count_collections() -> list[int]:
+    """Count the collections that move objects to the oldest generation."""
+    return [each["collections"] for each in gc.get_stats()[1:]]
