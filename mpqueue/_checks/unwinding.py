@@ -40,6 +40,11 @@ class Unwinding(NamedTuple):
         # A CalledProcessError that reports SIGINT therefore counts as an interruption too.
         return issubclass(self.kind, Exception) and self.notes.get("returncode") != -SIGINT
 
+    @property
+    def is_timeout(self) -> bool:
+        """Whether this is gevent's Timeout. Unlike a cancellation, it cannot mean a shutdown."""
+        return issubclass(self.kind, getattr(sys.modules.get("gevent"), "Timeout", ()))
+
     def count(self, step: int) -> bool:
         """Count a get() (+1) or task_done() (-1) that is called while this exception propagates.
 

@@ -74,7 +74,7 @@ class KeptItems:
                 "%s: task_done() did not ack %s, because a signal, an exit or a cancellation may "
                 "have interrupted the work. The next consumer will receive such items, and join() "
                 "in other processes waits until then. To receive them again, close and reopen the "
-                "queue",
+                "queue. If jobs can time out, call task_done(value), which retries only that job",
                 self._path,
                 count(len(self.by_seq) - len(self.failed), "item"),
             )

@@ -546,7 +546,8 @@ class Tasks(FastTasks):
             self._surplus.check(thread, stack, self._owed, self._workers)
         if found is None or not found.count(-1):
             call = Call(thread.key, self.delivered, None)
-        elif found.is_failure:
+        # A job that timed out is retried if its item is known. Otherwise, it counts as failed.
+        elif found.is_failure or (found.is_timeout and value is ... and self._count > 1):
             own_item = value is ... and failed_on_result(thread.got_at)
             call = Call(found.thread, self.delivered, found.kind.__name__, own_item=own_item)
         else:

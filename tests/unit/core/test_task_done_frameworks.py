@@ -30,6 +30,15 @@ def test_a_gevent_timeout_causes_a_retry(q: Any) -> None:
         assert job == b"a"
 
 
+def test_a_gevent_timeout_among_several_items_does_not_keep_them_queued(q: Any) -> None:
+    gevent = pytest.importorskip("gevent")
+    q.get()
+    with suppress(gevent.Timeout), next_job(q):
+        raise gevent.Timeout
+    q.task_done()
+    assert left(q) == (1, 2)
+
+
 def test_a_trio_timeout_causes_a_retry(q: Any) -> None:
     async def time_out() -> None:
         with trio.move_on_after(0), next_job(q):
