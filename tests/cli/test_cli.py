@@ -208,6 +208,14 @@ def test_stats_prints_text_and_json(run: Run, path: str) -> None:
     assert values["sync_duration_seconds"]["count"] >= 1
 
 
+def test_stats_shows_how_many_acked_items_were_dead_lettered(run: Run, path: str) -> None:
+    with mpqueue.Queue(path) as queue, queue.consumer() as consumer:
+        queue.put_many([b"a", b"b"])
+        consumer.reserve().ack()
+        consumer.reserve().dead_letter()
+    assert b"2 acked (including 1 dead-lettered)" in run("stats", path).stdout
+
+
 def test_purge_requires_yes_and_the_consumer_role(run: Run, path: str) -> None:
     with mpqueue.Queue(path) as queue:
         assert b"discarded 0 items" in run("purge", path).stderr

@@ -154,6 +154,9 @@ def run(args: argparse.Namespace) -> int:
                 else:
                     importer.start_flush(background)
             importer.finish()
+        except exit_codes.InvalidInput:
+            first_step = "correct the input error that is reported below, and then "
+            raise
         except TooLarge:
             first_step = (
                 f"item {importer.done + 1} is too large; raise the queue's limit with "

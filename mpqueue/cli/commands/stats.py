@@ -87,6 +87,8 @@ def _summary(stats: mpqueue.Stats, dead_letters: int | None) -> Iterator[tuple[s
     yield "dead letters", sampling.format_count(dead_letters)
     yield "oldest item", human_time(age) if age else "-"
     totals = f"{stats.items_enqueued:,} enqueued, {stats.items_acked:,} acked"
+    if stats.dead_items:
+        totals += f" (including {stats.dead_items:,} dead-lettered)"
     yield "totals", f"{totals}, {stats.items_redelivered:,} redelivered, {stats.lost_items:,} lost"
     yield "durability", f"{stats.durability}, {stats.unsynced_items:,} unflushed"
     yield "disk usage", size(stats.disk_bytes)

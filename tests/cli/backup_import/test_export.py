@@ -49,6 +49,13 @@ def export_lines(path: Path, name: str) -> list[bytes]:
 
 
 @pytest.mark.extended
+def test_the_advice_after_a_truncated_line_begins_with_correcting_it(tmp_path: Path) -> None:
+    lines = export_lines(tmp_path, "a")
+    done = run_cli("import", tmp_path / "copy", stdin=lines[0] + lines[1][:10])
+    assert b"correct the input error that is reported below, and then " in done.stderr
+
+
+@pytest.mark.extended
 def test_an_export_that_is_cut_between_lines_is_imported_and_reported(tmp_path: Path) -> None:
     lines, target = export_lines(tmp_path, "a"), tmp_path / "copy"
     done = run_cli("import", target, stdin=b"".join(lines[:2]))
