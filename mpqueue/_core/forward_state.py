@@ -71,6 +71,7 @@ from mpqueue._model.ledger import (
     Departures,
     Ledger,
     Position,
+    Reboots,
     Watch,
     position_of,
 )
@@ -128,6 +129,7 @@ class StateFile:
         retracted: The newest ranges (after, until] of records that were sent and then left the
             ledger, such as those that were counted as lost. A failover can bring such a record
             back. Change it only through `retract()`.
+        reboots: The epochs that began with queued items. Change it only through `set_reboots()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
@@ -164,6 +166,7 @@ class StateFile:
         self.questions: frozenset[int] = frozenset()
         self.resent = Resend()
         self.watches: list[Watch] = []
+        self.reboots = Reboots()
         self.retracted: deque[tuple[Position, Position]] = deque(maxlen=_MAX_RETRACTED)
         self.corrupt = found is None and os.pread(self._fileno(), 2, 0) not in (b"", PLACEHOLDER)
         self._size = self._replay(state.size)
@@ -176,6 +179,8 @@ class StateFile:
             self.synced = found if same and found.sent < state.sent else None
         self._saved: State | None = None
         self._pending: list[bytes] = []
+        if state.reboot > max(dict(self.reboots.confirmed), default=0):
+            self.set_reboots(Reboots([(state.reboot, 0)]))  # The journal has lost the position.
         # The checksum that earlier versions wrote also covers the receipts.
         accepted = 0, self._checksum_bases(), _checksum(self.departures, self.bases)
         self.bases_lost = state.bases not in accepted
@@ -212,6 +217,8 @@ class StateFile:
                 self.resent = entry
             elif isinstance(entry, Retraction):
                 self.retracted += entry.ranges
+            elif isinstance(entry, Reboots):
+                self.reboots = entry
             elif isinstance(entry, list):
                 self.watches = entry
             elif isinstance(entry, dict):
@@ -282,6 +289,12 @@ class StateFile:
         if watches != self.watches:
             self._pending.append(_watches_entry(watches) + _bases_entry(self.bases))
             self.watches = watches
+
+    def set_reboots(self, reboots: Reboots) -> None:
+        """Replace the list of reboots. The next `save()` writes it."""
+        if reboots != self.reboots:
+            self._pending.append(_reboots_entry(reboots) + _bases_entry(self.bases))
+            self.reboots = reboots
 
     def retract(self, ranges: list[tuple[Position, Position]]) -> None:
         """Add ranges to `retracted`. The next `save()` writes them."""
@@ -402,6 +415,7 @@ class StateFile:
         journal += _questions_entry(self.questions) if self.questions else b""
         journal += _resent_entry(self.resent) if self.resent.time_ns else b""
         journal += _watches_entry(self.watches) if self.watches else b""
+        journal += _reboots_entry(self.reboots) if self.reboots.confirmed else b""
         journal += _retracted_entry([*self.retracted]) if self.retracted else b""
         journal += _entry(Change(0, self.ledger.end, self.ledger.spans))
         journal += _notes_entry(self.notes) + _bases_entry(self.bases)
@@ -522,6 +536,11 @@ def _resent_entry(resend: Resend) -> bytes:
 def _watches_entry(watches: list[Watch]) -> bytes:
     # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
     return journal_line(json.dumps({"position": 0, "watches": watches}).encode())
+
+
+def _reboots_entry(reboots: Reboots) -> bytes:
+    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
+    return journal_line(json.dumps({"position": 0, "reboots": reboots.confirmed}).encode())
 
 
 def _retracted_entry(ranges: list[tuple[Position, Position]]) -> bytes:

@@ -9,7 +9,7 @@ from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue._model.ledger import Base, Bases, Change, Departures, Position, Span, Watch
+from mpqueue._model.ledger import Base, Bases, Change, Departures, Position, Reboots, Span, Watch
 from mpqueue._model.offset import Offset
 from mpqueue._native import xxh64
 from mpqueue._util import sector_record
@@ -29,10 +29,11 @@ PURGED = -3
 ALL_NAMES = 1
 _OUTDATED = -2
 _DECIMAL_RECEIPT_BITS = 104
+_IDS = ("queue", "sink", "name")
 _OFFERED = ("offered_epoch", "offered_seq", "offered_time")
 _JOURNAL = ("origin", "running", "size", "bases")
 _LOSSES = ("lost", "unreported", "missing", "in_doubt")
-_ITEMS = ("epoch", "seq", "sent", "rejected", "passed")
+_ITEMS = ("epoch", "seq", "sent", "rejected", "passed", "reboot")
 
 
 class Resend(NamedTuple):
@@ -53,7 +54,9 @@ class Retraction(NamedTuple):
     ranges: Sequence[tuple[Position, Position]]
 
 
-_Entry = Bases | Change | Departures | frozenset[int] | str | Resend | Retraction | list[Watch]
+_Entry = (
+    Bases | Change | Departures | frozenset[int] | str | Resend | Retraction | Reboots | list[Watch]
+)
 
 
 class State(NamedTuple):
@@ -99,6 +102,7 @@ class State(NamedTuple):
             -1 if they were lost.
         passed: The highest sequence number that a batch has passed over, or 0. An item up to this
             number that the ledger does not list must not be sent under its current offset.
+        reboot: The newest epoch in `Reboots`, or 0. It reveals a journal that lacks the entry.
     """
 
     queue: str
@@ -123,22 +127,25 @@ class State(NamedTuple):
     in_doubt: int = 0
     bases: int = 0
     passed: int = 0
+    reboot: int = 0
 
     def pack(self) -> bytes:
         """Return the encoded header.
 
         The header must fit in one disk sector, so space is saved in three ways. A long receipt is
-        written in base64. The fields `since`, `bases`, `events`, `missing`, `in_doubt` and `passed`
-        can be omitted if they are 0. If one of the last five is needed, groups of related fields
-        are stored as lists, without their names, to make room for it.
+        written in base64. The fields `since`, `bases`, `events`, `missing`, `in_doubt`, `passed`
+        and `reboot` can be omitted if they are 0. If one of the last six is needed, groups of
+        related fields are stored as lists, without their names, to make room for it.
         """
         fields = self._asdict()
         if not self.since:
             del fields["since"]
-        if self.passed:
+        if self.reboot:
+            fields["ids"] = [fields.pop(name) for name in _IDS]
+        if self.passed or self.reboot:
             fields["items"] = [fields.pop(name) for name in _ITEMS]
         else:
-            del fields["passed"]
+            del fields["passed"], fields["reboot"]
         if self.bases:
             fields["journal"] = [fields.pop(name) for name in _JOURNAL]
         else:
@@ -197,6 +204,7 @@ def unpack_header(data: bytes) -> State | None:
 
 
 def _decode(receipt: int | str = 0, **fields: Any) -> State:
+    fields.update(zip(_IDS, fields.pop("ids", ()), strict=False))
     fields.update(zip(_OFFERED, fields.pop("offered", ()), strict=False))
     fields.update(zip(_JOURNAL, fields.pop("journal", ()), strict=False))
     fields.update(zip(_LOSSES, fields.pop("losses", ()), strict=False))
@@ -316,6 +324,8 @@ def parse_journal(journal: bytes) -> tuple[list[_Entry], int]:
             entries.append(frozenset(entry["questions"]))
         elif "retracted" in entry:
             entries.append(Retraction([(after, until) for after, until in entry["retracted"]]))
+        elif "reboots" in entry:
+            entries.append(Reboots([(epoch, position) for epoch, position in entry["reboots"]]))
         elif "watches" in entry:
             entries.append([*map(Watch._make, entry["watches"])])
         elif "departures" in entry:

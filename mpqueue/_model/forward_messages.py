@@ -107,6 +107,12 @@ class Reason(enum.Enum):
         "--name (for a file sink, another file). If the sink has all earlier items, or a failover "
         "has brought back items that were already counted as lost, pass --acked skip instead",
     )
+    DIVERGED = (
+        "the sink has returned to a state from before a reboot of the queue's machine",
+        "{problem}. If the queue's disk was rolled back to a snapshot at that reboot, the sink may "
+        "lack up to {} although it has later ones. Pass --acked resend and use another --name (for "
+        "a file sink, another file). If the disk was not rolled back, pass --acked skip instead",
+    )
     UNUSED = (
         "the {} has changed, and the sink has no items from this queue, so it is either a new sink "
         "or one that has lost them",

@@ -34,6 +34,10 @@ records that were removed from it later, when they were lost or dead-lettered, a
 have those records. The queue cannot distinguish such a rollback from a power cut, so the forwarder
 also stores a list of the removed records in the sink. See `Omissions`.
 
+A rollback also erases `State.passed`, so the queue can send an item to one server after another
+server has passed over it. The first connection to each server after a reboot therefore leaves a
+mark, and a server without the mark is trusted only for the older records. See `Reboots`.
+
 `mpqueue._model.reconciliation` decides how the ledger changes when the forwarder connects.
 """
 
@@ -143,15 +147,17 @@ class Omissions(NamedTuple):
 
     Each pair (after, until) is a range that excludes `after` and includes `until`.
     """
+    epoch: int = 0
+    """The newest epoch of `Reboots` in which the forwarder has accepted this server, or 0."""
 
     @classmethod
     def parse(cls, text: str) -> Omissions:
         """Decode the JSON form of the value. Raise ValueError or TypeError if it is malformed."""
-        lost, ranges = json.loads(text)
+        lost, ranges, *epoch = json.loads(text)
         bounds = [operator.index(each) for after, until in ranges for each in (after, until)]
         if bounds != sorted(bounds):
             raise ValueError("the ranges are not in ascending order")
-        return cls(operator.index(lost), ranges)
+        return cls(operator.index(lost), ranges, *map(operator.index, epoch))
 
     def between(self, after: Position, until: Position) -> list[tuple[Position, Position]]:
         """Return the parts of the ranges in (after, until]."""
@@ -169,7 +175,31 @@ class Omissions(NamedTuple):
         kept = self.between(0, sink)
         if len(kept) > MAX_OMISSIONS:
             kept[:-MAX_OMISSIONS] = [(kept[0][0], kept[-MAX_OMISSIONS - 1][1])]
-        return Omissions(lost, [*kept, *ranges])
+        return Omissions(lost, [*kept, *ranges], self.epoch)
+
+
+class Reboots(NamedTuple):
+    """The epochs that began with queued items, each with the confirmed position at that time.
+
+    Any reboot may be a rollback of the queue's disk. In the history that the rollback has erased,
+    the forwarder may have passed over one of the queued items, and sent later ones to a server that
+    is not the leader now. That server's offset would cover an item that it never received.
+
+    Before it acks an item in such an epoch, the forwarder therefore stores the epoch in the sink
+    (`Omissions.epoch`). A server that has neither that epoch nor a record from it was last written
+    before the reboot. Its offset proves nothing about the items that were unconfirmed at that time.
+    """
+
+    confirmed: Sequence[tuple[int, Position]] = ()
+
+    def unproven(self, epoch: int, after: Position, until: Position) -> tuple[Position, Position]:
+        """Return the part of (after, until] that a server last written in `epoch` may lack."""
+        later = (position for reboot, position in self.confirmed if reboot > epoch)
+        return max(after, min(later, default=until)), until
+
+    def trusting(self, until: Position) -> Reboots:
+        """Return a copy with which every server's offset is trusted up to `until`."""
+        return Reboots([(epoch, max(position, until)) for epoch, position in self.confirmed])
 
 
 class Base(NamedTuple):

@@ -166,6 +166,7 @@ class Probe(NamedTuple):
     # reader had processed them.
     removed: Sequence[int] = ()
     omitted: Sequence[Range] = ()  # The items that the sink lists as lost or dead-lettered.
+    diverged: Sequence[Range] = ()  # The items that the sink may lack according to `Reboots`.
     counted: int = 0  # The queue's total of lost records, as last stored in the sink.
     # The number of lost records that the queue's total no longer includes, because the queue was
     # rolled back to a snapshot.
@@ -332,6 +333,9 @@ def _ambiguities(facts: Facts, found: Probe) -> Iterator[tuple[Problem, Sequence
         if found.has_sent and is_foreign(facts, found):
             yield Problem(Reason.FOREIGN, found.last), ["skip"]
         yield from ((problem, _EITHER) for problem in found.gone)
+    confirmed = [(after, min(until, facts.ledger.confirmed)) for after, until in found.diverged]
+    if doubted := sum(count_possible(facts.ledger.between(*each)) for each in confirmed):
+        yield Problem.counting(Reason.DIVERGED, doubted), ["skip"]
     if problem := ledger_problem(facts, position_of(found.last), found.resolved):
         yield problem, ["skip"] if found.last and problem.reason is Reason.NO_LEDGER else _EITHER
 

@@ -72,6 +72,7 @@ class Command(BaseSink):
     """A `Sink` that runs a command for each batch."""
 
     unverified = ("whether the command works and stores its input, because it was not run",)
+    _can_fail_back = False
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         self._command = url.partition(":")[2]

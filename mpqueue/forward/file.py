@@ -240,7 +240,14 @@ class LinesFile(BaseSink):
             raise SinkUnavailable(str(error)) from error
 
     def _save_omissions(self, text: str) -> None:
-        self._unsaved_omissions = text
+        if self._file is None:
+            self._unsaved_omissions = text
+            return
+        try:
+            self._file._checkpoints.write_omissions(text)
+        except OSError as error:
+            kind = SinkChanged if error.errno == errno.ESTALE else SinkUnavailable
+            raise kind(str(error)) from error
 
     def close(self) -> None:
         """Implement `Sink.close`."""

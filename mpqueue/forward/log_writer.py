@@ -94,6 +94,7 @@ class LogFile(BaseSink):
 
     # Lines have no IDs, so the offset of a log that has lost lines can be too low.
     _offset_is_exact = False
+    _can_fail_back = False
 
     def __init__(self, path: str, uuid: str, **options: Any) -> None:
         """Prepare to open the file. `options` are passed to `RotatingFile`."""

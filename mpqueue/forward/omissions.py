@@ -28,6 +28,8 @@ class OmissionList:
         self.is_kept = False  # Whether the sink keeps such a list.
         self.saved = Omissions()  # The list for the UUID and name with which the sink is open.
         self.ranges: set[Range] = set()  # The listed items, under all UUIDs and names of the queue.
+        self.diverged: set[Range] = set()  # The results of `Reboots.unproven()`, likewise.
+        self._written = 0  # The last epoch in which the open sink is known to have been written.
         # `_failures` holds the last seen counters of lost, rejected, dead-lettered and corrupt
         # items. Those items are assumed to have sequence numbers below `_failures_end`. If a batch
         # skips higher numbers, they are harmless and are not added to the sink's list.
@@ -41,14 +43,32 @@ class OmissionList:
         """Whether the sink's list has a range above the sink offset."""
         return bool(self.saved.ranges) and self.saved.ranges[-1][1] > self._file.ledger.sink
 
-    def load(self, saved: Omissions | None, after: Position, until: Position) -> None:
+    def load(self, saved: Omissions | None, share: Range, last: Position) -> None:
         """Remember `saved`, the list that was read from a newly opened sink.
 
-        `saved` is None if the sink keeps no list. (after, until] is the range of the records that
-        the sink has under the UUID and name with which it was opened.
+        `saved` is None if the sink keeps no list. `share` is the range of the records that were
+        sent under the UUID and name with which it was opened, and `last` is the sink offset.
         """
         self.is_kept, self.saved = saved is not None, saved or Omissions()
+        after, until = share[0], min(share[1], last)
         self.ranges.update(self.saved.between(after, until))
+        self._written = max(self.saved.epoch, offset_of(last)[0])
+        after, until = self._file.reboots.unproven(self._written, after, until)
+        if self.has_marks and after < until:
+            self.diverged.add((after, until))
+
+    @property
+    def has_marks(self) -> bool:
+        """Whether the sink stores `Omissions.epoch`."""
+        return self.is_kept and self._sink._can_fail_back
+
+    def predates(self, epoch: int) -> bool:
+        """Return whether the open sink needs `mark()` to show that it was accepted in `epoch`."""
+        return self.has_marks and self._written < epoch
+
+    def mark(self, epoch: int) -> None:
+        """Record in the sink that the forwarder has accepted it in `epoch`. See `Reboots`."""
+        self._save(self.saved._replace(epoch=epoch))
 
     def restart(self) -> None:
         """Forget which failures the sink was told about, because it may have been replaced."""

@@ -164,6 +164,7 @@ class Prober:
         """Open the sink and read its offset, without changing the ledger."""
         self.questions = self.questions._replace(doubt=0, renaming=False)
         self._omissions.ranges.clear()
+        self._omissions.diverged.clear()
         self.unverified, self._removed_unread = {}, {}
         queue, found = self._queue, self._destination()
         if found.unused and self.questions.acked is None:
@@ -195,6 +196,7 @@ class Prober:
             restored=self._file.state.origin < state.origin and bool(bases and bases[-1].uuid),
             removed=tuple(self._removed_unread.values()),
             omitted=sorted(self._omissions.ranges),
+            diverged=sorted(self._omissions.diverged),
             counted=self._omissions.saved.lost,
             forgotten=self._omissions.count_forgotten(),
             watched=[(each, position_of(last) if end is None else end) for each, end in watched],
@@ -543,7 +545,7 @@ class Prober:
             raise
         self._opened_at = position_of(last)
         self.unverified.update(dict.fromkeys(self._sink.unverified))
-        self._omissions.load(omissions, share[0], min(share[1], position_of(last)))
+        self._omissions.load(omissions, share, position_of(last))
         return last
 
     def _read_body(self, offset: Offset) -> bytes | None:

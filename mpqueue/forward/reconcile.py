@@ -37,6 +37,7 @@ from mpqueue._model.ledger import (
     Kind,
     Ledger,
     Position,
+    Reboots,
     checked,
     end_of,
     invalidated,
@@ -107,6 +108,7 @@ class Reconciler:
         for each in outcome.doubted:
             file.apply(ledger.weaken(*each, Kind.PRESUMED))
         self._enforce_strict(outcome.loss)
+        found = self._mark_server(found)
         changes, confirmed, state = reconciliation.adopt(self.prober.facts, found, unproven)
         for change in changes:
             file.apply(change)
@@ -126,6 +128,40 @@ class Reconciler:
         self._omissions.note_lost_lines(found.position)
         self.prober.accept()
         self.has_connected = True
+
+    def _mark_server(self, found: Probe) -> Probe:
+        """If this is the server's first connection since a reboot, mark it as accepted.
+
+        Return `found` with the state to save. See `mpqueue._model.ledger.Reboots`.
+        """
+        file, state, epoch = self._file, found.state, self._queue.stats().epoch
+        reboots = file.reboots.trusting(max((until for _, until in found.diverged), default=0))
+        is_new = self._omissions.has_marks and state.reboot < epoch
+        if is_new and offset_of(history.oldest_queued(self._queue))[0] < epoch:
+            reboots = Reboots([*reboots.confirmed, (epoch, position_of(state.offset))])
+            state = state._replace(reboot=epoch)
+        if self._omissions.predates(state.reboot):
+            self._withdraw_queued([*found.omitted, *found.diverged])
+            self._omissions.mark(state.reboot)
+        file.set_reboots(reboots)
+        return found._replace(state=state._replace(passed=file.state.passed))
+
+    def _withdraw_queued(self, ranges: list[Range]) -> None:
+        """Make the queued items in `ranges` move to the tail, even if another server has them."""
+        file, end = self._file, max((until for _, until in ranges), default=0)
+        offsets = [
+            offset_of(position)
+            for position in history.queued_until(self._queue, end)
+            if self.ledger.kind_at(position) is not None
+            and any(after < position <= until for after, until in ranges)
+        ]
+        if offsets:
+            withdrawn = [(span.first - 1, span.last) for span in spans_of(offsets)]
+            for each in withdrawn:
+                file.apply(Change(*each))
+            file.retract(withdrawn)
+            file.save(file.state._replace(passed=max(file.state.passed, offsets[-1][1])))
+            file.sync_or_discard_journal()
 
     def _decide(self, found: Probe, *, checking: bool = True) -> Outcome:
         """Return the decision for these observations, or raise SinkRefused if it is a refusal."""

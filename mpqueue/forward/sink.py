@@ -11,6 +11,10 @@ For example, a sink with offset 10 loses records 1 to 5 and receives them again.
 to a replica that missed the resend. The offset is still 10, but the records are gone again. A sink
 that makes repairs must detect this case.
 
+If the queue's disk is rolled back, two servers can also reach the same offset with different
+records. The forwarder detects that for a sink that stores `Omissions`. Any other sink must detect
+the return to a former leader itself.
+
 If a sink may have lost confirmed records, it calls `Source.acked()`. The call reports the possible
 loss and returns the operator's `--acked` choice, or None if no choice applies. The report normally
 covers only the records sent under the queue UUID and name with which the sink was opened.
@@ -205,6 +209,7 @@ class BaseSink(Sink):
     # can then add the batch to its ledger while the server is busy, instead of before the write.
     _calls_before_commit = False
     _before_commit: Callable[[], object] = list
+    _can_fail_back = True  # False if no copy with another history can replace the sink.
     _offset_is_exact = True  # False if records after the reported offset may have been stored.
     # Whether a queue that is restored from a backup writes to the same place as its original,
     # although it has a new UUID.

@@ -83,6 +83,19 @@ class GapSearch:
         reaches_end = self.receipt > 0 and self.messages.offset(self.last) >= self.seen.confirmed
         return bool(self.saved.repaired or reaches_end) and self.last.seq < self.saved.seq
 
+    @property
+    def _ends_before_reboot(self) -> bool:
+        """Whether the subject's newest message is from an earlier epoch than the confirmed one."""
+        return self.messages.offset(self.last)[0] < self.seen.confirmed[0]
+
+    @property
+    def _has_too_few(self) -> bool:
+        """Whether the newest message has a lower number than the receipt and the ledger imply."""
+        later = self.source.count_possible(
+            self.messages.offset(self.last)[1], self.seen.confirmed[1]
+        )
+        return self.receipt > 0 and self.last.seq + later < self.saved.seq
+
     async def locate_repair(self, confirmed_is_intact: bool) -> Gap:
         """Return the message after which an interrupted resend of missing items must continue."""
         seq = self.saved.seq
@@ -122,7 +135,9 @@ class GapSearch:
         # If acks remove messages, breaks in the chain are normal. Only an item that the ledger
         # lists and the chain leaves out then counts as a gap.
         only_ledger = rolled_back and readers_remove
-        if rolled_back and self.source.new_epoch:
+        if only_ledger and self._ends_before_reboot and self._has_too_few:
+            return AT_START  # Readers may have removed the messages that would show the gap.
+        if rolled_back and (self.source.new_epoch or self._ends_before_reboot):
             start, checked = 0, 0
         elif only_ledger:
             return None

@@ -2,12 +2,14 @@
 
 After a failover, two servers have different histories. Either one can become the leader again, and
 it may have stored a batch that it never confirmed. The forwarder sees only the leader's offset.
+A rollback of the queue's disk can also erase the queue's record of what a server received.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -29,7 +31,7 @@ from mpqueue.forward import (
     SinkRefused,
     SinkUnavailable,
 )
-from mpqueue.forward.sink import WriteConflict
+from mpqueue.forward.sink import BaseSink, WriteConflict
 from test_forward_model import LABEL, SMALL, Broker, Killed, World, event, simulation
 
 
@@ -55,6 +57,8 @@ class Cluster(Broker):
 
 class ClusterWorld(World):
     """Items of the kind "mid" are delayed until the event `wait`."""
+
+    safe_refusals: tuple[str, ...] = ("never sent", "no record of sending")
 
     def __init__(self, directory: Path, options: dict[str, Any]) -> None:
         super().__init__(directory, options)
@@ -126,7 +130,7 @@ class ClusterWorld(World):
             forwarder.run(once=True, heartbeat=self.heartbeat)
         except SinkRefused as error:
             # The ledger can lack the leader's last item. The forwarder then stops, which is safe.
-            if "never sent" not in str(error) and "no record of sending" not in str(error):
+            if not any(text in str(error) for text in self.safe_refusals):
                 raise
             self.refusals += 1
             if not acked:
@@ -172,6 +176,66 @@ class ClusterWorld(World):
             self.run()
 
 
+class RecordingCluster(Cluster, BaseSink):
+    """A cluster in which each state also has a list of omitted items, as in a built-in sink."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self.text, self.texts = "", {0: ""}  # The keys are indexes into `histories`.
+
+    def write(self, batch: Sequence[Record]) -> int:
+        self.texts[len(self.histories)] = self.text
+        return super().write(batch)
+
+    def _load_omissions(self) -> str:
+        return self.text
+
+    def _save_omissions(self, text: str) -> None:
+        self.text = self.texts[len(self.histories)] = text
+        self.histories.append(self.stream.copy())
+        self.healthy_until += 1
+
+
+class RollbackWorld(ClusterWorld):
+    """A world in which the queue's disk can return to a snapshot."""
+
+    broker: RecordingCluster
+    safe_refusals = ("another --name", "unknown whether they were forwarded")
+
+    def __init__(self, directory: Path, options: dict[str, Any]) -> None:
+        super().__init__(directory, options)
+        self.broker = RecordingCluster(self)
+        self.servers = {"Y": 0}  # The index of each remembered state of the broker.
+
+    def promote(self, history: int, rejects: bytes = b"") -> None:
+        super().promote(history, rejects)
+        self.broker.text = self.broker.texts[history % len(self.broker.histories)]
+
+    def switch_to(self, server: str, leaving: str, rejects: bytes = b"") -> None:
+        self.broker._save_omissions(self.broker.text)
+        self.servers[leaving] = len(self.broker.histories) - 1
+        self.promote(self.servers.get(server, 0), rejects)
+
+    def erase(self, *during: tuple[Any, ...] | None) -> None:
+        """Take a snapshot of the queue, play some events, and return to the snapshot."""
+        self.queue.checkpoint()
+        copy = shutil.copytree(self.paths[-1], self.directory / f"snapshot{len(self.paths)}")
+        before = self.lost, self.unreported, self.counted.copy()
+        self.play(*during)
+        self.lost, self.unreported, self.counted = before
+        self.paths.append(copy)
+        self.synced = self.state_file.read_bytes() if self.state_file.exists() else b""
+        self.retained = False  # An item cannot be inserted before a server's later items.
+        self.reboot()
+
+    def attempt(self, batch: int, acked: Any = None) -> None:
+        """Count a refusal as a report of the items that are missing at that time."""
+        if acked:
+            self.lost += len(self.missing() - self.counted)
+            self.counted |= self.missing()
+        super().attempt(batch, acked)
+
+
 def close_without_syncing(file: StateFile, reported: bool = False, close: Any = StateFile.close):
     if not reported:
         file._saved = None
@@ -185,13 +249,15 @@ RUN = event(
     st.sampled_from([512, 512, 2]),
     st.sampled_from([0, 0, 1]),
 )
+PUT = event(
+    "put",
+    st.lists(st.sampled_from(["now", "now", "mid", "mid", "due", "odd"]), max_size=5),
+    st.sampled_from([10, 40_000]),
+)
+FILL = event("fill", st.sampled_from(["queue", "queue", "disk", ""]))
 ROUND = st.tuples(
-    event(
-        "put",
-        st.lists(st.sampled_from(["now", "now", "mid", "mid", "due", "odd"]), max_size=5),
-        st.sampled_from([10, 40_000]),
-    ),
-    event("fill", st.sampled_from(["queue", "queue", "disk", ""])),
+    PUT,
+    FILL,
     RUN,
     st.sampled_from([("wait",), ("wait",), ("redrive",), ("reboot",), None]),
     event("promote", st.integers(-4, 2), st.sampled_from([b"", b"", b"odd"])),
@@ -216,6 +282,98 @@ def test_every_history_accounts_for_every_item(examples: int) -> None:
             world.verify()
 
     check()
+
+
+TO_X, TO_Y = ("switch_to", "X", "Y"), ("switch_to", "Y", "X")
+ROLLBACK_ROUND = st.tuples(
+    PUT,
+    st.just(("put", ["odd", "now"])) | st.just(("put", ["mid", "now"])) | PUT,
+    FILL,
+    st.none() | RUN,
+    event("erase", st.sampled_from([(*TO_X, b"odd"), TO_X]), RUN),
+    st.none() | RUN,
+    st.sampled_from([("wait",), ("wait",), ("reboot",), None]),
+    st.just(TO_Y) | event("promote", st.integers(-4, 2)),
+    RUN,
+    st.none() | PUT | st.just(("reboot",)),
+    st.none() | RUN,
+    st.just(TO_X),
+    st.none() | RUN,
+)
+
+
+@pytest.mark.parametrize(
+    "examples",
+    [
+        2,
+        pytest.param(size(50, full=600), marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)]),
+    ],
+)
+def test_every_history_accounts_for_every_item_after_a_rollback(examples: int) -> None:
+    @settings(max_examples=examples, phases=[Phase.generate])
+    @given(st.sampled_from([{}, SMALL]), st.lists(ROLLBACK_ROUND, min_size=1, max_size=2))
+    def check(options: dict[str, Any], rounds: list[tuple[Any, ...]]) -> None:
+        with simulation(options, RollbackWorld) as world:
+            world.play(*itertools.chain(*rounds))
+            world.verify()
+
+    check()
+
+
+ROLLBACKS = {  # The events before the snapshot, and between the rollback and the fail-back.
+    "dead letter": ([("put", ["odd", "now"])], []),
+    "delayed": ([("put", ["mid", "now"]), ("fill", "queue")], [("wait",)]),
+    "unconfirmed on Y": ([("put", ["odd", "now"]), ("run", "outage")], []),
+    "second reboot": ([("put", ["odd", "now"])], [("run",), ("put", ["mid"]), ("reboot",)]),
+    "full disk": ([("put", ["odd", "now"]), ("fill", "disk")], [("run", "kill")]),
+}
+
+
+@pytest.mark.parametrize("case", ROLLBACKS)
+def test_a_failback_to_a_history_that_a_rollback_has_erased_is_refused(case: str) -> None:
+    before, after = ROLLBACKS[case]
+    with simulation({}, RollbackWorld) as world:
+        world.play(("put", ["now"]), ("run",), *before, ("erase", (*TO_X, b"odd"), ("run",)))
+        world.play(TO_Y, *after, ("run",), TO_X)
+        assert (world.missing(), world.refusals) == ({world.accepted[1]}, 0)
+        for _ in range(2):
+            with pytest.raises(SinkRefused, match="rolled back to a snapshot at that reboot"):
+                Forwarder(world.queue, world.broker, on_warning=len).run(once=True)
+        world.verify()  # This run passes --acked skip, which is needed only once.
+        world.verify()
+        assert world.refusals == 1
+
+
+def test_a_failback_is_refused_if_it_affects_only_a_former_name() -> None:
+    with simulation({}, RollbackWorld) as world:
+        world.play(("put", ["odd", "now"]), ("erase", (*TO_X, b"odd"), ("run",)), TO_Y, ("run",))
+        former, broker = world.broker.stream, world.broker
+        Forwarder(world.queue, broker, name="b", acked="skip", on_warning=len).run(once=True)
+        broker.stream = former
+        world.play(TO_X)
+        with pytest.raises(SinkRefused, match="rolled back to a snapshot at that reboot"):
+            Forwarder(world.queue, broker).run(once=True)
+        Forwarder(world.queue, broker, acked="skip", on_warning=len).run(once=True)
+        Forwarder(world.queue, broker).run(once=True)
+
+
+def test_an_item_that_one_server_has_omitted_is_not_acked_because_another_has_it() -> None:
+    with simulation({}, RollbackWorld) as world:
+        world.play(("put", ["odd", "now"]), ("run", "outage"), ("erase", (*TO_X, b"odd"), ("run",)))
+        world.play(("fill", "queue"), ("run",), TO_Y, ("run",), TO_X)
+        world.play(("fill", ""), ("run",))
+        assert (world.missing(), world.lost) == (set(), 0)
+
+
+def test_a_reboot_with_a_backlog_costs_one_request_and_no_duplicates() -> None:
+    with simulation({"retain": 3600}, RollbackWorld) as world:
+        world.play(("put", ["now"] * 2), ("run",), ("put", ["now"] * 4), ("reboot",))
+        world.play(("run", "outage", 1), ("run", "", 1))
+        assert len(world.broker.histories) == 1 + 1 + 1 + 4
+        for history in range(7):  # Each earlier state can belong to a lagging replica.
+            world.play(("promote", history), ("run",))
+            assert [record.body for record in world.broker.stream] == world.accepted
+        assert (world.lost, world.refusals) == (0, 0)
 
 
 @pytest.mark.parametrize(

@@ -295,11 +295,11 @@ def test_verify_and_doctor_report_problems_in_the_file(
 
 def test_the_largest_state_fits_in_a_sector() -> None:
     counts = dict.fromkeys(State._fields, 10**13 - 1)
-    epochs = dict.fromkeys(("epoch", "offered_epoch", "origin", "running"), 10**16 - 1)
+    epochs = dict.fromkeys(("epoch", "offered_epoch", "origin", "running", "reboot"), 10**16 - 1)
     rest = {"queue": "0" * 32, "sink": "0" * 16, "name": "n" * 64, "size": 10**8}
     rest["in_doubt"] = 99_999
     rest |= {"since": 0, "receipt": -(2**192)}  # The forwarder resets `since` before it saves.
     state = State(**{**counts, **epochs, **rest, "offered_time": 1798251194.0755923})
-    others = {"receipt": ~state.receipt}, {"missing": 0}, {"passed": 0}
+    others = {"receipt": ~state.receipt}, {"missing": 0}, {"passed": 0}, {"reboot": 0}
     for each in (state, *(state._replace(**fields) for fields in others)):
         assert sector_record.unpack(each.pack(), _decode) == each

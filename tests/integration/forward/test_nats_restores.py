@@ -302,3 +302,30 @@ def test_a_copy_with_the_original_sequence_number_does_not_hide_a_rollback(
     nats.kill()
     nats.start()
     assert "0 resent, 0 lost" in forward_once(nats.url)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("purged", [False, True])
+def test_a_stream_from_a_history_that_a_rollback_has_erased_does_not_hide_a_gap(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, purged: bool
+) -> None:
+    q = open_queue(retain=3600)
+    create_stream(nats, retention="workqueue", subjects=[f"mpq.spool.{q.uuid}"])
+    q.put(b"0")
+    forward_once(nats.url)
+    q.put_many([b"1", b"2", b"3"])
+    fail_over, snapshot = take_snapshot(nats), shutil.copytree(q.path, f"{q.path}-snapshot")
+    with q.consumer() as consumer:
+        consumer.reserve().dead_letter()
+    forward_once(nats.url)
+    if purged:  # Readers have removed the messages on both sides of the gap.
+        nats.call(lambda js: js.purge_stream("mpq", keep=1))
+    fail_back = take_snapshot(nats)
+    fail_over()
+    with mpqueue.Queue(snapshot) as queue:
+        queue.put(b"4")
+    main(["forward", snapshot, nats.url, "--once", "--acked=resend"])
+    assert {b"1", b"2", b"3", b"4"} <= stored_bodies(nats)
+    fail_back()
+    assert main(["forward", snapshot, nats.url, "--once"]) == 7 or b"1" in stored_bodies(nats)
+    mpqueue.destroy(snapshot)

@@ -225,13 +225,13 @@ def test_a_power_cut_after_a_rejection_causes_no_duplicates(step: int, has_progr
         assert world.stored() == [label for label in world.accepted if label[:3] == b"now"]
 
 
-def test_delayed_items_and_reboots_cost_no_requests() -> None:
+def test_delayed_items_cost_no_requests_except_one_after_a_reboot() -> None:
     with simulation({}, SnapshotWorld) as world:
         for _ in range(2):
             world.put(["now", "far", "due"] * 3, 10)
             world.forward({}, 1)
             world.reboot()
-        assert not world.broker.history
+        assert len(world.broker.history) == 1
 
 
 @pytest.mark.parametrize("returns", [True, False])
