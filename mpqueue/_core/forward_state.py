@@ -54,6 +54,7 @@ from mpqueue._model.forward_file import (
     PROGRESS_NAME,
     PURGED,
     UNSAVED,
+    LastReceipt,
     Resend,
     Retraction,
     State,
@@ -130,6 +131,7 @@ class StateFile:
             ledger, such as those that were counted as lost. A failover can bring such a record
             back. Change it only through `retract()`.
         reboots: The epochs that began with queued items. Change it only through `set_reboots()`.
+        last_receipts: The `LastReceipt` values, by destination. Change it only through `leave()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
@@ -167,6 +169,7 @@ class StateFile:
         self.resent = Resend()
         self.watches: list[Watch] = []
         self.reboots = Reboots()
+        self.last_receipts: dict[str, int] = {}
         self.retracted: deque[tuple[Position, Position]] = deque(maxlen=_MAX_RETRACTED)
         self.corrupt = found is None and os.pread(self._fileno(), 2, 0) not in (b"", PLACEHOLDER)
         self._size = self._replay(state.size)
@@ -219,6 +222,8 @@ class StateFile:
                 self.retracted += entry.ranges
             elif isinstance(entry, Reboots):
                 self.reboots = entry
+            elif isinstance(entry, LastReceipt):
+                self.last_receipts[entry.destination] = entry.receipt
             elif isinstance(entry, list):
                 self.watches = entry
             elif isinstance(entry, dict):
@@ -295,6 +300,11 @@ class StateFile:
         if reboots != self.reboots:
             self._pending.append(_reboots_entry(reboots) + _bases_entry(self.bases))
             self.reboots = reboots
+
+    def leave(self, destination: str, receipt: int) -> None:
+        """Remember the last receipt of a destination. The next `save()` writes it."""
+        self._pending.append(_left_entry((destination, receipt)) + _bases_entry(self.bases))
+        self.last_receipts[destination] = receipt
 
     def retract(self, ranges: list[tuple[Position, Position]]) -> None:
         """Add ranges to `retracted`. The next `save()` writes them."""
@@ -416,6 +426,7 @@ class StateFile:
         journal += _resent_entry(self.resent) if self.resent.time_ns else b""
         journal += _watches_entry(self.watches) if self.watches else b""
         journal += _reboots_entry(self.reboots) if self.reboots.confirmed else b""
+        journal += b"".join(map(_left_entry, self.last_receipts.items()))
         journal += _retracted_entry([*self.retracted]) if self.retracted else b""
         journal += _entry(Change(0, self.ledger.end, self.ledger.spans))
         journal += _notes_entry(self.notes) + _bases_entry(self.bases)
@@ -541,6 +552,11 @@ def _watches_entry(watches: list[Watch]) -> bytes:
 def _reboots_entry(reboots: Reboots) -> bytes:
     # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
     return journal_line(json.dumps({"position": 0, "reboots": reboots.confirmed}).encode())
+
+
+def _left_entry(last_receipt: tuple[str, int]) -> bytes:
+    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
+    return journal_line(json.dumps({"position": 0, "left": last_receipt}).encode())
 
 
 def _retracted_entry(ranges: list[tuple[Position, Position]]) -> bytes:

@@ -54,9 +54,15 @@ class Retraction(NamedTuple):
     ranges: Sequence[tuple[Position, Position]]
 
 
-_Entry = (
-    Bases | Change | Departures | frozenset[int] | str | Resend | Retraction | Reboots | list[Watch]
-)
+class LastReceipt(NamedTuple):
+    """The last receipt of a destination that the forwarder has left."""
+
+    destination: str  # The sink's address, the queue's name and its UUID, separated by spaces.
+    receipt: int
+
+
+_Named = Resend | Retraction | Reboots | LastReceipt
+_Entry = Bases | Change | Departures | frozenset[int] | str | list[Watch] | _Named
 
 
 class State(NamedTuple):
@@ -326,6 +332,8 @@ def parse_journal(journal: bytes) -> tuple[list[_Entry], int]:
             entries.append(Retraction([(after, until) for after, until in entry["retracted"]]))
         elif "reboots" in entry:
             entries.append(Reboots([(epoch, position) for epoch, position in entry["reboots"]]))
+        elif "left" in entry:
+            entries.append(LastReceipt(*entry["left"]))
         elif "watches" in entry:
             entries.append([*map(Watch._make, entry["watches"])])
         elif "departures" in entry:

@@ -363,7 +363,10 @@ class Prober:
         if stored := max(found.values()):
             # A choice to skip acked items applied only to the previous destination.
             bases, receipt = resume(_without_skips(sent), uuid, name, stored)
-            bases = recall(self.departures(), state.sink, bases, Base(stored, uuid, name=name))
+            if receipt == NO_EVIDENCE and self._sink._needs_receipt:
+                key = " ".join([*state.target, uuid])
+                receipt = invalidated(self._file.last_receipts.get(key, 0))
+            bases = recall(self._departures(), state.sink, bases, Base(stored, uuid, name=name))
             return self._resending(state._replace(receipt=receipt), bases, sent, stored)
         self.questions = self.questions._replace(renaming=before.sink == state.sink)
         if self.questions.acked is None:
@@ -384,9 +387,17 @@ class Prober:
         watched = [(each, each.until) for each in watches if each.name != state.name]
         return Probe(state, bases, unused=not stored, watched=watched)
 
-    def departures(self) -> Departures:
+    def _departures(self) -> Departures:
         """Return the `Base` ranges of each sink and name used so far, including the last run's."""
         return depart(self._file.departures, *self._file.state.target, self._file.bases)
+
+    def leave(self) -> None:
+        """Save what is needed to return to the last run's destination, before a switch."""
+        file, before = self._file, self._file.state
+        file.set_departures(self._departures())
+        if before.receipt and before.origin == self._run.offsets.first_epoch:
+            key = " ".join([*before.target, self._queue.uuid])
+            file.leave(key, NO_EVIDENCE if before.in_doubt else before.receipt)
 
     def _skip_acked(self, state: State, sent: Bases) -> tuple[State, Bases]:
         """Apply --acked skip to a new destination, so that it receives only the queued items.

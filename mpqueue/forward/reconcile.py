@@ -113,7 +113,7 @@ class Reconciler:
         for change in changes:
             file.apply(change)
         if file.state.target != state.target:
-            file.set_departures(self.prober.departures())
+            self.prober.leave()
         file.rebase(found.bases)
         file.set_watches(list(outcome.watches))
         file.set_questions(frozenset())

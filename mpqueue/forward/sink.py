@@ -210,6 +210,7 @@ class BaseSink(Sink):
     _calls_before_commit = False
     _before_commit: Callable[[], object] = list
     _can_fail_back = True  # False if no copy with another history can replace the sink.
+    _needs_receipt = False  # Whether the sink always requires --acked if it gets `NO_EVIDENCE`.
     _offset_is_exact = True  # False if records after the reported offset may have been stored.
     # Whether a queue that is restored from a backup writes to the same place as its original,
     # although it has a new UUID.

@@ -242,3 +242,20 @@ def test_an_error_about_a_former_name_suggests_skip_only_if_that_is_the_remedy(
         assert f"no answer {suffix}" in forward_once(url, code=74)
     client.execute("TRUNCATE mpq_message")
     assert suffix in forward_once(url, code=7)
+
+
+@pytest.mark.parametrize("truncated", [False, True])
+def test_a_restored_queue_can_return_to_a_name_whose_items_were_resent(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path, truncated: bool
+) -> None:
+    (q, url, client), copy = schema, tmp_path / "copy"
+    q.set_options(retain=3600)
+    mpqueue.backup(q.path, copy)
+    with mpqueue.Queue(copy) as queue:
+        queue.put(b"x")
+    forward_once(url, "--name=a", path=copy)
+    forward_once(url, "--name=b", "--acked=resend", path=copy)
+    if truncated:
+        client.execute("TRUNCATE mpq_message")
+        forward_once(url, "--acked=resend", path=copy)
+    forward_once(url, "--name=a", path=copy, code=7 if truncated else 0)
