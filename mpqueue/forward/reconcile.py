@@ -200,12 +200,12 @@ class Reconciler:
         have hidden the loss. With `renew`, a check of that same sink also saves the sink's new
         receipts for every name and UUID, provided that nothing is missing.
         """
-        saved = self._file.state
-        current = saved.target == self.prober.target
+        current = self._file.state.target == self.prober.target
         with self.saving_evidence() if current else nullcontext():
             found = self._decide(self.prober.probe()).found
         missing = found.count_missing(self.ledger, self._possibly_sent) + found.forgotten
         if current:
+            saved = self._file.state  # Read it after the probe, in which logd can count a loss.
             self._omissions.note_lost_lines(found.position)
             behind = found.position < position_of(saved.offset)
             receipt = invalidated(saved.receipt) if behind else saved.receipt
@@ -328,11 +328,13 @@ class Reconciler:
         """Reopen the sink under each name and UUID, and save the new receipts and notes."""
         file, found = self._file, self._decide(self.prober.probe()).found
         lost, watches = found.review_watches(self.ledger)
-        if lost or found.gaps or found.position != self.ledger.sink:
+        if lost or found.forgotten or found.gaps or found.position != self.ledger.sink:
             # Save the count, because the next connection may never succeed.
             missing = found.count_missing(self.ledger, self._possibly_sent)
             file.save(file.state._replace(missing=missing))
             raise SinkUnavailable(_MOVED)
+        if self._omissions.predates(file.state.reboot):  # The new connection lacks the mark.
+            self._omissions.mark(file.state.reboot)
         receipts = found.bases, watches, self._sink.receipt or file.state.receipt
         if self._copy_notes() or receipts != (file.bases, file.watches, file.state.receipt):
             file.rebase(found.bases)
@@ -352,17 +354,24 @@ class Reconciler:
             if (missing := self.prober.count_missing_after(error)) > file.state.missing:
                 file.save(file.state._replace(missing=missing))
             bases = tuple(base._replace(receipt=distrust(base.receipt)) for base in file.bases)
+            watches = [each._replace(receipt=distrust(each.receipt)) for each in file.watches]
             state = file.state._replace(receipt=distrust(file.state.receipt))
             if isinstance(error, (SinkRefused, SinkLost)):
                 doubt = join_scopes(state.in_doubt, self.prober.questions.doubt)
                 state = state._replace(in_doubt=doubt)
             questions = file.questions | self.prober.questions_in(error)
-            if (bases, state, questions) != (file.bases, file.state, file.questions):
+            if (bases, watches, state, questions) != (
+                file.bases,
+                file.watches,
+                file.state,
+                file.questions,
+            ):
                 file.set_questions(questions)
                 if error._annotate:
                     file.annotate(error._annotate(file.notes))
                 distrusted = bases != file.bases
                 file.rebase(bases)
+                file.set_watches(watches)
                 file.save(state)
                 if distrusted:  # On a full disk, the next run must not use the trusted receipts.
                     file.sync_or_discard_journal()

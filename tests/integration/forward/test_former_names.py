@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import shutil
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -16,11 +17,14 @@ from brokers import Nats, Redis
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, broker, forward_once
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model.ledger import Base
+from mpqueue._model.ledger import Base, position_of
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 from mpqueue.forward.postgres import sink as postgres_sink
 from mpqueue.forward.reconcile import Reconciler
+from test_failback_model import RollbackWorld
+from test_forward_model import simulation
+from test_names_model import NamesWorld
 from test_refusals import Schema, postgres, schema
 
 pytestmark = pytest.mark.extended
@@ -259,3 +263,93 @@ def test_a_restored_queue_can_return_to_a_name_whose_items_were_resent(
         client.execute("TRUNCATE mpq_message")
         forward_once(url, "--acked=resend", path=copy)
     forward_once(url, "--name=a", path=copy, code=7 if truncated else 0)
+
+
+def refuse_with_distrust(world: NamesWorld) -> None:
+    """Run a forwarder whose sink finds a setting that may have discarded items."""
+    error = SinkRefused("unsafe setting")
+    error._distrust = lambda receipt: 99
+    with mock.patch.object(world.broker, "open", side_effect=error), pytest.raises(SinkRefused):
+        world.forwarder().run(once=True)
+
+
+def test_a_full_disk_does_not_keep_the_trusted_receipt_of_a_former_name() -> None:
+    def write_only_the_header(file: StateFile, data: bytes, offset: int) -> bool:
+        return not offset and write(file, data, offset)
+
+    write = StateFile._write
+    with simulation({}, NamesWorld) as world:
+        world.visit(0, "a")
+        world.visit(0, "b")
+        with mock.patch.multiple(StateFile, _write=write_only_the_header, _rewrite=lambda _: None):
+            refuse_with_distrust(world)
+        with pytest.raises(SinkRefused, match=r"former name.*--acked"):
+            world.forwarder().run(once=True)
+
+
+def test_an_unsafe_setting_also_distrusts_the_receipts_of_watched_items() -> None:
+    with simulation({}, NamesWorld) as world:
+        world.visit(0, "a")
+        world.reboot()  # Without `retain`, recovery deletes the acked items.
+        world.visit(0, "b", "resend")
+        refuse_with_distrust(world)
+        with mock.patch.object(world.broker, "open", wraps=world.broker.open) as opened:
+            world.forwarder().check()
+        sources = [call.args[0] for call in opened.call_args_list]
+        assert [source.receipt for source in sources if source.name == "a"] == [99]
+
+
+def test_a_periodic_check_of_all_names_notices_a_server_with_a_forgotten_loss() -> None:
+    def fail_over(*_: object) -> None:
+        world.broker.text = f"[1, [[{position - 1}, {position}]]]"
+
+    with simulation({}, RollbackWorld) as world:
+        world.play(("put", ["now"]), ("run",))
+        forwarder = Forwarder(world.queue, world.broker, name="b", acked="skip", on_warning=len)
+        forwarder.run(once=True)
+        world.put(["now"] * 2)
+        forwarder.run(once=True)
+        position = position_of(world.broker.stream[0].offset)
+        with mock.patch.object(Forwarder, "_pump", fail_over):
+            forwarder.run(once=True)
+        assert forwarder.lost == 1
+
+
+def test_a_check_of_all_names_keeps_the_mark_of_a_new_output_file(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    def check_and_pump(self: Forwarder, feed: Any, reconciler: Reconciler, *rest: Any) -> None:
+        reconciler._verify_all_names()
+        pump(self, feed, reconciler, *rest)
+
+    q, copy, url, pump = open_queue(), tmp_path / "copy", f"file:{tmp_path}/out", Forwarder._pump
+    q.put(b"x")
+    mpqueue.backup(q.path, copy)
+    with mock.patch.object(Forwarder, "_pump", check_and_pump):
+        forward_once(url, path=copy)
+    forward_once(url, path=copy)
+
+
+def test_postgres_is_refused_after_a_rollback_a_failover_and_a_failback(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    def copy_rows(source: str, target: str) -> None:
+        for table in ("source", "message"):
+            client.execute(f"CREATE TABLE IF NOT EXISTS {target}_{table} (LIKE mpq_{table})")
+            client.execute(f"DELETE FROM {target}_{table}")
+            client.execute(f"INSERT INTO {target}_{table} TABLE {source}_{table}")
+
+    q, url, client = schema
+    q.put_many([b"1", b"2"])
+    snapshot = shutil.copytree(q.path, f"{q.path}-snapshot")
+    copy_rows("mpq", "y")
+    with q.consumer() as consumer:
+        consumer.reserve().dead_letter()
+    forward_once(url)
+    copy_rows("mpq", "x")
+    copy_rows("y", "mpq")
+    forward_once(url, path=snapshot)
+    forward_once(url, path=snapshot)
+    copy_rows("x", "mpq")
+    assert "may lack up to 2 acked items" in forward_once(url, path=snapshot, code=7)
+    mpqueue.destroy(snapshot)

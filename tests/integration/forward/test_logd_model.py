@@ -21,6 +21,7 @@ from instruments import size
 from mpqueue._core.forward_state import StateFile
 from mpqueue._model import forward_file
 from mpqueue.forward.log_writer import LogFile, LogWriter
+from mpqueue.forward.reconcile import Reconciler
 from test_forward_model import LABEL, SMALL, Killed, World, event, simulation
 
 pytestmark = pytest.mark.extended
@@ -280,3 +281,26 @@ def test_a_warning_in_the_log_does_not_make_copytruncate_repeat_records() -> Non
             world.copy_and_truncate()
         world.verify()
         assert world.lines() == world.accepted[-2:]
+
+
+def test_a_loss_that_the_check_at_shutdown_finds_is_counted() -> None:
+    def empty_and_check(reconciler: Reconciler, renew: bool) -> Any:
+        world.log.write_bytes(b"")
+        return check(reconciler, renew=renew)
+
+    check = Reconciler.check
+    with simulation({}, LogWorld) as world:
+        world.put(["now"] * 3, 0)
+        world.empty(with_checkpoint=False)
+        world.write()
+        file = LogFile(str(world.log), world.queue.uuid, synced=False, on_warning=len)
+        writer = LogWriter(world.queue, file, lambda item: item.value + b"\n", on_warning=len)
+        writer._reported_after = (KeyboardInterrupt,)  # The command does so for SIGTERM.
+        writer.style = repr(world.suffix)
+        with (
+            mock.patch.object(writer, "_pump", side_effect=KeyboardInterrupt),
+            mock.patch.object(Reconciler, "check", empty_and_check),
+            pytest.raises(KeyboardInterrupt),
+        ):
+            writer.run()
+        assert (writer.lost, writer.missing) == (3, 0)
