@@ -470,8 +470,8 @@ def adopt(
     # After a rollback of the queue, the sink has a higher count of lost items than the queue. Adopt
     # the sink's count, so that the next run does not report the same loss again. `forgotten` is
     # subtracted here because it is part of the loss from decide().
-    if found.counted > state.lost:
-        state = state._replace(lost=found.counted - found.forgotten)
+    if found.counted > state.lost or found.forgotten:
+        state = state._replace(lost=max(state.lost, found.counted - found.forgotten))
         for each in found.omitted:
             apply(ledger.weaken(*each, Kind.PRESUMED))
     return changes, ledger.confirmed, state

@@ -13,7 +13,16 @@ from typing import Any
 from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
 from mpqueue._model.forward_file import NAME
-from mpqueue._model.ledger import MAX_OMISSIONS, Omissions, Position, offset_of
+from mpqueue._model.ledger import (
+    MAX_OMISSIONS,
+    Kind,
+    Ledger,
+    Omissions,
+    Position,
+    Span,
+    count_possible,
+    offset_of,
+)
 from mpqueue._model.reconciliation import Range
 from mpqueue.exceptions import MpqueueError
 from mpqueue.forward import history
@@ -29,6 +38,7 @@ class OmissionList:
         self.saved = Omissions()  # The list for the UUID and name with which the sink is open.
         self.ranges: set[Range] = set()  # The listed items, under all UUIDs and names of the queue.
         self.diverged: set[Range] = set()  # The results of `Reboots.unproven()`, likewise.
+        self._exact: set[Range] = set()  # The part of `ranges` that cannot have been merged.
         self._written = 0  # The last epoch in which the open sink is known to have been written.
         # `_failures` holds the last seen counters of lost, rejected, dead-lettered and corrupt
         # items. Those items are assumed to have sequence numbers below `_failures_end`. If a batch
@@ -43,6 +53,10 @@ class OmissionList:
         """Whether the sink's list has a range above the sink offset."""
         return bool(self.saved.ranges) and self.saved.ranges[-1][1] > self._file.ledger.sink
 
+    def clear(self) -> None:
+        """Forget the lists that were read from the sink."""
+        self.ranges, self.diverged, self._exact = set(), set(), set()
+
     def load(self, saved: Omissions | None, share: Range, last: Position) -> None:
         """Remember `saved`, the list that was read from a newly opened sink.
 
@@ -52,6 +66,9 @@ class OmissionList:
         self.is_kept, self.saved = saved is not None, saved or Omissions()
         after, until = share[0], min(share[1], last)
         self.ranges.update(self.saved.between(after, until))
+        if self.has_marks:  # logd lists every record if it cannot identify the lost ones.
+            merged = len(self.saved.ranges) > MAX_OMISSIONS
+            self._exact.update(Omissions(0, self.saved.ranges[merged:]).between(after, until))
         self._written = max(self.saved.epoch, offset_of(last)[0])
         after, until = self._file.reboots.unproven(self._written, after, until)
         if self.has_marks and after < until:
@@ -78,14 +95,25 @@ class OmissionList:
         """Return an upper bound on the lost items that the queue's own count no longer includes.
 
         Rolling the queue back to a snapshot also rolls back its count of lost items. The sink
-        stores a copy of that count, so the difference shows how many losses were forgotten.
+        stores a copy of that count, so the difference shows how many losses were forgotten. Later
+        losses on another server can make up that difference. An acked item is therefore also
+        counted if the ledger lists it as sent, and a range that was never merged lists it as not.
         """
-        ledger, forgotten = self._file.ledger, self.saved.lost - self._file.state.lost
-        if forgotten <= 0 or not (ranges := sorted(self.ranges)):
+        ledger, counted = self._file.ledger, self.saved.lost
+        listed = [span for each in self.ranges for span in ledger.between(*each)]
+        exact = [span for each in self._exact for span in ledger.between(*each)]
+        sent = [span for span in exact if span.kind == Kind.SENT]
+        forgotten = self._count_acked(listed, counted - self._file.state.lost)
+        return max(forgotten, self._count_acked(sent, counted))
+
+    def _count_acked(self, spans: list[Span], limit: int) -> int:
+        """Return the number of records in `spans` that are no longer queued, at most `limit`."""
+        if limit <= 0 or not spans:
             return 0
-        queued = (each for each in history.queued_until(self._queue, ranges[-1][1]) if each in self)
-        acked = ledger.write_off_ranges(ranges).lost - sum(map(ledger.was_sent, queued))
-        return min(forgotten, acked)
+        part = Ledger()
+        part.spans = sorted(spans)
+        queued = sum(map(part.was_sent, history.queued_until(self._queue, part.end)))
+        return min(limit, count_possible(spans) - queued)
 
     def note_skipped(self, ranges: list[Range], lookahead: int) -> None:
         """Tell the sink which items the next batch skips, if they may be lost or dead-lettered.

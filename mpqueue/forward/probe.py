@@ -163,8 +163,7 @@ class Prober:
     def probe(self) -> Probe:
         """Open the sink and read its offset, without changing the ledger."""
         self.questions = self.questions._replace(doubt=0, renaming=False)
-        self._omissions.ranges.clear()
-        self._omissions.diverged.clear()
+        self._omissions.clear()
         self.unverified, self._removed_unread = {}, {}
         queue, found = self._queue, self._destination()
         if found.unused and self.questions.acked is None:

@@ -445,3 +445,22 @@ def test_a_complete_replica_at_a_new_address_clears_a_suspected_loss() -> None:
         world.broker.name = "second address"
         world.verify()
         assert (world.lost, len(world.broker.stream)) == (0, 3)
+
+
+def test_a_later_loss_does_not_hide_one_that_a_rollback_has_erased() -> None:
+    def lose(item: int, keeping: int) -> None:
+        """Roll the stream back, and resend every item except `item`."""
+        records = world.broker.stream[keeping:]
+        del world.broker.stream[keeping:]
+        resendable = [each for each in records if each.body != world.accepted[item]]
+        with mock.patch("mpqueue.forward.history.missing_records", return_value=resendable):
+            world.run()
+
+    with simulation({}, RollbackWorld) as world:
+        world.lose = lose
+        world.play(("put", ["now"] * 4), ("run",), ("switch_to", "Y", "Y"))
+        world.play(("erase", ("lose", 1, 1)), TO_Y, ("lose", 2, 2), TO_X)
+        assert (world.missing(), world.lost) == ({world.accepted[1]}, 1)
+        for _ in range(2):
+            world.run()
+            assert world.lost == 2
