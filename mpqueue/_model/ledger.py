@@ -438,9 +438,6 @@ def watches_for(ledger: Ledger, bases: Bases, after: Position, sink: str) -> lis
 
 def spans_of(offsets: Sequence[Offset]) -> list[Span]:
     """Group ascending (epoch, sequence number) pairs into ranges of consecutive sent items."""
-    first, last = position_of(offsets[0]), position_of(offsets[-1])
-    if last - first + 1 == len(offsets):
-        return [Span(first, last, len(offsets))]
     return _joined(Span(each, each, 1) for each in map(position_of, offsets))
 
 

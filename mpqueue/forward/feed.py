@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from mpqueue._core.consumer import Consumer, Item
@@ -23,7 +23,7 @@ class Batch(NamedTuple):
     """Reserved items and their corresponding records."""
 
     items: list[Item[Any]]
-    records: list[Record]
+    records: Sequence[Record]
 
 
 class Feed:
@@ -60,7 +60,7 @@ class Feed:
         self._current = prefetched or self._reserve(linger, timeout)
         return self._current
 
-    def prefetch(self) -> list[Record]:
+    def prefetch(self) -> Sequence[Record]:
         """Reserve the next batch without waiting, if the current batch has `max_items` items.
 
         A full batch suggests that more items are waiting. If reserving raises a queue error or

@@ -26,7 +26,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from copy import copy
 from functools import partial
-from operator import attrgetter, itemgetter
 
 from mpqueue._core import ledger_recovery
 from mpqueue._model import reconciliation
@@ -38,6 +37,7 @@ from mpqueue._model.ledger import (
     Ledger,
     Position,
     Reboots,
+    Span,
     checked,
     end_of,
     invalidated,
@@ -52,7 +52,7 @@ from mpqueue.exceptions import CodecError, KeyMismatch
 from mpqueue.forward import history
 from mpqueue.forward.omissions import OmissionList
 from mpqueue.forward.probe import Prober, Run
-from mpqueue.forward.record import Record
+from mpqueue.forward.record import Record, latest_time
 from mpqueue.forward.sink import SinkError, SinkLost, SinkRefused, SinkUnavailable
 
 _LOOKAHEAD = 1 << 16
@@ -63,8 +63,6 @@ sync records this for later items too, so that most batches need no sync.
 """
 
 _MOVED = "the sink no longer ends with the last item it confirmed"
-
-_OFFSET, _ENQUEUED_AT = itemgetter(0), attrgetter("enqueued_at")
 
 
 class Reconciler:
@@ -400,8 +398,8 @@ class Reconciler:
             SinkRefused: A record is not above the sink offset, but was never sent.
         """
         latest = self._file.state.offered_time
-        for number, record in enumerate(records):
-            position = position_of(record.offset)
+        for number in range(len(records)):  # Iterating would create every record.
+            position = position_of((record := records[number]).offset)
             if position > self.ledger.sink:
                 return number
             # If the queue's data was rolled back but its state file was not, new items reuse old
@@ -415,9 +413,9 @@ class Reconciler:
 
         `offer()` then neither counts a loss nor uses the sink.
         """
-        ledger, after = self.ledger, position_of(records[0].offset) - 1
-        consecutive = position_of(records[-1].offset) == after + len(records)
-        return consecutive and ledger.sink == ledger.end == after and not self._omissions.is_ahead
+        ledger, (span, *others) = self.ledger, _spans(records)
+        follows = ledger.sink == ledger.end == span.first - 1
+        return follows and not others and not self._omissions.is_ahead
 
     def offer(self, records: Sequence[Record]) -> None:
         """Record that these records are about to be sent.
@@ -428,7 +426,7 @@ class Reconciler:
         """
         file, ledger = self._file, self.ledger
         resending = ledger.sink < ledger.confirmed
-        spans = spans_of(list(map(_OFFSET, records)))
+        spans = _spans(records)
         fills_gap, skipped = ledger.fills_gap(spans), ledger.passed_over(spans)
         limit = position_of((self._permitted[0], self._backlog_end))
         skips = any(ledger.end < after + 1 < limit for after, _ in skipped)
@@ -450,7 +448,7 @@ class Reconciler:
         if self._omissions.is_kept:
             self._omissions.note_skipped(skipped, _LOOKAHEAD)
         state, (epoch, seq) = file.state, records[-1].offset
-        latest = max(map(_ENQUEUED_AT, records))
+        latest = latest_time(records)
         if resending or ((epoch, seq) <= self._permitted and latest <= state.offered_time):
             file.save(state)
             if passes:
@@ -646,3 +644,11 @@ class Reconciler:
         exact &= self._offset_is_exact
         options = self._run.strict, self._queue.options.retain
         return f"{self._sink.name}: {self.report.describe(lost, exact, resendable, *options)}"
+
+
+def _spans(records: Sequence[Record]) -> list[Span]:
+    """Group records into ranges. If they are consecutive, read only the first and the last."""
+    first, last = position_of(records[0].offset), position_of(records[-1].offset)
+    if last - first + 1 == len(records):
+        return [Span(first, last, len(records))]
+    return spans_of([record.offset for record in records])

@@ -6,7 +6,8 @@ sent in the `once-id` header, unless the item already has a valid `once-id` head
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from itertools import repeat
 from operator import attrgetter
 from types import MappingProxyType
@@ -22,7 +23,7 @@ from mpqueue.codecs.registry import require_key
 from mpqueue.exceptions import CodecError, KeyMismatch
 from mpqueue.pipeline import _sink_headers
 
-_SEQ, _VALUE, _WHEN = map(attrgetter, ("seq", "value", "enqueued_at"))
+_BODY, _VALUE, _WHEN = map(attrgetter, ("body", "value", "enqueued_at"))
 _EXTENSION = attrgetter("_extension")
 _MAKE = tuple.__new__  # `_MAKE(Record, fields)` is twice as fast as `Record(*fields)`.
 _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
@@ -39,6 +40,48 @@ class Record(NamedTuple):
     """The item's headers, plus `once-id` if the item was moved or restored from a backup."""
     enqueued_at: float
     """The time of the put, in seconds since the Unix epoch."""
+
+
+class PlainRecords(Sequence[Record]):
+    """Consecutive records of one epoch that have no headers, stored as one list for each field.
+
+    Creating and freeing a `Record` for every item would take a noticeable share of the time for a
+    batch. Code that reads `bodies` and `times` avoids that cost.
+    """
+
+    def __init__(self, epoch: int, items: Sequence[Item[Any]]) -> None:
+        self.epoch, self.seqs = epoch, range(items[0].seq, items[-1].seq + 1)
+        self.bodies: list[bytes] = list(map(_VALUE, items))
+        self.times: list[float] = list(map(_WHEN, items))
+
+    @cached_property
+    def _records(self) -> list[Record]:
+        offsets = zip(repeat(self.epoch), self.seqs)  # Avoid a Python-level loop.
+        fields = zip(offsets, self.bodies, repeat(_NO_HEADERS), self.times)
+        return list(map(_MAKE, repeat(Record), fields))
+
+    def __len__(self) -> int:
+        return len(self.seqs)
+
+    def __iter__(self) -> Iterator[Record]:
+        return iter(self._records)
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return self._records[index]
+        offset = self.epoch, self.seqs[index]
+        return Record(offset, self.bodies[index], _NO_HEADERS, self.times[index])
+
+
+def total_size(records: Sequence[Record]) -> int:
+    """Return the total size of the bodies in bytes."""
+    bodies = records.bodies if isinstance(records, PlainRecords) else map(_BODY, records)
+    return sum(map(len, bodies))
+
+
+def latest_time(records: Sequence[Record]) -> float:
+    """Return the latest `enqueued_at` of the records."""
+    return max(records.times if isinstance(records, PlainRecords) else map(_WHEN, records))
 
 
 class Source(NamedTuple):
@@ -147,14 +190,13 @@ class Records:
     def __init__(self, offsets: Offsets) -> None:
         self._offsets = offsets
 
-    def of(self, items: Sequence[Item[Any]]) -> list[Record]:
+    def of(self, items: Sequence[Item[Any]]) -> Sequence[Record]:
         """Return the records for reserved items, which must be in sequence order."""
         offsets = self._offsets
         first, last = offsets.of(items[0])[0], offsets.of(items[-1])[0]
-        if first == last >= offsets.first_epoch and not any(map(_EXTENSION, items)):
-            keys = zip(repeat(first), map(_SEQ, items))  # Avoid a Python-level loop.
-            fields = zip(keys, map(_VALUE, items), repeat(_NO_HEADERS), map(_WHEN, items))
-            return list(map(_MAKE, repeat(Record), fields))
+        consecutive = items[-1].seq - items[0].seq + 1 == len(items)
+        if consecutive and first == last >= offsets.first_epoch and not any(map(_EXTENSION, items)):
+            return PlainRecords(first, items)
         result = []
         for item in items:
             offset = (first, item.seq) if first == last else offsets.of(item)
@@ -174,7 +216,7 @@ class DecryptedRecords(Records):
         super().__init__(offsets)
         self._queue = queue
 
-    def of(self, items: Sequence[Item[Any]]) -> list[Record]:
+    def of(self, items: Sequence[Item[Any]]) -> Sequence[Record]:
         """Return the records. Raise if an item needs a key that is missing or wrong."""
         try:
             return super().of(items)

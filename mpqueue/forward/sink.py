@@ -301,12 +301,15 @@ class _Adapter(BaseSink):
 
     name, address, receipt = _delegated("name"), _delegated("address"), _delegated("receipt")
     open, close = _delegated("open"), _delegated("close")
-    last_offset, write = _delegated("last_offset"), _delegated("write")
+    last_offset = _delegated("last_offset")
     prefetch, unverified = _delegated("prefetch"), _delegated("unverified", ())
     write_timeout = _delegated("write_timeout", math.inf)
 
     def __init__(self, sink: Sink) -> None:
         self.sink = sink
+
+    def write(self, batch: Sequence[Record]) -> int:
+        return self.sink.write(list(batch))
 
 
 def adapt(sink: Sink) -> BaseSink:

@@ -38,15 +38,12 @@ records. Any other name is a separate source, with a UUID derived from the queue
 
 from __future__ import annotations
 
-import json
 import re
-import struct
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import takewhile
-from operator import attrgetter
 from typing import Any
 
 import psycopg
@@ -57,8 +54,8 @@ from mpqueue._model.ledger import Position, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.sql.database import Postgres, WeakDurability
 from mpqueue._sinks.sql.database import text as as_text
-from mpqueue.forward.postgres import readback, requirements
-from mpqueue.forward.postgres.copy import COLUMNS, EPOCH_S, Copy
+from mpqueue.forward.postgres import readback, requirements, rows
+from mpqueue.forward.postgres.copy import COLUMNS, Copy
 from mpqueue.forward.postgres.corruption import CORRUPT, is_corruption, read_newest_row
 from mpqueue.forward.postgres.hosts import (
     Hosts,
@@ -77,7 +74,7 @@ from mpqueue.forward.postgres.receipt import (
     is_former_primary,
     renew,
 )
-from mpqueue.forward.record import Record, Source, batches
+from mpqueue.forward.record import Record, Source, batches, total_size
 from mpqueue.forward.sink import (
     FORMER_PRIMARY,
     IN_DOUBT,
@@ -189,15 +186,8 @@ _PLAIN_FILE = "pg_relation_filenode('mpq_message')"  # Identifies an unpartition
 _MOVE_ANY = f"{_MOVE} AND {_LOCATION % _ALL_FILES} = %b".encode()
 _MOVE_PLAIN = f"{_MOVE} AND {_LOCATION % _PLAIN_FILE} = %b AND ".encode() + requirements.PLAIN
 
-# In binary COPY, each field is prefixed by its length, and times are microseconds since 2000.
-_BEGIN = b"PGCOPY\n\xff\r\n\0" + bytes(8)
-_END = b"\xff\xff"
-_BEGIN_OF_ROW = struct.Struct(">hi16siqi")  # The prefix shared by all rows of an epoch.
-_MIDDLE_OF_ROW = struct.Struct(">qiqii")  # From seq to the length of the payload, without headers.
-_NULL = -1  # The field length that represents NULL.
 _CHUNK = 256
 _AHEAD_MAX = 4 << 20  # Limits the extra memory for encoding a batch in advance, in bytes.
-_BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
 _NON_ROW_ERRORS = re.compile("0[38ABFLPZ]|2200H|2[4568BD]|3[4BDF]|4[02]|5[3578]|72|F0|HV|XX")
@@ -392,8 +382,8 @@ class PostgresTables(BaseSink):
             return 0
         # Query the parent table, because the user may lack privileges on the partitions.
         bounds = " OR ".join(as_text(each) for (each,) in found)
-        rows = f"mpq_message WHERE queue = '{self._queue}' AND seq <= {until} AND ({bounds})"
-        query = f"SELECT count(*) FROM (SELECT FROM {rows} LIMIT {ROWS_LIMIT}) AS found"
+        matching = f"mpq_message WHERE queue = '{self._queue}' AND seq <= {until} AND ({bounds})"
+        query = f"SELECT count(*) FROM (SELECT FROM {matching} LIMIT {ROWS_LIMIT}) AS found"
         try:
             return int(self._session.execute(query).fetchone()[0])
         except errors.InsufficientPrivilege:
@@ -440,8 +430,8 @@ class PostgresTables(BaseSink):
         records must have a row, and none may differ from its row.
         """
         with self._errors(), suppress(SinkRefused):
-            rows = readback.offsets(self._session, self._queue, self._watchdog, self._heartbeat)
-            if verified := verify(takewhile(self._doubted.__ge__, rows)):
+            found = readback.offsets(self._session, self._queue, self._watchdog, self._heartbeat)
+            if verified := verify(takewhile(self._doubted.__ge__, found)):
                 matched = False
                 for batch in batches(records, _CHUNK, _AHEAD_MAX):
                     stored = self._stored_offsets(batch)
@@ -504,12 +494,12 @@ class PostgresTables(BaseSink):
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
         # A batch that was encoded in advance is known to be small.
-        if batch is not self._encoded[0] and max(map(len, map(_BODY, batch))) > _BODY_MAX:
+        if batch is not self._encoded[0] and total_size(batch) > _BODY_MAX:
             batch = list(takewhile(lambda record: len(record.body) <= _BODY_MAX, batch))
             if not batch:
                 raise RecordRefused(f"the body exceeds the PostgreSQL limit of {_BODY_MAX} bytes")
         epoch = batch[0].offset[0]
-        if batch[-1].offset[0] != epoch:  # _rows() and verification() handle only one epoch.
+        if batch[-1].offset[0] != epoch:  # encode() and verification() handle only one epoch.
             batch = [record for record in batch if record.offset[0] == epoch]
         self.receipt = after_write(self.receipt)
         stored: set[Offset] | None = None
@@ -579,17 +569,18 @@ class PostgresTables(BaseSink):
         text = psycopg.ClientCursor(self._session).mogrify(statement, values)
         # Prefer mpq_source for the empty COPY, because a trigger on mpq_message may expect rows.
         copy = _COPY_SOURCE if self._session.execute(_SOURCE_ACCEPTS_COPY).rowcount else _COPY
-        Copy(self._session.pgconn, b"%b%b; %b" % (_LOCK, text.encode(), copy)).run(_BEGIN + _END)
+        request = b"%b%b; %b" % (_LOCK, text.encode(), copy)
+        Copy(self._session.pgconn, request).run(rows.BEGIN + rows.END)
 
     def _check_overflow(self, record: Record, error: psycopg.Error) -> None:
         """Raise SinkUnavailable if an empty record overflows too, so `record` is not at fault."""
         if error.sqlstate not in _OVERFLOWS:
             return
         request = b"SET CONSTRAINTS ALL IMMEDIATE; %bROLLBACK" % _COPY
-        row = self._rows([record._replace(body=b"", headers={})])
+        row = rows.encode(self._queue, [record._replace(body=b"", headers={})])
         try:
             with self._watchdog.limit():
-                Copy(self._session.pgconn, request).run(_BEGIN + row + _END)
+                Copy(self._session.pgconn, request).run(rows.BEGIN + row + rows.END)
         except psycopg.Error as control:
             self._conceal(control)
             if not control.sqlstate or _NON_ROW_ERRORS.match(control.sqlstate):
@@ -663,38 +654,23 @@ class PostgresTables(BaseSink):
         move = self._statements.bind(template, *numbers, key, name, b"'%b'" % self._location)
         request = _BEFORE_COPY % (move, CHANNEL.encode(), name) + _COPY + verify
         copy = Copy(self._session.pgconn, request)
-        (head, rows), self._encoded = self._encoded, ((), b"")
+        (head, data), self._encoded = self._encoded, ((), b"")
         if head is not batch:
-            rows = self._rows(head := batch[:_CHUNK])
+            data = rows.encode(self._queue, head := batch[:_CHUNK])
         if copy.wait_ready() != 1:
             copy.end(_MOVED.encode())
         else:
-            begin = _BEGIN
+            begin = rows.BEGIN
             for at in range(len(head), len(batch), _CHUNK):  # Encode while the server is working.
-                copy.write(begin, rows)
-                begin, rows = b"", self._rows(batch[at : at + _CHUNK])
-            copy.write(begin, rows, _END)
+                copy.write(begin, data)
+                begin, data = b"", rows.encode(self._queue, batch[at : at + _CHUNK])
+            copy.write(begin, data, rows.END)
             self._before_commit()
             copy.end()
             # Encode the next batch during the commit, so that the server need not wait for it.
-            if (upcoming := self.prefetch()) and sum(map(len, map(_BODY, upcoming))) <= _AHEAD_MAX:
-                self._encoded = upcoming, self._rows(upcoming)
+            if (upcoming := self.prefetch()) and total_size(upcoming) <= _AHEAD_MAX:
+                self._encoded = upcoming, rows.encode(self._queue, upcoming)
         return copy.wait_committed()
-
-    def _rows(self, batch: Sequence[Record]) -> bytes:
-        """Encode records of one epoch for binary COPY."""
-        pack, epoch = _MIDDLE_OF_ROW.pack, batch[0].offset[0] if batch else 0
-        parts: list[bytes] = []
-        begin = _BEGIN_OF_ROW.pack(6, 16, self._queue.bytes, 8, epoch, 8)
-        for (_, seq), body, headers, enqueued_at in batch:
-            when = int((enqueued_at - EPOCH_S) * 1e6)
-            if headers:
-                text = json.dumps(dict(headers)).encode()
-                middle = struct.pack(">qiqi", seq, 8, when, len(text))
-                parts += begin, middle, text, len(body).to_bytes(4), body
-            else:
-                parts += begin, pack(seq, 8, when, _NULL, len(body)), body
-        return b"".join(parts)
 
     def _stored_offsets(self, batch: Sequence[Record]) -> set[Offset]:
         with self._watchdog.limit(self.write_timeout):
