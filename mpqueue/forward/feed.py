@@ -42,14 +42,22 @@ class Feed:
         self._records = records
         self._max_items = max_items
         self._max_bytes = max_bytes
+        self.unacked: list[Item[Any]] = []
+        """The items that the sink has confirmed, but that the caller has not acked yet."""
         self._current: Batch | None = None
         self._settled: Batch | None = None
         self._prefetched: Batch | Exception | None = None
 
+    @property
+    def has_next(self) -> bool:
+        """Whether `take()` will return a batch immediately."""
+        return isinstance(self._prefetched, Batch)
+
     def take(self, linger: float, timeout: float) -> Batch | None:
         """Return the next batch, or None after `timeout` seconds.
 
-        The previous batch must be settled. If `prefetch()` has saved an error, raise that error.
+        The items of the previous batch must be settled or in `unacked`. If `prefetch()` has saved
+        an error, raise that error.
         """
         # Freeing the previous batch's objects takes time. Keep a reference to the batch until the
         # next prefetch(), which runs while the forwarder has to wait for the server anyway.
@@ -79,8 +87,9 @@ class Feed:
         return []
 
     def release(self) -> None:
-        """Return the unsettled items of the current and the prefetched batch to the queue."""
-        self._settled = None
+        """Return all unsettled items to the queue."""
+        _release(self.unacked)
+        self._settled, self.unacked = None, []
         if self._current is not None:
             _release(self._current.items)
             self._current = None

@@ -31,7 +31,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
-from functools import cache, partial
+from functools import cache
 from itertools import takewhile
 from typing import Any, Literal
 
@@ -486,7 +486,11 @@ class Forwarder:
                     feed.sequencer.resume_after(offset_of(file.ledger.sink), file.state.passed)
                     recent_until = time.monotonic() + _IDLE_CHECK_S
                     with suppress(Sealed):
-                        self._pump(feed, reconciler, once, interval)
+                        try:
+                            self._pump(feed, reconciler, once, interval)
+                        except Exception:  # After a signal, the state may be half updated.
+                            self._save_and_ack(feed, reconciler)
+                            raise
                         # If the connection is only a few seconds old, use it for the final check.
                         # Reconnecting would take a large share of such a short run.
                         if time.monotonic() < recent_until:
@@ -585,19 +589,34 @@ class Forwarder:
     # ---- Sending a batch
 
     def _deliver(self, feed: Feed, reconciler: Reconciler, batch: Batch) -> None:
-        consumer, (items, records) = feed.consumer, batch
+        items, records = batch
         if done := reconciler.count_stored(records):
             self.skipped += done
-            consumer.ack_many(items[:done])
+            feed.consumer.ack_many(items[:done])
         while done < len(items):
-            if accepted := self._write(reconciler, records[done:] if done else records):
+            if accepted := self._write(reconciler, records[done:] if done else records, feed):
                 self.sent += accepted
-                consumer.ack_many(items[done : done + accepted])
+                feed.unacked += items[done : done + accepted]
                 done += accepted
+                # If another batch follows at once, the save that offers it also confirms this one.
+                if done < len(items) or not feed.has_next:
+                    self._save_and_ack(feed, reconciler)
             else:
+                self._save_and_ack(feed, reconciler)
                 reconciler.withdraw(records[done].offset)
                 self._reject(feed, reconciler, items[done])
                 done += 1
+
+    def _save_and_ack(self, feed: Feed, reconciler: Reconciler) -> None:
+        if feed.unacked:
+            reconciler.save()
+            self._ack(feed)
+
+    def _ack(self, feed: Feed) -> None:
+        """Ack the confirmed items. Their confirmation must have been saved."""
+        if feed.unacked:
+            feed.consumer.ack_many(feed.unacked)
+            feed.unacked = []
 
     def _reject(self, feed: Feed, reconciler: Reconciler, item: Item[Any]) -> None:
         if _is_dead_letter_queue(path := os.path.realpath(self._queue.path)):
@@ -613,8 +632,13 @@ class Forwarder:
             feed.consumer.checkpoint()
             reconciler.note_rejected(item.seq)
 
-    def _write(self, reconciler: Reconciler, records: Sequence[Record]) -> int:
+    def _write(
+        self, reconciler: Reconciler, records: Sequence[Record], feed: Feed | None = None
+    ) -> int:
         """Write records to the sink, and return the number that it accepted.
+
+        If the records come from `feed`, their confirmation is not saved yet, and the items of the
+        previous write are acked. A resend has no feed.
 
         The result is 0 if the first record is undecryptable, or the sink rejected it permanently.
         """
@@ -626,7 +650,7 @@ class Forwarder:
         try:
             if isinstance(self._records, DecryptedRecords) and Undecryptable in map(type, records):
                 records = list(takewhile(lambda each: type(each) is Record, records)) or records[:1]
-            with self._offering(reconciler, records):
+            with self._offering(reconciler, records, feed):
                 if isinstance(records[0], Undecryptable):
                     raise RecordRefused("the body cannot be decrypted")
                 accepted = self._pacer.write(records)
@@ -643,20 +667,28 @@ class Forwarder:
                 reconciler.withdraw_batch(*before)
             self._writes_failing = True
             raise
-        reconciler.confirm(records[accepted - 1].offset)
+        reconciler.confirm(records[accepted - 1].offset, save=feed is None)
         self._note_success()
         return accepted
 
     @contextmanager
-    def _offering(self, reconciler: Reconciler, records: Sequence[Record]) -> Iterator[None]:
+    def _offering(
+        self, reconciler: Reconciler, records: Sequence[Record], feed: Feed | None
+    ) -> Iterator[None]:
         """Add the records to the ledger before the write in the block can store them."""
+
+        def offer() -> None:
+            reconciler.offer(records)
+            if feed is not None:
+                self._ack(feed)
+
         # Check the class, because a proxy might not pass `_before_commit` on to the real sink.
         overlaps = getattr(type(self._sink), "_calls_before_commit", False)
         if not (overlaps and reconciler.is_continuation(records)):
-            reconciler.offer(records)
+            offer()
             yield
             return
-        self._sink._before_commit = cache(partial(reconciler.offer, records))
+        self._sink._before_commit = cache(offer)
         try:
             yield
         finally:

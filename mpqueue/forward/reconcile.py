@@ -469,9 +469,17 @@ class Reconciler:
         file.sync()
         self._permitted = epoch, seq
 
-    def confirm(self, last: Offset) -> None:
-        """Record that the sink has stored the offered records up to `last`."""
+    def confirm(self, last: Offset, *, save: bool = True) -> None:
+        """Record that the sink has stored the offered records up to `last`.
+
+        If `save` is false, call `offer()` or `save()` before acking the items.
+        """
         self._advance(position_of(last))
+        if save:
+            self.save()
+
+    def save(self) -> None:
+        """Write the current state to the state file."""
         self._file.save(self._file.state)
 
     def confirm_interrupted(self, found: Probe) -> None:

@@ -492,7 +492,7 @@ def test_a_restored_queue_names_the_backup_as_the_cause_of_a_loss(
 def test_a_backup_takes_over_the_file_after_an_orderly_stop_during_a_write(
     open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
-    def interrupt(*_: object) -> None:
+    def interrupt(*_: object, **options: object) -> None:
         patch.undo()
         raise KeyboardInterrupt
 

@@ -1,0 +1,58 @@
+"""While a backlog lasts, the forwarder acks each batch when it records the next one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import count
+
+import pytest
+
+from conftest import OpenQueue
+from mpqueue import forward
+from mpqueue._model import forward_file
+from test_forwarder import MemorySink, run
+
+BODIES = [b"%d" % number for number in range(10)]
+
+
+class PrefetchingSink(MemorySink):
+    prefetch = staticmethod(lambda: None)
+
+    def write(self, batch: Sequence[forward.Record]) -> int:
+        self.prefetch()
+        return super().write(batch)
+
+
+@pytest.mark.parametrize("max_per_write", [2, 3])
+def test_a_confirmation_is_saved_before_its_items_are_acked(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, max_per_write: int
+) -> None:
+    def check_and_ack(forwarder: forward.Forwarder, feed: forward.feed.Feed) -> None:
+        saved = forward_file.read(q.path, q.uuid)
+        assert all(item.seq <= saved.seq for item in feed.unacked)
+        ack(forwarder, feed)
+
+    q, sink, ack = open_queue(), PrefetchingSink(), forward.Forwarder._ack
+    monkeypatch.setattr(forward.Forwarder, "_ack", check_and_ack)
+    q.put_many(BODIES)
+    sink.max_per_write = max_per_write
+    assert (run(q, sink, batch=3).sent, sink.bodies(), len(q)) == (10, BODIES, 0)
+
+
+@pytest.mark.parametrize(("error", "acked"), [(RuntimeError, 6), (KeyboardInterrupt, 3)])
+def test_a_stop_between_batches_repeats_no_item_and_uses_no_attempt(
+    open_queue: OpenQueue, error: type[BaseException], acked: int
+) -> None:
+    def stop() -> None:
+        if next(calls) == 2:
+            raise error
+
+    q, sink, calls = open_queue(max_attempts=1), PrefetchingSink(), count()
+    q.put_many(BODIES)
+    first = forward.Forwarder(q, sink, batch=3)
+    with pytest.raises(error):
+        first.run(once=True, heartbeat=stop)
+    assert (len(sink.records), first.sent, len(q)) == (6, 6, 10 - acked)
+    second = run(q, sink)
+    assert (second.skipped, second.sent) == (6 - acked, 4)
+    assert (sink.bodies(), len(q), len(q.dead)) == (BODIES, 0, 0)
