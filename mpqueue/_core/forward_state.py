@@ -269,48 +269,47 @@ class StateFile:
         The next `save()` writes them to the file.
         """
         if departures or self.departures:
-            self._pending.append(_departures_entry(departures) + _bases_entry(self.bases))
+            self._pending.append(_departures_entry(departures))
             self.departures = departures
 
     def annotate(self, notes: str) -> None:
         """Set the text that is kept for the sink's own use. The next `save()` writes it."""
         if notes != self.notes:
-            self._pending.append(_notes_entry(notes) + _bases_entry(self.bases))
+            self._pending.append(_named_entry(notes=notes))
             self.notes = notes
 
     def set_questions(self, questions: frozenset[int]) -> None:
         """Set the hashes of the problems that require --acked. The next `save()` writes them."""
         if questions != self.questions:
-            self._pending.append(_questions_entry(questions) + _bases_entry(self.bases))
+            self._pending.append(_named_entry(questions=sorted(questions)))
             self.questions = questions
 
     def set_resent(self, resend: Resend) -> None:
         """Record the time of the latest resend. The next `save()` writes it."""
-        self._pending.append(_resent_entry(resend) + _bases_entry(self.bases))
+        self._pending.append(_named_entry(resent=resend.time_ns, exact=resend.exact))
         self.resent = resend
 
     def set_watches(self, watches: list[Watch]) -> None:
         """Replace the watched ranges. The next `save()` writes them."""
         if watches != self.watches:
-            self._pending.append(_watches_entry(watches) + _bases_entry(self.bases))
+            self._pending.append(_named_entry(watches=watches))
             self.watches = watches
 
     def set_reboots(self, reboots: Reboots) -> None:
         """Replace the list of reboots. The next `save()` writes it."""
         if reboots != self.reboots:
-            self._pending.append(_reboots_entry(reboots) + _bases_entry(self.bases))
+            self._pending.append(_named_entry(reboots=reboots.confirmed))
             self.reboots = reboots
 
     def leave(self, destination: str, receipt: int) -> None:
         """Remember the last receipt of a destination. The next `save()` writes it."""
-        self._pending.append(_left_entry((destination, receipt)) + _bases_entry(self.bases))
+        self._pending.append(_named_entry(left=(destination, receipt)))
         self.last_receipts[destination] = receipt
 
     def retract(self, ranges: list[tuple[Position, Position]]) -> None:
         """Add ranges to `retracted`. The next `save()` writes them."""
         if ranges:
-            entry = _retracted_entry(ranges[-_MAX_RETRACTED:])
-            self._pending.append(entry + _bases_entry(self.bases))
+            self._pending.append(_named_entry(retracted=ranges[-_MAX_RETRACTED:]))
             self.retracted += ranges
 
     def clear(self) -> None:
@@ -421,15 +420,20 @@ class StateFile:
         written, the old one is kept and no error is raised.
         """
         self.ledger.summarize(MAX_SPANS)
-        journal = _departures_entry(self.departures) if self.departures else b""
-        journal += _questions_entry(self.questions) if self.questions else b""
-        journal += _resent_entry(self.resent) if self.resent.time_ns else b""
-        journal += _watches_entry(self.watches) if self.watches else b""
-        journal += _reboots_entry(self.reboots) if self.reboots.confirmed else b""
-        journal += b"".join(map(_left_entry, self.last_receipts.items()))
-        journal += _retracted_entry([*self.retracted]) if self.retracted else b""
-        journal += _entry(Change(0, self.ledger.end, self.ledger.spans))
-        journal += _notes_entry(self.notes) + _bases_entry(self.bases)
+        journal = b"".join(
+            [
+                _departures_entry(self.departures),
+                _named_entry(questions=sorted(self.questions)),
+                _named_entry(resent=self.resent.time_ns, exact=self.resent.exact),
+                _named_entry(watches=self.watches),
+                _named_entry(reboots=self.reboots.confirmed),
+                *(_named_entry(left=each) for each in self.last_receipts.items()),
+                _named_entry(retracted=[*self.retracted]),
+                _entry(Change(0, self.ledger.end, self.ledger.spans)),
+                _named_entry(notes=self.notes),
+                _bases_entry(self.bases),
+            ]
+        )
         state = self._header(len(journal))
         data = state.pack() + journal
         temporary = self._directory / f"making-{os.urandom(8).hex()}"
@@ -522,46 +526,13 @@ def _entry(change: Change) -> bytes:
     return journal_line(b"[%d,%d,[%b]]" % (change.after, change.until, spans))
 
 
-def _notes_entry(notes: str) -> bytes:
-    # Earlier versions of mpqueue misread this entry as an instruction to clear `StateFile.bases`.
-    # The caller must therefore write `_bases_entry()` after it, which restores that value.
-    return journal_line(json.dumps({"position": 0, "notes": notes}).encode()) if notes else b""
+def _named_entry(**fields: Any) -> bytes:
+    return journal_line(json.dumps(fields).encode())
 
 
 def _departures_entry(departures: Departures) -> bytes:
-    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
-    return journal_line(json.dumps({"position": 0, "departures": [*departures.items()]}).encode())
-
-
-def _questions_entry(questions: frozenset[int]) -> bytes:
-    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
-    return journal_line(json.dumps({"position": 0, "questions": sorted(questions)}).encode())
-
-
-def _resent_entry(resend: Resend) -> bytes:
-    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
-    entry = {"position": 0, "resent": resend.time_ns, "exact": resend.exact}
-    return journal_line(json.dumps(entry).encode())
-
-
-def _watches_entry(watches: list[Watch]) -> bytes:
-    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
-    return journal_line(json.dumps({"position": 0, "watches": watches}).encode())
-
-
-def _reboots_entry(reboots: Reboots) -> bytes:
-    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
-    return journal_line(json.dumps({"position": 0, "reboots": reboots.confirmed}).encode())
-
-
-def _left_entry(last_receipt: tuple[str, int]) -> bytes:
-    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
-    return journal_line(json.dumps({"position": 0, "left": last_receipt}).encode())
-
-
-def _retracted_entry(ranges: list[tuple[Position, Position]]) -> bytes:
-    # As with `_notes_entry()`, the caller must write `_bases_entry()` after this entry.
-    return journal_line(json.dumps({"position": 0, "retracted": ranges}).encode())
+    # The field `position` has no meaning, but the checksum in `State.bases` covers it.
+    return _named_entry(position=0, departures=[*departures.items()])
 
 
 def _bases_entry(bases: Bases) -> bytes:
@@ -571,4 +542,4 @@ def _bases_entry(bases: Bases) -> bytes:
         del fields["name"]
     if earlier:
         fields["earlier"] = [base if base.name else base[:-1] for base in earlier]
-    return journal_line(json.dumps(fields).encode())
+    return _named_entry(**fields)

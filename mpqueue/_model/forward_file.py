@@ -29,11 +29,14 @@ PURGED = -3
 ALL_NAMES = 1
 _OUTDATED = -2
 _DECIMAL_RECEIPT_BITS = 104
-_IDS = ("queue", "sink", "name")
-_OFFERED = ("offered_epoch", "offered_seq", "offered_time")
-_JOURNAL = ("origin", "running", "size", "bases")
-_LOSSES = ("lost", "unreported", "missing", "in_doubt")
-_ITEMS = ("epoch", "seq", "sent", "rejected", "passed", "reboot")
+# To fit in one sector, the header stores these groups of fields as lists, without their names.
+_GROUPS = {
+    "ids": ("queue", "sink", "name"),
+    "items": ("epoch", "seq", "sent", "rejected", "passed", "reboot"),
+    "offered": ("offered_epoch", "offered_seq", "offered_time"),
+    "journal": ("origin", "running", "size", "bases"),
+    "losses": ("lost", "unreported", "missing", "in_doubt"),
+}
 
 
 class Resend(NamedTuple):
@@ -136,34 +139,12 @@ class State(NamedTuple):
     reboot: int = 0
 
     def pack(self) -> bytes:
-        """Return the encoded header.
-
-        The header must fit in one disk sector, so space is saved in three ways. A long receipt is
-        written in base64. The fields `since`, `bases`, `events`, `missing`, `in_doubt`, `passed`
-        and `reboot` can be omitted if they are 0. If one of the last six is needed, groups of
-        related fields are stored as lists, without their names, to make room for it.
-        """
+        """Return the encoded header, which fits in one disk sector."""
         fields = self._asdict()
         if not self.since:
             del fields["since"]
-        if self.reboot:
-            fields["ids"] = [fields.pop(name) for name in _IDS]
-        if self.passed or self.reboot:
-            fields["items"] = [fields.pop(name) for name in _ITEMS]
-        else:
-            del fields["passed"], fields["reboot"]
-        if self.bases:
-            fields["journal"] = [fields.pop(name) for name in _JOURNAL]
-        else:
-            del fields["bases"]
-        if self.bases or self.events or self.missing or self.in_doubt:
-            fields["offered"] = [fields.pop(name) for name in _OFFERED]
-        else:
-            del fields["events"]
-        if self.bases or self.missing or self.in_doubt:
-            fields["losses"] = [fields.pop(name) for name in _LOSSES]
-        else:
-            del fields["missing"], fields["in_doubt"]
+        for group, names in _GROUPS.items():
+            fields[group] = [fields.pop(name) for name in names]
         if self.receipt.bit_length() > _DECIMAL_RECEIPT_BITS:
             value = max(self.receipt, ~self.receipt)
             digits = base64.b64encode(value.to_bytes((value.bit_length() + 7) // 8, "big"))
@@ -210,11 +191,8 @@ def unpack_header(data: bytes) -> State | None:
 
 
 def _decode(receipt: int | str = 0, **fields: Any) -> State:
-    fields.update(zip(_IDS, fields.pop("ids", ()), strict=False))
-    fields.update(zip(_OFFERED, fields.pop("offered", ()), strict=False))
-    fields.update(zip(_JOURNAL, fields.pop("journal", ()), strict=False))
-    fields.update(zip(_LOSSES, fields.pop("losses", ()), strict=False))
-    fields.update(zip(_ITEMS, fields.pop("items", ()), strict=False))
+    for group, names in _GROUPS.items():
+        fields.update(zip(names, fields.pop(group, ()), strict=False))
     if isinstance(receipt, str) and receipt.startswith(("=", "~")):
         value = int.from_bytes(base64.b64decode(receipt[1:]), "big")
         receipt = ~value if receipt[0] == "~" else value

@@ -280,17 +280,22 @@ def test_verify_and_doctor_report_problems_in_the_file(
     assert main(["forward", str(spool), f"file:{spool}.out", "--once"]) == 0
     assert '"forward"' not in output("verify")
     data = bytearray((spool / "forward").read_bytes())
-    state = sector_record.unpack(bytes(data[: sector_record.SIZE]), dict)
+    state = sector_record.unpack(bytes(data[: sector_record.SIZE]), _decode)
     if fault == "truncated":
         del data[-1]
     elif fault in ("header", "journal"):
         data[20 if fault == "header" else -5] ^= 1
     else:
         change = {"queue": "0" * 32} if fault == "foreign" else {"unreported": 3}
-        data[: sector_record.SIZE] = sector_record.pack({**state, **change})
+        data[: sector_record.SIZE] = state._replace(**change).pack()
     (spool / "forward").write_bytes(data)
     assert message in output("verify")
     assert message in output("doctor")
+
+
+def test_a_header_with_separate_fields_is_accepted() -> None:
+    state = State("0" * 32, "sink", "name", epoch=1, seq=5, sent=5, lost=2, unreported=1)
+    assert sector_record.unpack(sector_record.pack(state._asdict()), _decode) == state
 
 
 def test_the_largest_state_fits_in_a_sector() -> None:
@@ -300,6 +305,5 @@ def test_the_largest_state_fits_in_a_sector() -> None:
     rest["in_doubt"] = 99_999
     rest |= {"since": 0, "receipt": -(2**192)}  # The forwarder resets `since` before it saves.
     state = State(**{**counts, **epochs, **rest, "offered_time": 1798251194.0755923})
-    others = {"receipt": ~state.receipt}, {"missing": 0}, {"passed": 0}, {"reboot": 0}
-    for each in (state, *(state._replace(**fields) for fields in others)):
+    for each in (state, state._replace(receipt=~state.receipt)):
         assert sector_record.unpack(each.pack(), _decode) == each
