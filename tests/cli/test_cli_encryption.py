@@ -244,6 +244,8 @@ def test_dead_letters_outside_their_queue(run: Run, path: str, keys: str, tmp_pa
         caught.value.item.release()
     (tmp_path / "copy").rename(f"{path}/dead")
     assert b"secret" in run("export", f"{path}/dead", "--key-file", keys).stdout
+    work = run("work", f"{path}/dead", "builtins:len", "--until-empty", "--key-file", keys, code=2)
+    assert b"cannot be consumed directly" in work.stderr
 
 
 def test_put_file_refuses_decrypted_output(run: Run, path: str, keys: str) -> None:

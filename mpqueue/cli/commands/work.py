@@ -146,6 +146,7 @@ def _open(args: argparse.Namespace) -> mpqueue.Queue[Any]:
                     "needs arguments"
                 )
         if args.key_file is not None:
+            key_file.refuse_dead_letters(args.path)
             codec = Aes(codec.removesuffix("+aes"), key_file=args.key_file)
         return mpqueue.Queue(args.path, create=args.codec is not None, codec=codec)
 

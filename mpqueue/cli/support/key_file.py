@@ -128,6 +128,15 @@ def _parent_queue(path: str) -> str | None:
     return parent if name == "dead" and os.path.isfile(f"{parent}/meta") else None
 
 
+def refuse_dead_letters(path: str) -> None:
+    """Raise UsageError if the encrypted queue at `path` is a dead-letter queue."""
+    if parent := _parent_queue(path):
+        raise exit_codes.UsageError(
+            f"{path}: encrypted dead letters cannot be consumed directly; read them with "
+            f"`mpqueue export`, or move them back with `mpqueue dead retry {parent}`"
+        )
+
+
 def open_queue(
     path: str, key_file: str | None, *, decoded: bool = False, inner: Codec[Any] | None = None
 ) -> mpqueue.Queue[Any]:
@@ -142,11 +151,7 @@ def open_queue(
     check(path, name, key_file)
     if key_file is None:
         return mpqueue.Queue(path, create=False) if decoded else queues.open_raw(path)
-    if parent := _parent_queue(path):
-        raise exit_codes.UsageError(
-            f"{path}: encrypted dead letters cannot be consumed directly; read them with "
-            f"`mpqueue export`, or move them back with `mpqueue dead retry {parent}`"
-        )
+    refuse_dead_letters(path)
     if decoded and inner is None:
         inner = registry.recorded(name.removesuffix(_AES), path)
     return mpqueue.Queue(path, create=False, codec=codec(name, key_file, inner))
