@@ -78,8 +78,8 @@ def _find_files(wanted: Callable[[Any], bool]) -> list[Any]:
 
 def _is_plain(file: Any) -> bool:
     """Return whether `file` is a FileIO object, with or without the wrappers that open() adds."""
-    binary = file.buffer if type(file) is io.TextIOWrapper else file
-    return type(binary.raw if type(binary) in _BUFFERED else binary) is io.FileIO
+    binary = file.buffer if issubclass(type(file), io.TextIOWrapper) else file
+    return type(binary.raw if issubclass(type(binary), _BUFFERED) else binary) is io.FileIO
 
 
 def _is_regular(file: Any) -> bool:
@@ -119,7 +119,7 @@ def truncated_files() -> set[str]:
 
 
 def _may_wrap_file(kind: type) -> bool:
-    return kind in _WRAPPERS or bool(compressed.format_of(kind))
+    return issubclass(kind, _WRAPPERS) or bool(compressed.format_of(kind))
 
 
 def _compressed_files(candidates: Iterable[Any]) -> Files:
@@ -295,10 +295,9 @@ class OpenFiles:
     def _find_wrappers(self) -> None:
         """Track the file objects that were created without open(), such as a TextIOWrapper."""
         found = find_instances(_may_wrap_file, self._new_objects.take())
-        known = {id(self._stdout), *(id(reference()) for reference in self._files)}
-        for file in filter(_needs_flush, found):
-            if id(file) not in known and not known.isdisjoint(map(id, _layers(file))):
-                self._files.append(weakref.ref(file))
+        known = {id(reference()) for reference in self._files}
+        new = (file for file in found if id(file) not in known and _needs_flush(file))
+        self._files += map(weakref.ref, new)
         self._compressed = _compressed_files([*map(operator.call, self._compressed), *found])
 
     def lasting_error(self) -> OSError | None:

@@ -57,7 +57,7 @@ class Summary:
             f"{count(self.dead_lettered, 'dead letter')}"
         )
         if self.dead_lettered > self.failed:
-            text += " (failed attempts exclude rejections, and cover only this run)"
+            text += " (an item can become a dead letter without a failed attempt in this run)"
         if self.unclean_exits:
             text += f", {count(self.unclean_exits, 'unclean worker exit')}"
         return text

@@ -57,11 +57,14 @@ def test_jobs_that_leave_files_open_do_not_search_the_whole_heap(
 def test_a_garbage_collection_does_not_hide_a_new_wrapper(
     spool: Path, tmp_path: Path, generation: int
 ) -> None:
+    class Text(io.TextIOWrapper):
+        pass
+
     kept = []
 
     def handle(value: bytes) -> None:
         if value == b"text":
-            kept.append(io.TextIOWrapper((tmp_path / "text").open("ab")))
+            kept.append(Text((tmp_path / "text").open("ab")))
             kept[-1].write("written")
         elif value == b"check":
             assert (tmp_path / "text").read_text() == "written"

@@ -247,7 +247,7 @@ def test_progress_is_shown_on_a_terminal(rig: Rig) -> None:
                 job.close()
     assert screen.endswith(
         b"mpqueue: 1 done, 0 failed attempts, 1 dead letter "
-        b"(failed attempts exclude rejections, and cover only this run)\r\n"
+        b"(an item can become a dead letter without a failed attempt in this run)\r\n"
     )
     assert process.wait() == 9
 
