@@ -25,11 +25,13 @@ _forwarding: set[Consumer[Any]] = set()
 
 
 @contextmanager
-def _suspend_expiry(queue: Queue[Any]) -> Iterator[None]:
+def _suspend_expiry(queue: Queue[Any], min_retain_s: float = 0) -> Iterator[None]:
     """During the block, keep this handle's consumer from deleting retained items by their age."""
     _suspended.append(queue)
     try:
         queue._limit_retention(NEVER_CHECKED_NS)
+        if min_retain_s:
+            queue._retain_at_least(int(min_retain_s * 1e9))
         yield
     finally:
         _suspended.remove(queue)
@@ -37,6 +39,7 @@ def _suspend_expiry(queue: Queue[Any]) -> Iterator[None]:
         if queue not in _suspended:
             with suppress(Closed):
                 queue._limit_retention(0)
+                queue._retain_at_least(0)
 
 
 def sparing_retained(queue: Queue[Any]) -> AbstractContextManager[None]:
@@ -48,12 +51,15 @@ def sparing_retained(queue: Queue[Any]) -> AbstractContextManager[None]:
 
 
 @contextmanager
-def forwarder_consumer(queue: Queue[Any], wait: float | None) -> Iterator[Consumer[Any]]:
+def forwarder_consumer(
+    queue: Queue[Any], wait: float | None, min_retain_s: float
+) -> Iterator[Consumer[Any]]:
     """Open a consumer for a forwarder, and suspend the expiry of the retained (acked) items.
 
-    The forwarder lets items expire again by calling `Queue._limit_retention()`.
+    The forwarder lets items expire again by calling `Queue._limit_retention()`. During the
+    block, the queue's `retain` option counts as at least `min_retain_s`.
     """
-    with _suspend_expiry(queue), queue.consumer(wait=wait) as consumer:
+    with _suspend_expiry(queue, min_retain_s), queue.consumer(wait=wait) as consumer:
         _forwarding.add(consumer)
         try:
             yield consumer

@@ -23,6 +23,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import source_uuid
 from mpqueue._sinks.files.line_audit import Audit, FileVanished, checksum
 from mpqueue._sinks.files.line_files import newest_position
+from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S
 from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue._util import linux
 from mpqueue._util.paths import file_type
@@ -41,6 +42,7 @@ class LinesFile(BaseSink):
 
     _problem = "the sink may have lost items that were not read"
     _resends_everything = _shared_with_backups = True
+    _min_retain_s = COPY_WINDOW_S
     receipt = 0
 
     def __init__(self, url: str, options: SinkOptions) -> None:

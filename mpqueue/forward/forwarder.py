@@ -264,7 +264,7 @@ class Forwarder:
         self._heartbeat, self._verified = heartbeat, False
         self._failing_since, self._last_error = None, ""
         self._backoff.reset()
-        with forwarder_consumer(self._queue, self._wait) as consumer:
+        with forwarder_consumer(self._queue, self._wait, self._sink._min_retain_s) as consumer:
             file = self._open_state()
             sequencer = Sequencer(
                 consumer, self._offsets, self._warn, lambda offset: reconciler.is_stored(offset)
@@ -327,6 +327,11 @@ class Forwarder:
                         f"{count(self.missing, 'acked item')}; run again{how} to resend them or "
                         "count them as lost"
                     )
+                else:
+                    # Let the consumer free the items that were kept only for the sink, because
+                    # producers cannot free them.
+                    with suppress(MpqueueError):
+                        self._queue._retain_at_least(0)
 
     def check(self) -> Offset | None:
         """Connect to the sink and verify that it matches the queue, without sending or acking.
@@ -347,7 +352,8 @@ class Forwarder:
         """
         if self._acked is not None:
             raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
-        with forwarder_consumer(self._queue, self._wait), closing(self._sink):
+        min_retain_s = self._sink._min_retain_s
+        with forwarder_consumer(self._queue, self._wait, min_retain_s), closing(self._sink):
             with closing(StateFile(self._queue)) as file, _checking(self._sink):
                 reconciler = self._reconciler(file)
                 found, self.missing = reconciler.check(renew=False)

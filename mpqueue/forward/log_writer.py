@@ -56,7 +56,7 @@ from mpqueue._sinks.files.line_files import (
     read,
     summarize,
 )
-from mpqueue._sinks.files.rotated_copies import was_unlinked
+from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S, was_unlinked
 from mpqueue._sinks.files.rotating_file import Rewind, RotatingFile
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util.descriptors import stat_first
@@ -95,6 +95,7 @@ class LogFile(BaseSink):
     # Lines have no IDs, so the offset of a log that has lost lines can be too low.
     _offset_is_exact = False
     _can_fail_back = False
+    _min_retain_s = COPY_WINDOW_S
 
     def __init__(self, path: str, uuid: str, **options: Any) -> None:
         """Prepare to open the file. `options` are passed to `RotatingFile`."""

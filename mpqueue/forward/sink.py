@@ -209,6 +209,7 @@ class BaseSink(Sink):
     # can then add the batch to its ledger while the server is busy, instead of before the write.
     _calls_before_commit = False
     _before_commit: Callable[[], object] = list
+    _min_retain_s = 0.0  # While the forwarder runs, it retains acked items for at least this long.
     _can_fail_back = True  # False if no copy with another history can replace the sink.
     _needs_receipt = False  # Whether the sink always requires --acked if it gets `NO_EVIDENCE`.
     _offset_is_exact = True  # False if records after the reported offset may have been stored.

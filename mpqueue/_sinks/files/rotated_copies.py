@@ -34,6 +34,13 @@ from mpqueue._sinks.files.line_files import TAIL, Contents, Head, Position, head
 from mpqueue._util.descriptors import Descriptor, stat_first
 from mpqueue._util.linux import descriptor_path
 
+COPY_WINDOW_S = 30.0
+"""The longest expected time between the end of logrotate's copy and its truncation of F.
+
+logrotate syncs the copy in between. The truncation erases the entries that were written meanwhile,
+so the queue must keep their items for this long.
+"""
+
 
 class Fate(Enum):
     """What became of the lines that were written to the output file."""

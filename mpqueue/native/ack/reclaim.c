@@ -130,11 +130,17 @@ static void unlink_again(struct mpq_queue *queue, uint64_t generation)
     (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
 }
 
-/* Returns true if the `retain` option is set and producers do not need the space. */
+/* Returns the retention period, which is the `retain` option or this handle's higher minimum. */
+static uint64_t retention_ns(struct mpq_queue *queue)
+{
+    return mpq_max64(mpq_load(queue->control->retain_ns), mpq_load(queue->min_retention_ns));
+}
+
+/* Returns true if a retention period is set and producers do not need the space. */
 static bool may_retain(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
-    if (mpq_load(control->retain_ns) == 0)
+    if (retention_ns(queue) == 0)
         return false;
     /* Stop retaining acked segments if the disk is nearly full, or if a put has failed for lack of
      * disk space (wanted_bytes). The second check is needed because a very large item or a disk
@@ -156,6 +162,11 @@ void mpq_limit_retention(struct mpq_queue *queue, uint64_t wall_ns)
     mpq_store(queue->retention_limit_ns, wall_ns);
 }
 
+void mpq_retain_at_least(struct mpq_queue *queue, uint64_t ns)
+{
+    mpq_store(queue->min_retention_ns, ns);
+}
+
 /* Returns the start of a retention period, given the recorded start or 0. The period starts again
  * if the clock was set back, because it might otherwise never end. */
 static uint64_t period_start(uint64_t since, uint64_t now)
@@ -172,7 +183,7 @@ static bool retained(struct mpq_queue *queue, uint64_t since)
     const uint64_t now = queue->io->wall_ns(queue->io);
     const uint64_t limit = mpq_load(queue->retention_limit_ns);
     const uint64_t until = limit != 0 ? mpq_min64(limit, now) : now;
-    return until < since || until - since < mpq_load(queue->control->retain_ns);
+    return until < since || until - since < retention_ns(queue);
 }
 
 static bool is_durably_resolved(const struct mpq_consumer *consumer,
@@ -187,7 +198,7 @@ static bool is_durably_resolved(const struct mpq_consumer *consumer,
 static void start_retention(struct mpq_consumer *consumer, uint64_t end)
 {
     struct mpq_queue *queue = consumer->queue;
-    if (mpq_load(queue->control->retain_ns) == 0)
+    if (retention_ns(queue) == 0)
         return;
     const uint64_t now = queue->io->wall_ns(queue->io);
     mpq_mutex_lock(&consumer->mutex);
@@ -286,7 +297,7 @@ static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
  * each new consumer. If producers may soon reuse that entry, the time is kept only in memory. */
 static bool retained_detached(struct mpq_queue *queue, struct mpq_held_segment *segment)
 {
-    if (mpq_load(queue->control->retain_ns) == 0)
+    if (retention_ns(queue) == 0)
         return false;
     const uint64_t tail = MPQ_POSITION_GEN(mpq_tail_position(queue->control));
     const bool has_entry = tail - segment->generation < MPQ_RING / 2;
@@ -342,7 +353,7 @@ static void free_detached(struct mpq_consumer *consumer)
             continue;
         /* This call frees the consumer's in-memory state for the segment. */
         (void)is_needed(consumer, generation);
-        if (mpq_load(queue->control->retain_ns) != 0)
+        if (retention_ns(queue) != 0)
             (void)count_detached(consumer, 0); /* may_retain() needs the new count. */
         freed = true;
     }

@@ -9,8 +9,7 @@
  *   seq: The sequence number of an item.
  *   frame: The stored form of an item, consisting of a header, an extension and a body.
  *   extension: Optional metadata entries, such as user headers or a due time.
- *   claim, publish: A producer claims space for a frame, writes it, then publishes it to
- *     readers.
+ *   claim, publish: A producer claims space for a frame, writes it, and then publishes it.
  *   ticket: The number of the flush that will make a put durable.
  *   token: Identifies one delivery of an item. It becomes stale when that delivery ends.
  *   cursor: The file that stores acks.
@@ -235,7 +234,8 @@ MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
  * wall_ns is 0. This handle's consumer keeps every acked segment that would expire after that time,
  * unless producers need the space. This may be called before the consumer is opened. */
 void mpq_limit_retention(struct mpq_queue *queue, uint64_t wall_ns);
-
+/* Makes this handle's consumer treat the `retain` option as at least `ns`. */
+void mpq_retain_at_least(struct mpq_queue *queue, uint64_t ns);
 /* Durably seals the queue, so that puts return MPQ_SEALED in every process. `undo` unseals it. */
 MPQ_CHECKED mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,
                                 struct mpq_error *error);

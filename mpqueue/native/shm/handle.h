@@ -142,6 +142,7 @@ struct mpq_queue {
     uint64_t stamp_ns, stamp_ticks; /* cached wall clock time, and the CPU counter at that time */
     _Atomic uint64_t prepare_after_ns; /* earliest time to retry a failed segment preallocation */
     _Atomic uint64_t retention_limit_ns; /* see mpq_limit_retention(); 0 if there is no limit */
+    _Atomic uint64_t min_retention_ns; /* see mpq_retain_at_least() */
     struct mpq_stats last_stats;
 
     _Atomic uint32_t events;

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from unittest import mock
 
@@ -14,7 +15,7 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
 from mpqueue._sinks.files.line_audit import Audit
 from mpqueue.cli import main
-from mpqueue.forward import Forwarder
+from mpqueue.forward import Forwarder, open_sink
 from mpqueue.forward.file import LinesFile
 from mpqueue.forward.sink import SinkOptions
 from test_final_checks import after_the_first_batch
@@ -226,3 +227,30 @@ def test_lines_that_are_copied_back_after_a_rotation_are_checked(
     forward_once(f"file:{file}")  # This creates an empty file, whose inode the next line keeps.
     file.write_bytes(b"".join(lines[index] for index in kept))
     forward_once(f"file:{file}", code=code)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_copytruncate_loses_nothing_without_the_retain_option(
+    open_queue: OpenQueue, tmp_path: Path, restart: bool
+) -> None:
+    """The lines that the truncation erases span several segments, which are all acked."""
+
+    def rotate() -> None:
+        if forwarder.sent == 1 and not (tmp_path / "F.1").exists():
+            shutil.copy(out, tmp_path / "F.1")
+            q.put_many([b"x" * 12_000] * 500, atomic=False)
+        elif forwarder.sent == 501 and not forwarder.resent and out.stat().st_size:
+            q.checkpoint()
+            os.truncate(out, 0)
+            if restart:
+                raise KeyboardInterrupt
+
+    q, out = open_queue(), tmp_path / "F"
+    q.put(b"first")
+    forwarder = Forwarder(q, open_sink(f"file:{out}"))
+    forwarder._reported_after = (KeyboardInterrupt,)
+    with suppress(KeyboardInterrupt):
+        forwarder.run(once=True, heartbeat=rotate)
+    forwarder.run(once=True)
+    assert (forwarder.lost, len(out.read_bytes().splitlines())) == (0, 500)
+    assert not Path(q.path, "segment-000000000001").exists()  # The forwarder freed it on exit.

@@ -92,6 +92,16 @@ static PyObject *queue_limit_retention(PyObject *object, PyObject *argument)
     Py_RETURN_NONE;
 }
 
+static PyObject *queue_retain_at_least(PyObject *object, PyObject *argument)
+{
+    const uint64_t ns = PyLong_AsUnsignedLongLong(argument);
+    struct handle *handle = PyErr_Occurred() ? NULL : handle_if_open((struct queue_object *)object);
+    if (!handle)
+        return NULL;
+    mpq_retain_at_least(handle->queue, ns);
+    Py_RETURN_NONE;
+}
+
 static PyObject *flush_queue(PyObject *object, bool with_acks)
 {
     struct queue_object *self = (struct queue_object *)object;
@@ -591,6 +601,8 @@ static PyMethodDef queue_methods[] = {
     {"_set_options", queue_set_options, METH_O, "Change stored options."},
     {"_limit_retention", queue_limit_retention, METH_O,
      "Keep the acked items whose `retain` period ends after this time_ns(). 0 removes the limit."},
+    {"_retain_at_least", queue_retain_at_least, METH_O,
+     "Make this handle's consumer treat `retain` as at least this many nanoseconds."},
     {"_keys", queue_encryption_keys, METH_NOARGS,
      "Return (uuid, codec, encryption key records, deduplication mask) from the meta file."},
     {"_add_key", queue_add_encryption_key, METH_VARARGS,
