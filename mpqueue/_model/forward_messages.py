@@ -1,4 +1,8 @@
-"""The messages for the refusals and losses that `mpqueue._model.reconciliation` decides on."""
+"""The messages for the refusals and losses that `mpqueue._model.reconciliation` decides on.
+
+`mpqueue logd` also reports its losses with these messages. Those that it can print must not mention
+a sink or a forwarder, because its users have configured neither.
+"""
 
 from __future__ import annotations
 
@@ -56,14 +60,14 @@ NOT_ANSWERED = (
 )
 ALSO_SKIPPED = "In the next run, --acked skip also dismisses this problem"
 
-_RETAIN = "set the queue's retain option to keep acked items for resending"
+_RETAIN = "set the queue's retain option so that it keeps acked items for this purpose"
 _NOT_RETAINED = (
-    "the queue no longer stores the items although retain is {:g} seconds; check that this period "
-    "covers the sink's losses, and that max_segments and the disk have room for the retained items"
+    "the queue no longer stores the items although retain is {:g} seconds; raise retain if they "
+    "were acked longer ago, or else check that max_segments and the disk have room for acked items"
 )
 _NOT_IN_BACKUP = (
     "this queue was restored from a backup, which omits acked items even if retain is set; the "
-    "original queue may still be able to resend them"
+    "original queue may still have them"
 )
 _ROLLED_BACK = "the loss was found before the queue was rolled back to a snapshot"
 _RECOUNTED = (
@@ -234,15 +238,15 @@ class Report(NamedTuple):
                 else "use --strict to stop before a rejected item is counted as lost"
             )
             others = f". For the other items: {advice}" if lost > rejected else ""
-            advice = f"it rejected {count(rejected, 'resent item')}; {remedy}{others}"
+            advice = f"the sink rejected {count(rejected, 'resent item')}; {remedy}{others}"
         if resendable:
             advice = (
                 f"the other {resendable} of the {lost + resendable} missing items can still be "
                 f"resent by a run without --strict; {advice}"
             )
-        verb = "lacks" if self.new_sink else "lost"
-        items = f"{count(lost, 'item')} that could not be resent"
-        return f"the sink {verb} {items if exact else at_most(items)}; {advice}"
+        state = "missing" if self.new_sink else "lost"
+        loss = f"{count(lost, 'item', 'were')} {state} and could not be written again"
+        return f"{loss if exact else at_most(loss)}; {advice}"
 
 
 def at_most(loss: str) -> str:

@@ -277,15 +277,15 @@ class Forwarder:
             try:
                 if file.state.unreported:
                     self.lost_is_exact = False
-                    items = count(file.state.unreported, "item")
+                    items = count(file.state.unreported, "item", "were")
                     self._warn(
-                        f"{self._sink.name}: the previous forwarder failed or was killed after it "
-                        f"found that the sink had lost up to {items}"
+                        f"{self._sink.name}: the previous run failed or was killed after it found "
+                        f"that up to {items} lost"
                     )
                 if events := file.unreported_events():
                     self._warn(
                         f"{self._queue.path}: corrupt items were skipped {count(events, 'time')} "
-                        "before this run, and were not forwarded"
+                        "before this run, so those items were not written"
                     )
                 try:
                     with closing(self._sink):
@@ -323,9 +323,8 @@ class Forwarder:
                 if self.missing:
                     how = " without --strict" if self._strict else ""
                     self._warn(
-                        f"{self._sink.name}: the sink may lack up to "
-                        f"{count(self.missing, 'acked item')}; run again{how} to resend them or "
-                        "count them as lost"
+                        f"{self._sink.name}: up to {count(self.missing, 'acked item')} may be "
+                        f"missing; the next run{how} writes them again or counts them as lost"
                     )
                 else:
                     # Let the consumer free the items that were kept only for the sink, because
@@ -587,7 +586,7 @@ class Forwarder:
     def _note_success(self) -> None:
         self._writes_failing = False
         if self._failing_since is not None:
-            self._warn(f"{self._sink.name}: forwarding resumed")
+            self._warn(f"{self._sink.name}: writing resumed")
             self._failing_since = None
             self._last_error = ""
             self._backoff.reset()

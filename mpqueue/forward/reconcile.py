@@ -62,7 +62,7 @@ Before an item is sent, the state file must durably record that the item may hav
 sync records this for later items too, so that most batches need no sync.
 """
 
-_MOVED = "the sink no longer ends with the last item it confirmed"
+_MOVED = "the stored items no longer match those that were written"
 
 
 class Reconciler:

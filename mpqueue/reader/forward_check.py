@@ -66,17 +66,17 @@ def _check_contents(data: bytes, queue: str, name: str) -> list[Finding]:
         findings.append(Finding("warning", name, sector_record.SIZE + length, -1, text))
     if state.missing:
         text = (
-            f"the sink lacks up to {count(state.missing, 'acked item')}; `mpqueue {name}` must run "
-            "until it has resent them or counted them as lost"
+            f"the destination lacks up to {count(state.missing, 'acked item')}; `mpqueue {name}` "
+            "must run until it has written them again or counted them as lost"
         )
         findings.append(Finding("warning", name, -1, -1, text))
     if state.in_doubt:
-        text = f"the sink may have lost items; run `mpqueue {name}` to see how to continue"
+        text = f"the destination may have lost items; run `mpqueue {name}` to see how to continue"
         findings.append(Finding("warning", name, -1, -1, text))
     if state.unreported:
         text = (
-            f"the sink lost {count(state.unreported, 'item')} that could not be resent; "
-            f"`mpqueue {name}` reports the loss with exit status 5 when it next exits"
+            f"the destination lost {count(state.unreported, 'item')} that could not be written "
+            f"again; `mpqueue {name}` reports the loss with exit status 5 when it next exits"
         )
         findings.append(Finding("warning", name, -1, -1, text))
     return findings

@@ -108,7 +108,7 @@ def test_forwarding_resumes_after_an_outage(
     broker.start()
     wait_until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
-    assert "forwarding resumed" in wait_for_exit(process)
+    assert "writing resumed" in wait_for_exit(process)
     assert bodies(broker, q) == numbers(0, 2000)
 
 
@@ -208,7 +208,7 @@ def test_items_lost_in_a_broker_rollback_are_resent_or_counted(
     again = len(stored) - 11
     assert 0 < again < 140
     assert stored == [*sorted({*stored} & {*items}), b"next"]
-    assert f"the sink lost {140 - again} items" in stopped
+    assert f": {140 - again} items were lost" in stopped
     assert f"{again} resent, {140 - again} lost by the sink" in text
     assert "0 sent, 0 skipped, 0 resent, 0 lost" in forward_once(broker.url)
 

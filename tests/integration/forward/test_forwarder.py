@@ -429,7 +429,7 @@ def test_an_unfinished_resend_is_reported_until_it_is_finished(
         assert "up to 3 still missing" in output(code, "forward", "memory:")
         assert "lacks up to 3 acked items" in output(5, "forward", "memory:", "--check")
         patch.setattr(sink, "open", fail)  # This run knows of the items only from the state file.
-        assert "may lack up to 3 acked items" in output(code, "forward", "memory:")
+        assert "up to 3 acked items may be missing" in output(code, "forward", "memory:")
     assert metrics.read(q.path).values["forward_lag_items"] == 3
     assert "lacks up to 3 acked items" in output(0, "doctor")
     finished = run(q, sink)

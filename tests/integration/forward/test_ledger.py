@@ -266,7 +266,7 @@ def test_the_file_stays_small_across_short_runs(
         ("journal", "sent items in this file is corrupt or truncated"),
         ("truncated", "sent items in this file is corrupt or truncated"),
         ("foreign", "belongs to another queue"),
-        ("unreported", "the sink lost 3 items"),
+        ("unreported", "the destination lost 3 items"),
     ],
 )
 def test_verify_and_doctor_report_problems_in_the_file(

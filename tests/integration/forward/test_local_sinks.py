@@ -119,7 +119,7 @@ def test_lines_that_an_older_copy_of_the_file_lacks_are_resent(
     found = [json.loads(line)["body"] for line in out.read_text().splitlines() if line[-1] == "}"]
     assert (found, running.resent) == ((["4"], 0) if how == "rotated" else (items, 2))
     if when == "idle" and how != "rotated":
-        assert "no longer ends with the last item" in warnings[0]
+        assert "no longer match those that were written" in warnings[0]
 
 
 def test_a_file_of_another_queue_is_refused(
@@ -486,7 +486,7 @@ def test_a_restored_queue_names_the_backup_as_the_cause_of_a_loss(
     os.truncate(out, out.read_bytes().index(b"\n") + 1)
     text = forward_once(f"file:{out}", "--trust-backup", path=copy, code=5)
     assert "omits acked items" in text
-    assert "lost at most" in text
+    assert "lost and could not be written again (the exact number is unknown)" in text
 
 
 def test_a_backup_takes_over_the_file_after_an_orderly_stop_during_a_write(

@@ -264,7 +264,7 @@ def test_a_new_sink_is_not_said_to_have_lost_records(open_queue: OpenQueue) -> N
     Forwarder(q, new, acked="resend", on_warning=warnings.append).run(once=True)
     choice, lost, resent = warnings
     assert "--acked resend applies because the address has changed" in choice
-    assert "the sink lacks" in lost
+    assert "missing and could not be written again" in lost
     assert "missing from the sink and sent again" in resent
 
 

@@ -400,7 +400,7 @@ def test_items_that_may_remain_under_a_former_name_are_counted_as_an_upper_bound
     forward_once(server.url)
     monkeypatch.setenv("MPQ_BOOT_ID", str(uuid.uuid4()))
     options = server.url, "--name=new", "--acked=resend"
-    assert "lacks at most 10 items" in forward_once(*options, "--strict", code=5)
+    assert "at most 10 items were missing" in forward_once(*options, "--strict", code=5)
     assert "at most 10 lost" in forward_once(*options, code=5)
 
 

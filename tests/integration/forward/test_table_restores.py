@@ -68,7 +68,7 @@ def test_the_loss_in_an_incomplete_table_is_unknown(
     text = forward_once(url, "--acked=resend", code=5)
     bound = 100 - verified - int(text.split(" resent,")[0].split()[-1])
     assert f"at most {bound} lost by the sink (the exact number is unknown)" in text
-    assert "could not be resent (the exact number is unknown)" in text
+    assert "could not be written again (the exact number is unknown)" in text
 
 
 @pytest.mark.parametrize(

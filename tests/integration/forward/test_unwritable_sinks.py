@@ -178,6 +178,6 @@ def test_a_revoked_schema_is_not_mistaken_for_dropped_tables(
     client.execute(f"DELETE FROM mpq_message; REVOKE USAGE ON SCHEMA {user} FROM {user}")
     errors = forward_once(url, *options, code=7)
     assert grant in errors
-    assert "may lack" not in errors
+    assert "may lack" not in errors and "may be missing" not in errors
     client.execute(grant)
     assert "0 resent, 0 lost" in forward_once(url)

@@ -457,7 +457,9 @@ def test_lost_lines_that_cannot_be_rewritten_are_reported(
     (spool / "control").unlink()  # Without `retain`, recovery deletes the acked items.
     os.truncate(tmp_path / "out", 2)
     assert _run(spool, tmp_path / "out", "--raw") == exit_codes.CORRUPT
-    assert "lost at most 2 items" in capsys.readouterr().err
+    errors = capsys.readouterr().err
+    assert "at most 2 items were lost" in errors
+    assert not re.search(r"\b(sink|forward|resen[dt])", errors)
 
 
 def _write(spool: Path, file: Path, bodies: str) -> int:
