@@ -178,7 +178,10 @@ def _seq_column(item: Item[Any], queue: Queue[Any]) -> int:
 
 
 def _has_other_content(item: Item[Any], queue: Queue[Any], applied: int) -> bool:
-    """Return whether an item differs from the original, whose row has the `seq` `applied`."""
+    """Return whether a supposed duplicate has different content than the processed item.
+
+    `applied` is the `seq` column of that item's inbox row. See `_seq_column()`.
+    """
     return applied >= _HASHED and _HASHED <= _seq_column(item, queue) != applied
 
 
@@ -347,7 +350,7 @@ class Inbox:
                 Nothing was committed.
             WeakDurability: See `once()`.
         """
-        # An earlier step of this delivery may have dead-lettered an item.
+        # Leave out the items that _dead_letter_conflict() has dead-lettered during this delivery.
         batch = [item for item in items if _CONFLICT not in getattr(item, "_outputs", ())]
         for item in batch:
             if not item.settled and not self._consumer._owns(item):

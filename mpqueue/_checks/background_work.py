@@ -74,7 +74,11 @@ def refuse_background_work(frame: FrameType) -> None:
 
 
 def _starter_at(frame: FrameType, candidates: dict[int, list[str]]) -> str | None:
-    """Return a starter's name if the frame's line is a candidate and calls only real starters."""
+    """Return the name of a starter if the code at the frame's line only starts background work.
+
+    `candidates` maps line numbers to the calls that look like starters in the source code. The
+    result is None unless each of the line's calls really refers to a starter at run time.
+    """
     if not (names := candidates and candidates.get(frame.f_lineno)):
         return None
     if all(_is_starter(frame, name) for name in names):
@@ -120,7 +124,10 @@ def _candidate_calls(code: CodeType) -> dict[int, list[str]]:
 
 
 def _early_calls(body: list[ast.stmt]) -> Iterator[tuple[int, list[str]]]:
-    """Yield the line of each task_done() that only starters separate from its get()."""
+    """For each task_done() call, yield its line and the starters called since the preceding get().
+
+    The list of starters is empty if the statements between the two calls may do other work.
+    """
     for start, first in enumerate(body):
         match first:
             case ast.Assign([value], ast.Call(ast.Attribute(queue, "get" | "get_nowait"))):
@@ -130,7 +137,8 @@ def _early_calls(body: list[ast.stmt]) -> Iterator[tuple[int, list[str]]]:
                     if isinstance(last, ast.Expr) and ast.unparse(last) in calls:
                         block = ast.With([ast.withitem(value)], body[start + 1 : end])
                         yield last.lineno, _only_starters(block)
-            # A decorator may wrap a coroutine function, whose call does not do the work yet.
+            # A decorator may contain `try: return f(...)` and `finally: q.task_done()`. If `f` is a
+            # coroutine function, the call only creates a coroutine, so the work has not begun.
             case ast.Try(
                 [ast.Return(ast.Call(function))],
                 finalbody=[ast.Expr(ast.Call(ast.Attribute(_, "task_done"))) as last],
@@ -144,7 +152,7 @@ def _mentions_starter(code: CodeType) -> bool:
 
 
 def _returns_in_block(code: CodeType) -> bool:
-    """Return whether a `with` block may return a value, which compiles to SWAP."""
+    """Return whether the code may have `return VALUE` in a `with` block, which compiles to SWAP."""
     names = (each.opname for each in dis.get_instructions(code))
     return any(a.startswith(("CALL", "LOAD_FAST")) and b == "SWAP" for a, b in pairwise(names))
 
@@ -296,8 +304,9 @@ def _is_variable(target: ast.expr) -> bool:
 def _is_starter(frame: FrameType, name: str) -> bool:
     """Return whether a dotted name refers to a method of an event loop or to code in _PACKAGES.
 
-    A function without a starter's name counts if it only creates a coroutine or a generator. The
-    lookup runs no application code.
+    If the name is not one of _STARTERS or _MAPS, return whether it refers to a coroutine function
+    or a generator function instead, because calling one does none of its work. The lookup runs no
+    application code.
     """
     prefix, _, last = name.rpartition(".")
     if last in _STARTERS and prefix.endswith(_LOOP_GETTERS):

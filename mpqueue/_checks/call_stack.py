@@ -56,7 +56,7 @@ class Stack:
         return self.frames[0].f_code if self.frames else None
 
     def sites(self, limit: int | None = None) -> Sites:
-        """Return where the innermost `limit` callers are, without keeping their frames alive."""
+        """Return the code and offset of the innermost `limit` callers, without keeping frames."""
         return [(frame.f_code, frame.f_lasti) for frame in reversed(self.frames[:limit])]
 
 

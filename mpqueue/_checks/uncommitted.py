@@ -381,7 +381,10 @@ def _keep(task: Any) -> None:
 
 
 def _release_later(holder: list[Any], seconds: float) -> None:
-    """Continue `_keep()`. The list lets this function drop the last reference to the task."""
+    """Check a task from `_keep()` at growing intervals, and release it when the time is up.
+
+    The task is passed in a list, so that this function can drop the last reference to it.
+    """
     task = holder.pop()
     if task._log_traceback and seconds < _KEEP_SECONDS:
         task.get_loop().call_later(seconds, _release_later, [task], 2 * seconds)

@@ -1,9 +1,10 @@
-"""Decide whether an exception came from the work on the value that this thread got last.
+"""Decide whether an exception was raised while processing this thread's latest value from get().
 
 A thread does not necessarily work on the item that it received. Threads may exchange values through
 a shared buffer, and an executor runs unrelated calls in one thread. A failure is therefore matched
 with an item only if the function that called get() passed the result to the statement that failed,
-either directly or through variables.
+either directly or through variables. For example, after `job = q.get()`, a failure of
+`process(job)` is matched with the item, but a failure of `connection.commit()` is not.
 """
 
 from __future__ import annotations
@@ -22,14 +23,15 @@ _VARIABLES = "_FAST", "_DEREF", "_CLOSURE", "_NAME", "_GLOBAL"
 
 
 def failed_on_result(got_at: Sites) -> bool:
-    """Return whether the current exception was raised by a use of the get() call at `got_at`."""
+    """Return whether the failing statement uses the result of the get() call at `got_at`."""
     error, gets = sys.exception(), dict(got_at)
     for frame, _ in walk_stack(sys._getframe()) if error else ():
         if frame.f_code in gets and is_application(frame):
             link = error.__traceback__ if error else None
             while link and link.tb_frame is not frame:
                 link = link.tb_next
-            # Without a link, a function that this frame has called is still handling the exception.
+            # If the traceback does not include this frame, the exception has not reached it yet,
+            # and is being handled by the function that the frame is now calling.
             failed_at = link.tb_lasti if link else frame.f_lasti
             return _uses_result(frame.f_code, gets[frame.f_code], failed_at)
     return False
@@ -70,7 +72,8 @@ def _uses_result(code: CodeType, call: int, use: int) -> bool:
                     if ended_line:
                         depends, ended_line = False, None
                     last_read = depends = depends or derived[name]
-    # A `raise` statement usually follows a test of the value.
+    # In `if job.is_bad: raise Error`, the `raise` statement does not use the value, but the
+    # condition before it does. For a `raise`, therefore, use the most recent condition or read.
     raises = flow.instructions[end].opname == "RAISE_VARARGS"
     return start < end and (last_read if raises else depends)
 

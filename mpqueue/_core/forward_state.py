@@ -27,6 +27,7 @@ Invariants:
         saved after a purge, only `State` can show which items the sink confirmed. `State` is then
         synced after each confirmation, before the confirmed items are acked.
     I7. Before a batch is sent, `State.passed` durably covers every item that the batch passes over.
+        For example, a batch of items 5 and 7 passes over item 6, so `passed` must be at least 6.
         The field is in the header, so that a full disk cannot keep it from being saved.
 
 If there is no space to extend the file, changes are kept in memory until forwarding has freed some.
@@ -130,8 +131,10 @@ class StateFile:
         retracted: The newest ranges (after, until] of records that were sent and then left the
             ledger, such as those that were counted as lost. A failover can bring such a record
             back. Change it only through `retract()`.
-        reboots: The epochs that began with queued items. Change it only through `set_reboots()`.
-        last_receipts: The `LastReceipt` values, by destination. Change it only through `leave()`.
+        reboots: The reboots after which items were still queued. Each may have been a rollback of
+            the queue's disk. Change it only through `set_reboots()`.
+        last_receipts: The last receipt of each destination that the forwarder has switched away
+            from. Change it only through `leave()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
@@ -183,7 +186,8 @@ class StateFile:
         self._saved: State | None = None
         self._pending: list[bytes] = []
         if state.reboot > max(dict(self.reboots.confirmed), default=0):
-            self.set_reboots(Reboots([(state.reboot, 0)]))  # The journal has lost the position.
+            # The journal lacks the newest reboot, so assume that no item was confirmed before it.
+            self.set_reboots(Reboots([(state.reboot, 0)]))
         # The checksum that earlier versions wrote also covers the receipts.
         accepted = 0, self._checksum_bases(), _checksum(self.departures, self.bases)
         self.bases_lost = state.bases not in accepted

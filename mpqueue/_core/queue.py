@@ -681,7 +681,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         settings = {"codec": self._named, "raw": self._raw, "auto_ack": self._auto_ack}
-        # Pass no option other than `key_window`, because set_options() may have changed them.
+        # Omit the other options, because set_options() may have changed them since this handle was
+        # opened. `key_window` is fixed at creation.
         settings["key_window"] = self._given.get("key_window")
         return reopen, (type(self), self.path, settings)
 

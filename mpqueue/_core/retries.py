@@ -67,7 +67,11 @@ def record_read(uuid: bytes | str, seq: int) -> object:
 
 
 def begin_work() -> int:
-    """Return a new read ID, and record that the active exception is no failure of the new work."""
+    """Record that this thread or task begins to work on an item, and return a new read ID.
+
+    An exception that is already being handled predates that work, so suggests_retry() must not take
+    it for a failure of the work.
+    """
     _current.set(read_id := next(_read_ids))
     # Mark the exception itself. Its id() can be reused, and a reference would keep frames alive.
     if (error := sys.exception()) is not None:
@@ -81,7 +85,7 @@ def is_current(read_id: object) -> bool:
 
 
 def suggests_retry(delayed: object) -> bool:
-    """Return whether a put has a delay, or is handling a failure of the current item's work."""
+    """Return whether a put has a delay, or is made while handling the current item's failure."""
     if delayed:
         return True
     error = sys.exception() or call_stack.capture(0).error

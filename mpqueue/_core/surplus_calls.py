@@ -53,7 +53,7 @@ class SurplusCalls:
         self._failures: WeakKeyDictionary[Any, tuple[call_stack.Sites, int]] = WeakKeyDictionary()
 
     def note_get(self, task: Any) -> None:
-        """Record that an executor has got an item for an asyncio task."""
+        """Record that a thread has received an item for `task`, as in `to_thread(q.get)`."""
         self._owed[task] = self._owed.get(task, 0) + 1
 
     def note_failed_get(self, stack: call_stack.Stack, delivered: int) -> None:
@@ -130,6 +130,7 @@ def _is_finally_of(code: CodeType, offset: int, get: int) -> bool:
     """Return whether the call at `offset` is in a `finally` clause around the call at `get`."""
     flow = ControlFlow(code)
     calls, gets = flow.copies(flow.at(offset)), flow.copies(flow.at(get))
-    # Only the copy of the clause that runs during an exception leads to RERAISE.
+    # The compiler emits a `finally` clause at least twice, for the normal path and for an
+    # exception. Only the second copy leads to the instruction RERAISE.
     unwinding = {each for each in calls if flow.reachable([each], gets) & flow.named("RERAISE")}
     return len(calls) > 1 and bool(unwinding & flow.reachable(flow.handlers_of(flow.at(get)), gets))

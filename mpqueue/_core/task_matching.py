@@ -74,7 +74,7 @@ class Call(NamedTuple):
     delivered: int  # The number of items that get() had returned before this call.
     failure: str | None  # The type of the ordinary exception that was propagating.
     interrupted: bool = False  # Whether an exit or a cancellation was propagating.
-    own_item: bool = False  # Whether the failed code used the value that the thread got last.
+    own_item: bool = False  # Whether the failed code used the thread's latest value from get().
 
 
 def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str]:
@@ -83,7 +83,7 @@ def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str
     `calls` are the task_done() calls without an argument. A call that was made during an exception
     could refer to any item that had been delivered by then, so all of those items are returned. The
     item is known only if every thread alternated between get() and task_done(), and the code that
-    failed used the value that its thread got last.
+    failed used its thread's latest value from get().
     """
     if not (failures := [call for call in calls if call.failure]):
         return {}

@@ -76,8 +76,8 @@ PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
 # If the application passes items between threads, get() cannot tell when a slow job has ended.
-# After a pause has timed out, the next pause is therefore put off for PAUSE_SPACING times its own
-# length.
+# After a pause has timed out, get() therefore does not pause again for PAUSE_SPACING times the
+# length of the next pause. For example, a pause of 1 second can begin only after 20 seconds.
 PAUSE_SPACING = 20
 _CALLERS_KEPT = 4  # Enough to look past the wrappers that an application has around get().
 
@@ -745,7 +745,7 @@ class Tasks(FastTasks):
         return bool(self.deferred or not self.finished)
 
     def _relies_on_leases(self) -> bool:
-        """Return whether task_done() may be omitted on purpose, so that a failed item expires."""
+        """Return whether the program may skip task_done() to retry items when leases expire."""
         return not self._may_owe_acks() and lease_timeout(self.consumer) < math.inf
 
     def _at_limit(self) -> bool:
@@ -775,7 +775,10 @@ class Tasks(FastTasks):
         return bool(others and others & threads.live_ids())
 
     def _report_suspended_leases(self) -> None:
-        """Warn once if a suspended lease is overdue. Raise if no thread can finish its item."""
+        """Warn once if acks have been deferred for longer than `lease_timeout`.
+
+        Raise UnfinishedTasks instead if no other thread can be working on an unfinished item.
+        """
         with self._lock:
             lease = lease_timeout(self.consumer) if self._deferred_calls else math.inf
             if monotonic() - self._deferred_at < lease:

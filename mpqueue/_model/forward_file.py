@@ -58,7 +58,7 @@ class Retraction(NamedTuple):
 
 
 class LastReceipt(NamedTuple):
-    """The last receipt of a destination that the forwarder has left."""
+    """The last receipt of a destination that the forwarder has switched away from."""
 
     destination: str  # The sink's address, the queue's name and its UUID, separated by spaces.
     receipt: int
@@ -109,9 +109,11 @@ class State(NamedTuple):
             saved for the current and earlier destinations. If the journal is incomplete, the
             checksum shows whether those ranges survived. It is 0 if there are no such ranges, and
             -1 if they were lost.
-        passed: The highest sequence number that a batch has passed over, or 0. An item up to this
-            number that the ledger does not list must not be sent under its current offset.
-        reboot: The newest epoch in `Reboots`, or 0. It reveals a journal that lacks the entry.
+        passed: The highest sequence number that a batch has passed over, or 0. For example, a batch
+            of items 5 and 7 passes over item 6. An item up to this number that the ledger does not
+            list must not be sent under its current offset.
+        reboot: The newest epoch in `Reboots`, or 0. If the journal does not list this epoch, the
+            journal is out of date.
     """
 
     queue: str

@@ -19,8 +19,8 @@ _UNKNOWN_OFFSET = (
 )
 START_OVER = (
     "This destination cannot be reused, so choose another --name, or another file for a file sink. "
-    "With it, pass --acked resend to include the acked items, or --acked skip to send only the "
-    "queued items"
+    "Also pass --acked resend to include the acked items, or --acked skip to send only the queued "
+    "items"
 )
 _CHOOSE = (
     "{problem}. Pass --acked resend to send the acked items again and count those that are no "
@@ -37,9 +37,9 @@ _UNRECORDED = (
 _GONE = "items that were sent under the former name {} are gone"
 _GONE_REMEDY = (
     "{problem}. To send them again, run the forwarder with that --name, or pass --acked resend "
-    "with a new --name. If you deleted all of them on purpose, pass --acked skip. They cannot be "
-    "inserted before the items under the current name, so with that name, --acked resend only "
-    "counts them as lost"
+    "with a new --name. If you deleted all of them on purpose, pass --acked skip. With the "
+    "current name, --acked resend only counts them as lost, because they cannot be inserted before "
+    "that name's items"
 )
 
 SINK_IS_UNSURE = "the sink may have lost items that were not read (name {}, UUID {})"
@@ -84,7 +84,7 @@ _RESEND = (
 
 
 class Reason(enum.Enum):
-    """A reason to refuse a sink. The value has the templates of a summary and of the error.
+    """A reason to refuse a sink. Each value is a pair of templates: (summary, error message).
 
     The summary identifies the problem in the state file, and is shown if --acked resolves it.
     """
@@ -208,7 +208,7 @@ class Report(NamedTuple):
         return self._replace(advice=_NOT_IN_BACKUP) if self.advice == _RETAIN else self
 
     def rolled_back(self, is_logd: bool) -> Report:
-        """Return a copy with the advice for a loss that a rollback of the queue had erased."""
+        """Return a copy with the advice for a loss whose record a queue rollback has erased."""
         return self._replace(advice=_ROLLED_BACK if is_logd else f"{_ROLLED_BACK}; {_RESEND}")
 
     def overtaken(self) -> Report:
@@ -216,7 +216,7 @@ class Report(NamedTuple):
         return self._replace(advice=_OVERTAKEN)
 
     def recounted(self) -> Report:
-        """Return a copy with the advice for the loss of watched records."""
+        """Return a copy with the advice for lost records that an earlier run already counted."""
         return self._replace(advice=_RECOUNTED)
 
     def warned(self) -> Report:

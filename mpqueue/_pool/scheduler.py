@@ -293,7 +293,7 @@ class Scheduler(Supervisor):
             remedy = "Remove any incomplete line from the file, and restart the pool when the "
             remedy += "file can be written"
             if report.errno == errno.ESTALE:
-                remedy = "Restart the pool. If the handler deletes the file, make it close it too"
+                remedy = "Restart the pool. A handler that deletes the file must also close it"
             self.stop(
                 OSError(report.errno, f"{report.cause}; unfinished jobs stay queued. {remedy}")
             )

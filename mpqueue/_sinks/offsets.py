@@ -13,8 +13,9 @@ I4  Any other item that was overtaken without being sent is moved to the tail to
     if an item was acked without being sent, and a power cut then undid the ack. It can also
     happen if corruption has given an earlier segment an epoch that is too high.
 I5  An item stays overtaken even if the write of the later item failed, or a failover undid it.
-    Another server may have stored that write. If the item were sent under its old offset and that
-    server became the sink again, its offset would cover an item that it never received.
+    For example, server X stores items 5 and 7, and then fails over to server Y. If item 6 were now
+    sent to Y under its old offset and X became the leader again, X's offset of 7 would wrongly
+    imply that X has item 6.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ class Sequencer:
     def resume_after(self, last: Offset | None, passed: int) -> None:
         """Record the sink's last offset, and the highest sequence number that a batch passed over.
 
-        No item may be in flight.
+        A batch of items 5 and 7 passes over item 6 (I5). No item may be in flight during this call.
         """
         self._last, self._returned, self._passed = last or _NO_OFFSET, _NO_OFFSET, passed
 

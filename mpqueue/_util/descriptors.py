@@ -58,7 +58,7 @@ def peer_closed(fd: int) -> bool:
 
 
 def needs_name(fd: int) -> bool:
-    """Return whether `fd` is a regular file whose data is lost if the file has no name.
+    """Return whether `fd` is a regular file whose data is lost if the file is deleted.
 
     That is true of every regular file except an anonymous temporary file, such as one that captures
     the output of a process. A file that has no name counts as temporary if it can still be read

@@ -224,7 +224,7 @@ def is_abandoned(descriptor: int) -> bool:
     if not path.endswith(" (deleted)"):  # Some filesystems report no links for any file.
         return False
     for link in glob.iglob("/proc/[0-9]*/fd/*"):
-        with contextlib.suppress(OSError):  # The mode of the link is that of the descriptor.
+        with contextlib.suppress(OSError):  # The link is readable if the descriptor is.
             if os.readlink(link) == path and os.lstat(link).st_mode & stat.S_IRUSR:
                 return False
     return True

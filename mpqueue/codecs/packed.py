@@ -22,7 +22,7 @@ T = TypeVar("T")
 _SCALARS = (type(None), bool, int, float, str, bytes, bytearray, memoryview)
 _CONTAINERS = (dict, list, tuple, set, frozenset)
 _TIMES = (datetime, time)
-# The seconds of a timestamp or a duration, if they are more precise than a microsecond.
+# Matches a timestamp or duration that is more precise than a microsecond, as in ":05.123456789".
 _NANOSECONDS = re.compile(r":\d\d\.\d{6}0*[1-9]|\.\d{6}0*[1-9]\d*[Ss]$")
 
 
@@ -164,7 +164,7 @@ class Msgspec(Base, Generic[T]):
 def _has_loose_time(value: Any, fields: dict[Any, list[str]]) -> bool:
     """Return whether `value` contains a time with a `tzinfo`, which `==` may ignore.
 
-    `fields` comes from `time_fields`.
+    `fields` is the result of `schema.time_fields()` for the codec's type.
     """
     if (names := fields.get(type(value))) is None:
         if isinstance(value, time):
@@ -246,8 +246,8 @@ def _check_same(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Non
         if _instant(received) != _instant(sent):
             raise ValueError(
                 f"the consumer would receive a different {type(sent).__name__} value; give it a "
-                "fixed UTC offset of whole minutes, as datetime.astimezone() does, and pass a "
-                "value that __post_init__ does not change"
+                "fixed UTC offset of whole minutes, as datetime.astimezone() does, and make sure "
+                "that no __post_init__ method changes it"
             )
     elif type(received) is type(sent) and _is_atomic(sent):
         with suppress(TypeError):  # A private field can hold an object that is never encoded.

@@ -327,8 +327,9 @@ class Forwarder:
                         f"missing; the next run{how} writes them again or counts them as lost"
                     )
                 else:
-                    # Let the consumer free the items that were kept only for the sink, because
-                    # producers cannot free them.
+                    # End the sink's minimum retention period before the consumer closes, so that it
+                    # frees the acked items that were kept only for that period. Producers cannot
+                    # free them.
                     with suppress(MpqueueError):
                         self._queue._retain_at_least(0)
 
@@ -493,7 +494,9 @@ class Forwarder:
                     with suppress(Sealed):
                         try:
                             self._pump(feed, reconciler, once, interval)
-                        except Exception:  # After a signal, the state may be half updated.
+                        except Exception:
+                            # Do not save after KeyboardInterrupt or SystemExit, because a signal
+                            # can leave the state half updated.
                             self._save_and_ack(feed, reconciler)
                             raise
                         # If the connection is only a few seconds old, use it for the final check.
@@ -603,7 +606,8 @@ class Forwarder:
                 self.sent += accepted
                 feed.unacked += items[done : done + accepted]
                 done += accepted
-                # If another batch follows at once, the save that offers it also confirms this one.
+                # If another batch is ready, skip this save. Adding that batch to the ledger also
+                # saves this one's confirmation.
                 if done < len(items) or not feed.has_next:
                     self._save_and_ack(feed, reconciler)
             else:
@@ -642,8 +646,9 @@ class Forwarder:
     ) -> int:
         """Write records to the sink, and return the number that it accepted.
 
-        If the records come from `feed`, their confirmation is not saved yet, and the items of the
-        previous write are acked. A resend has no feed.
+        If `feed` is given, this call also acks the items of the previous write, and the caller must
+        save the confirmation of the new records. For a resend, `feed` is None, and this call saves
+        the confirmation.
 
         The result is 0 if the first record is undecryptable, or the sink rejected it permanently.
         """
@@ -687,7 +692,8 @@ class Forwarder:
             if feed is not None:
                 self._ack(feed)
 
-        # Check the class, because a proxy might not pass `_before_commit` on to the real sink.
+        # Read the flag from the class and not from the instance. A proxy object may return the real
+        # sink's flag, but fail to pass an assignment to `_before_commit` on to that sink.
         overlaps = getattr(type(self._sink), "_calls_before_commit", False)
         if not (overlaps and reconciler.is_continuation(records)):
             offer()

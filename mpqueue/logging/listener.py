@@ -322,10 +322,10 @@ class QueueListener(logging.handlers.QueueListener):
         """
         failed = []
         for output in (each for each in self._outputs() if each.backlog):
-            # Collect the handlers that have an outage. Normally that takes `max_attempts` failures.
-            # A listener that is stopping retries without pauses, so its failures prove nothing. A
-            # handler also has an outage if it still fails on a record at which an earlier listener
-            # stopped at least _OUTAGE_S seconds ago.
+            # A handler has an outage after `max_attempts` failures. That rule does not apply while
+            # the listener is stopping, because it then retries without pauses. A handler also has
+            # an outage if it still fails on a record at which an earlier listener stopped at least
+            # _OUTAGE_S seconds ago.
             outage = self._outages.get(_key(output.backlog[0].delivery.item))
             if outage and output.reported and time.time() - outage[0] >= _OUTAGE_S:
                 self._dropped = min(self._dropped, outage[1])

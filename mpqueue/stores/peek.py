@@ -19,10 +19,9 @@ from mpqueue.stores.item import StoreItem
 
 
 def peek_after_retry(consumer: stores.role.Role[Any], seq: int) -> Iterator[StoreItem[Any]] | None:
-    """If no demoted item follows the demoted item `seq`, return the remaining ready items.
+    """If `seq` is the last demoted item, return the other ready items. Otherwise, return None.
 
-    Otherwise, or if `seq` is not demoted, return None. The caller holds the reserve lock and has
-    just taken `seq` from the ready items.
+    The caller holds the reserve lock and has just taken `seq` from the ready items.
     """
     ready = consumer._returned
     with consumer._lock:

@@ -152,7 +152,7 @@ class RotatingFile:
         self._checkpoints = CheckpointFile(self.path, self._mode)
         try:
             self._checkpoints.lock()
-            # Flush what a killed writer left, so that one valid slot is always on disk (I4).
+            # Flush a killed writer's last checkpoint before the other slot is overwritten (I4).
             self._flush_with_name(self._checkpoints.file.fileno())
             self._recover()
         except BaseException:
@@ -687,7 +687,7 @@ class RotatingFile:
             self._audit.load(self._checkpoints.file.fileno(), saved)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
         if self._choose_position is not None:
-            # Build a missing checkpoint now, so that a change to F during the next call is noticed.
+            # If there is no checkpoint, build one now to detect a change to F during the next call.
             saved = saved or describe(self.path, self._queue)
             self._position = self._choose_position(queue, position)
         elif queue == self._queue:

@@ -41,7 +41,8 @@ class _Writer:
     """Writes encoded items, but holds back the last few bytes until finish() is called.
 
     An interrupted export then ends in the middle of an item, so its reader can tell that it is
-    incomplete. `export_format` describes how the reader detects a later cut between two items.
+    incomplete. A complete export can still be truncated between two items later, and
+    `export_format` describes how the reader detects that.
     """
 
     def __init__(self, out: BinaryIO) -> None:
@@ -69,7 +70,7 @@ class _Writer:
             self._out.flush()
 
     def finish(self, last_fields: bytes) -> None:
-        """Complete the last item, if there is one. `last_fields` precedes the withheld bytes."""
+        """Complete the last item, if any, by writing `last_fields` and then the withheld bytes."""
         self._flush()
         if self._pending:
             self._out.write(last_fields + self._pending)

@@ -561,7 +561,8 @@ class _Importer:
         derived = key not in (None, entry.key)
         stall = Stall(self._queue, self._stall_timeout)
         while True:
-            # Do not wait with unflushed items, because only their flush wakes the consumer.
+            # Do not wait for space while earlier items are unflushed. The consumer is woken only by
+            # their flush, so it would not free any space.
             wait = _POLL_S if self._ticket is None else 0
             try:
                 seq, ticket = claim(entry.body, entry.headers, wait, key, None, metadata, derived)

@@ -122,7 +122,11 @@ def run(args: argparse.Namespace) -> int:
 
 
 class _Log(LogFile):
-    """A log that is flushed once the queue's durability policy, which can change, requires it."""
+    """A log that is flushed after each batch under the durability policies `sync` and `group`.
+
+    If the queue is changed to one of those policies while logd runs, flushing begins with the next
+    batch.
+    """
 
     def __init__(self, path: str, queue: mpqueue.Queue[Any], **options: Any) -> None:
         self._queue = queue

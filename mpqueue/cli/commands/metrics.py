@@ -76,7 +76,7 @@ def _serve(
     """Print the server's URL and serve requests until SIGINT or SIGTERM."""
 
     class Collector(metrics.Collector):
-        """Forgets the error of a queue that is readable again, so that the next one is logged."""
+        """Clears a queue's last error once the queue is readable, so that a repeat is logged."""
 
         def collect(self) -> Iterator[Any]:
             for metric in super().collect():

@@ -54,7 +54,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _warn_of_refusals(path: str, old: Options, new: Options) -> None:
-    """Warn if the change can make opens or puts fail that have succeeded so far."""
+    """Warn if the new options can keep existing programs from opening the queue or putting."""
     if DURABILITIES.index(new.durability) < DURABILITIES.index(old.durability):
         undo = shlex.join(["mpqueue", "set", path, f"durability={old.durability}"])
         output.report(

@@ -174,9 +174,10 @@ class _FullReader:
 class _LineReader:
     """Parses JSON Lines, and detects whether one of the concatenated exports in it is truncated.
 
-    An export is truncated if its lines count up from 1 and end before the last one. If a number is
-    out of sequence, the user has selected or reordered lines, so nothing more is checked. Neither
-    is a line that a program such as jq has reformatted.
+    An export is truncated if its lines are numbered 1, 2, 3 and so on, but the final one lacks
+    `export_last`. If a number is out of sequence, the user has selected or reordered lines, so the
+    rest of the input is not checked. Lines that a program such as jq has reformatted are not
+    checked either.
     """
 
     def __init__(self) -> None:
@@ -218,7 +219,8 @@ class _LineReader:
         self._count = 0 if self._edited or found[2] else number
 
     def _end_export(self) -> None:
-        # A copy of an export's first line is not the start of another export.
+        # If this export consists only of a repeat of the previous export's first line, it is a
+        # duplicated line and not a truncated export.
         if self._count > (1 if self._repeated else 0):
             self._truncated.append(self._count)
 

@@ -34,7 +34,10 @@ def meta(path: str | os.PathLike[str]) -> Meta:
 
 @contextlib.contextmanager
 def lost_meta_as_corruption(path: str) -> Iterator[None]:
-    """Raise Corrupt, for exit code 5, if a check finds segments but no usable `meta`."""
+    """Convert the error for a missing or invalid `meta` to Corrupt if the queue has segments.
+
+    The command then exits with status 5, which reports corruption.
+    """
     from mpqueue.reader.files import UnsupportedVersion
 
     try:

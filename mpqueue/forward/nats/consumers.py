@@ -366,8 +366,9 @@ def _earlier_skip(old: Progress | None, new: Progress) -> Skip | None:
 
 def _may_be_removed(skip: Skip, stream: Snapshot) -> bool:
     """Return whether the messages removed since the last check may include a skipped one."""
-    # The range should still have `expected` messages. If acks remove messages, those are only the
-    # skipped ones. Otherwise, they are all that the range had at the last check.
+    # `expected` is the number of messages that the skipped range must still have. With `limits`
+    # retention, that is every message that it had at the last check. With any other retention, acks
+    # remove messages, so only the undelivered ones must remain.
     expected = skip.stored if stream.settings["retention"] == "limits" else max(1, skip.missed)
     return stream.own_removed > 0 and stream.stored_between(skip.after, skip.last) < expected
 

@@ -71,9 +71,10 @@ def predecessors(
 def limit_resend(batch: Sequence[Record], until: Offset, is_first: bool) -> Sequence[Record]:
     """Return the leading records that can be sent together in a resend up to the offset `until`.
 
-    During a resend, a check cannot detect a missing message just before the subject's first one, or
-    just before the record `until`. To rule out both gaps, the first message is sent alone, and the
-    batch ends before that record.
+    The server may store only part of a batch. During a resend, a later check could not detect that
+    a message is missing just before the subject's first stored message, or just before the record
+    `until`. The first message (`is_first`) is therefore sent alone, and every batch ends before the
+    record `until`.
     """
     below = [record for record in batch if record.offset < until]
     return below[:1] if is_first else below

@@ -425,7 +425,7 @@ class NatsSubject(BaseSink):
         return self._begin_repair(first_gap, until=max(reached, self._messages.offset(last)))
 
     async def _refresh_settings(self) -> str:
-        """Check the stream's settings, and return the result of `_read_marker()`."""
+        """Check the stream's settings, and return the creation time of its restore marker."""
         await self._rollout.wait(self._check_settings)
         if (current := await self._read_marker()) != self._running.marker:
             self._running.marker, self._offset_read = current, False
@@ -758,7 +758,8 @@ class NatsSubject(BaseSink):
         if not self._options.allow_weak:
             self._rollout.check(self._stream, self._created)
         if self._offset_read and self._limits != self._baselines[self._subject].limits:
-            # Force a check that saves the new limit. Otherwise, lowering it again goes unnoticed.
+            # Force a check, which saves the raised limit. Otherwise, the limit could be lowered to
+            # its saved value, and the next check would not know that it had changed.
             raise SinkChanged(f"a limit of the stream {self._stream} was raised")
         batch = retention.within_limit(self._publisher.limit(batch, self._offered), self._size_max)
         if batch[0].offset < self._resend_until:

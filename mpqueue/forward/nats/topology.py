@@ -25,14 +25,16 @@ from mpqueue.forward.nats.errors import check_leader
 from mpqueue.forward.nats.servers import Client, connect
 from mpqueue.forward.sink import SinkError, SinkRefused
 
-_PROMPT_S = 1.0  # A server that takes longer to answer is not waited for again until it answers.
+# A server that takes longer than this to answer counts as slow. A new connection does not wait for
+# a slow server unless no other one answers.
+_PROMPT_S = 1.0
 _RETRY_S = 2.0  # The interval between attempts to compare a server that has not answered.
 
 _OnError = Callable[[Exception], Awaitable[None]]
 
 
 class Topology:
-    """The servers that a URL lists. Each is compared with the connected one until it answers."""
+    """Compares each server in a URL with the connected one, and retries those that are down."""
 
     def __init__(self, urls: list[str], login: Any, timeout_s: float) -> None:
         self._urls, self._login, self._timeout_s = urls, login, timeout_s
@@ -47,8 +49,8 @@ class Topology:
     async def connect(self, client: Any, subject: str, on_error: _OnError, **options: Any) -> None:
         """Log in to one of the servers, and compare it with the others that answer promptly.
 
-        Those servers are tried first, because an attempt to connect to an unreachable server takes
-        the whole timeout.
+        The servers that answer promptly are tried first, because an attempt to connect to an
+        unreachable server takes the whole timeout.
         """
         self._client, self._subject, self._probes, self._conflict = client, subject, {}, ""
         urls, live = random.sample(self._urls, len(self._urls)), set[str]()

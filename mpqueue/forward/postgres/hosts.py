@@ -130,8 +130,8 @@ class _Session(psycopg.Connection[Any]):
 
     def wait(self, gen: Any, interval: Any = 0.1, *args: Any, **options: Any) -> Any:
         if self._interruption and self._interruption is sys.exception():
-            # psycopg is cleaning up after the interruption. Raise it again, because a request on
-            # the closed connection would fail and hide the interruption.
+            # psycopg is cleaning up after the interruption. Raise the same exception again, because
+            # a request on the closed connection would fail and hide the interruption.
             raise self._interruption
         self.requested_at = time.monotonic()
         try:

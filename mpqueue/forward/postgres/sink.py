@@ -573,7 +573,11 @@ class PostgresTables(BaseSink):
         Copy(self._session.pgconn, request).run(rows.BEGIN + rows.END)
 
     def _check_overflow(self, record: Record, error: psycopg.Error) -> None:
-        """Raise SinkUnavailable if an empty record overflows too, so `record` is not at fault."""
+        """After an overflow error, raise SinkUnavailable unless `record` is at fault.
+
+        To find out, insert the record without its body and headers, and roll back. If that causes
+        the same error, the table is at fault.
+        """
         if error.sqlstate not in _OVERFLOWS:
             return
         request = b"SET CONSTRAINTS ALL IMMEDIATE; %bROLLBACK" % _COPY

@@ -76,10 +76,9 @@ class Progress(NamedTuple):
         if not used:
             return Progress(position, counted, (), self.acked)
         # Redis counts the entries that a group has read. After XGROUP CREATE or SETID, that count
-        # is unknown until the group reads the first or last entry of the stream. Suppose that a
-        # command had put the group at its position, and that the count has since become known
-        # although the position is the same. The group must then have gone back and read the entries
-        # up to that position.
+        # is unknown until the group reads the first or last entry of the stream. For example, a
+        # group is created at entry 10, so its count is unknown. If the next check finds it at entry
+        # 10 with a known count, the group must have been rewound and have read entries 1 to 10.
         returned = position == self.position == self.start and not self.counted
         if counted and (returned or (continuous and position < self.position)):
             read = merge([*self.read, (0, position)])  # The group has replayed the stream.

@@ -1,4 +1,7 @@
-"""Find which removals a check must examine, and describe a loss. This module performs no I/O."""
+"""Find the removed stream entries that a check must examine, and describe their loss.
+
+This module performs no I/O.
+"""
 
 from __future__ import annotations
 

@@ -126,7 +126,8 @@ class RedisStream(BaseSink):
         self._sent, self._in_doubt = source.sent, source.in_doubt
         self._count_presumed, self._heartbeat = source.count_presumed, source.heartbeat
         self._ledger_end = source.confirmed[1] if source.inherited and source.confirmed else None
-        # For other streams, such as a former name's, prefer the newer counts in memory.
+        # Load the saved counts for the stream that is being opened. For other streams, such as that
+        # of a former name, keep the counts in memory, which may be newer.
         notes = json.loads(source.notes or "{}")
         saved = notes.get("redis", {})
         self._deficits = saved | self._deficits | {self._key: saved.get(self._key, (0, {}))}
@@ -364,7 +365,11 @@ class RedisStream(BaseSink):
     def _save_groups(
         self, stream: dict[str, Any], since: Comparison, groups: Any, denied: str
     ) -> None:
-        """Save the groups' acks and deficits, and what a denied command has left unchecked."""
+        """Record each group's acks and its deficit (see `_deficit()`) for the next check.
+
+        If the Redis user may not run the command `denied`, also record which removals remain
+        unchecked.
+        """
         history = since.history
         if groups is not None:
             unlisted = history.pending_checked(since.checked) if denied else None

@@ -28,7 +28,7 @@ _HIDDEN = (
     "'|| true'"
 )
 _HINTS = {  # The remedy for each kind of construct that can contain the program.
-    "$(": "To use its output, write 'value=$(A);' first, without 'export' or 'local'",
+    "$(": "To use its output, write 'value=$(PROGRAM);' first, without 'export' or 'local'",
     "shell": "Start a nested shell as 'bash -e -o pipefail -O inherit_errexit -c'",
     "|": "To test only the last command of a pipeline, start with 'set +o pipefail;'",
 }

@@ -2,7 +2,8 @@
 
 The simulation follows the shell's rules for lists, conditions, loops, traps and the options errexit
 and pipefail. It does not know the values of variables, so it follows both outcomes of a test. It
-assumes that all other programs succeed, except that repeating the same command fails again.
+assumes that all other programs succeed, except that repeating the same command fails again. For
+example, if A fails in `A && B; C`, the shell skips B, runs C and exits with 0, so A is reported.
 
 A script may ignore a failure on purpose with `|| true` or `else true`, or take responsibility for
 all later failures with `set +e`.
@@ -20,7 +21,7 @@ from mpqueue.forward.shell.syntax import Node
 _VALUE = r"""(?:"(?:\\.|[^"\\])*"|\$'(?:\\.|[^'\\])*'|\$\{[^{}]*\}|\\.|[^ ])*+"""
 _ASSIGNED = rf"(?:\w+={_VALUE} +)*+"
 _WRITES_FILE = re.compile(r"[^[(].*?>(?!&|>? ?/dev/null)", re.DOTALL)
-# The exit status of these commands is an answer rather than an error.
+# These commands test a condition, so a nonzero exit status means false and is not a failure.
 _TEST = re.compile(
     rf"(?:\[|\(\().*|{_ASSIGNED}(?:test|read|[ef]?grep|cmp|jq -e|command -v|type|which|pgrep"
     r"|kill -0|mountpoint|klist|ping|systemctl is-active)(?: .*)?",
@@ -47,7 +48,7 @@ DISABLES_ERREXIT = re.compile(r"set .*\+(?:\w*e|o errexit)")
 
 class _State(NamedTuple):
     ok: bool = True  # Whether the last exit status is 0.
-    lost: bool = False  # Whether the program has failed, and the script has not accepted that.
+    lost: bool = False  # Whether the program has failed, and no `|| true` has excused the failure.
     saved: bool = False  # Whether a variable records that failure, as after `status=$?`.
     jump: str = ""  # The exit, return, break or continue that is skipping commands, if any.
     traps: frozenset[Node] = frozenset()  # The traps that this shell has set.
@@ -89,7 +90,8 @@ class _Shell:
         return replace(self, errexit=False).run(node, states)
 
     def _subshell(self, node: Node, state: _State) -> set[_State]:
-        # The result is empty after `set +e`, which applies only until the subshell ends.
+        # The simulation stops at `set +e`, and then returns no state. That option applies only
+        # inside the subshell, so continue as if the subshell had succeeded.
         start = state._replace(traps=frozenset())
         ends = self.run_to_exit(node, start) or {start._replace(ok=True)}
         return {state._replace(ok=each.ok, lost=each.lost) for each in ends}
@@ -113,7 +115,8 @@ class _Shell:
             case "case":
                 states = self.run(parts[0], states)
                 unmatched = states if node.text != "*" else self.run(parts[-1], states)
-                # After a failure, only the default pattern matches a status or an output.
+                # Assume that `case` tests the failed program's status or output, and that only the
+                # pattern `*` matches after a failure.
                 intact = {each for each in states if not each.lost}
                 return unmatched.union(*(self.run(part, intact) for part in parts[1:]))
             case "for" | "while" | "until":
@@ -201,7 +204,8 @@ class _Shell:
             if argument not in ("", "$?"):
                 state = state._replace(ok=not state.saved if "$" in argument else argument == "0")
             elif not argument and self.ok_before_trap is not None:
-                # Shells differ in which of the two statuses a plain `return` uses.
+                # In a trap, a plain `return` uses the status from before the trap in some shells,
+                # and that of the previous command in others. Assume success if either is 0.
                 state = state._replace(ok=self.ok_before_trap or (name == "return" and state.ok))
             return {state._replace(jump=name)}
         if name == "exec" and not (node.parts or re.match(r"\S*[<>]", argument)):
@@ -237,7 +241,7 @@ def _catch(state: _State, jump: str) -> _State:
 
 
 def _accept(states: set[_State], before: _State, condition: Node, handler: Node) -> set[_State]:
-    """Forget a failure in `condition` if `handler` accepts it explicitly."""
+    """Forget a failure in `condition` if `handler` ends with `true` or `:`, as in `A || true`."""
     # In `send | grep ERROR || true`, the handler is meant for grep and not for send.
     searches = any(each.kind == "|" and _TEST.fullmatch(each.edge(-1)) for each in condition.walk())
     if searches or handler.edge(-1) not in ("true", ":"):
