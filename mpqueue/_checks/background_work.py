@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from math import inf
-from types import CodeType, FrameType, FunctionType
+from types import CodeType, FrameType, FunctionType, MethodType
 
 from mpqueue._checks.code_cache import code_cache
 from mpqueue.exceptions import UnsettledItem
@@ -29,7 +29,7 @@ from mpqueue.exceptions import UnsettledItem
 _COROUTINE_STARTERS = {"create_task", "ensure_future", "run_coroutine_threadsafe", "gather"}
 _STARTERS = _COROUTINE_STARTERS | {
     *("submit", "apply_async", "map_async", "starmap_async", "run_in_executor"),
-    *("start_soon", "Thread", "Timer", "Process"),
+    *("start_soon", "Thread", "Timer", "Process", "spawn", "spawn_later"),
     *("deferToThread", "deferToThreadPool", "callInThread", "spawn_callback", "add_callback"),
 }
 # These methods count as starters if their result is discarded. See _is_starter() for map().
@@ -38,7 +38,7 @@ _MAPS = {"map", "imap", "imap_unordered"}
 # apply_async() may store the job durably before it returns.
 _PACKAGES = {
     *("concurrent", "multiprocessing", "threading"),
-    *("asyncio", "trio", "anyio", "twisted", "tornado", "distributed"),
+    *("asyncio", "trio", "anyio", "twisted", "tornado", "distributed", "gevent"),
 }
 # The calls that return the current event loop. A starter that is called on their result, as in
 # `get_running_loop().create_task()`, counts as one whatever package defines the loop.
@@ -334,6 +334,6 @@ def _is_starter(frame: FrameType, name: str) -> bool:
     # Compare class names, because some tools bundle their own copy of that package.
     while type(value).__name__ in ("FunctionWrapper", "BoundFunctionWrapper"):
         value = getattr(value, "__wrapped__", None)
-    is_code = issubclass(type(value), FunctionType | type)
+    is_code = issubclass(type(value), FunctionType | MethodType | type)
     packages = {"concurrent"} if last == "map" else _PACKAGES  # Pool.map() waits for the results.
     return is_code and str(value.__module__).partition(".")[0] in packages

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+import mpqueue
 from test_task_done_callers import left, next_job, q
 
 __all__ = ["q"]  # a fixture
@@ -20,6 +21,21 @@ def test_a_greenlet_callback_acks_only_successful_work(q: Any) -> None:
         gevent.wait()
     gevent.get_hub().destroy(destroy_loop=True)
     assert left(q) == (1, 1)
+
+
+def test_task_done_after_only_spawning_a_greenlet_is_refused(q: Any) -> None:
+    def consume() -> None:
+        value = q.get()
+        gevent.spawn(len, value)
+        q.task_done()
+
+    gevent = pytest.importorskip("gevent")
+    with pytest.raises(mpqueue.UnsettledItem, match="spawn"):
+        consume()
+    gevent.wait()
+    gevent.get_hub().destroy(destroy_loop=True)
+    assert left(q) == (3, 0)
+    q.task_done()
 
 
 def test_a_gevent_timeout_causes_a_retry(q: Any) -> None:
