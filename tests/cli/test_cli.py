@@ -22,6 +22,7 @@ import forked
 import mpqueue
 from forked_cli import run_cli
 from instruments import exhaustive
+from mpqueue._core import semaphore
 from mpqueue._model import layout
 from mpqueue.cli import main
 from mpqueue.cli.commands.bench import report as bench_report
@@ -323,6 +324,26 @@ def test_doctor_reports_findings_and_detects_corruption(run: Run, path: str) -> 
     data[100] ^= 1
     meta.write_bytes(data)
     assert b"warning" in run("doctor", path).stdout
+
+
+def test_doctor_warns_of_a_sticky_directory_only_if_the_queue_is_shared(
+    run: Run, tmp_path: Path
+) -> None:
+    for mode in "600", "660":
+        run("init", str(tmp_path / mode), "--mode", mode)
+        (tmp_path / mode).chmod(0o1770)
+        assert (b"sticky bit" in run("doctor", str(tmp_path / mode)).stdout) == (mode == "660")
+
+
+def test_doctor_accepts_another_users_semaphore_only_if_the_queue_is_shared(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    other = semaphore.Semaphore("/name", uid=os.geteuid() + 1)
+    monkeypatch.setattr(semaphore, "inspect", lambda name: other)
+    for mode in 0o600, 0o660:
+        mpqueue.Queue(tmp_path / str(mode), mode=mode).close()
+        main(["doctor", str(tmp_path / str(mode))])
+        assert ("belongs to user" in capsys.readouterr().out) == (mode == 0o600)
 
 
 def test_missing_queue_and_usage_errors(run: Run, path: str) -> None:

@@ -154,8 +154,8 @@ def run(args: argparse.Namespace) -> int:
                 else:
                     importer.start_flush(background)
             importer.finish()
-        except exit_codes.InvalidInput:
-            first_step = "correct the input error that is reported below, and then "
+        except (exit_codes.UsageError, CodecError):
+            first_step = "correct the error that is reported below, and then "
             raise
         except TooLarge:
             first_step = (

@@ -54,6 +54,12 @@ def read(path: str, table: str | None) -> Iterator[ForeignItem]:
     if (found / "info.json").is_file() or any(found.glob("q[0-9][0-9][0-9][0-9][0-9]")):
         return _convert_errors(path, _queuelib(found))
     database = found / "data.db" if found.is_dir() else found
+    files = set(found.iterdir()) - {database} if found.is_dir() else ()
+    if others := sorted(filter(_is_database, files)):
+        raise UsageError(
+            f"{path} contains the database {others[0].name}, which would be left out; pass the "
+            "path of each database file to --from instead of the directory"
+        )
     if database.is_file():
         return _convert_errors(path, _database(database, table))
     if not found.exists():
@@ -62,6 +68,14 @@ def read(path: str, table: str | None) -> Iterator[ForeignItem]:
         f"{path}: not a persist-queue, litequeue or queuelib queue; to read an mpqueue queue, use "
         "`mpqueue export`"
     )
+
+
+def _is_database(path: Path) -> bool:
+    with suppress(OSError):
+        if path.is_file():
+            with path.open("rb") as file:
+                return file.read(16) == b"SQLite format 3\0"
+    return False
 
 
 def _convert_errors(path: str, items: Iterator[ForeignItem]) -> Iterator[ForeignItem]:

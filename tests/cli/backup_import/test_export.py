@@ -52,7 +52,7 @@ def export_lines(path: Path, name: str) -> list[bytes]:
 def test_the_advice_after_a_truncated_line_begins_with_correcting_it(tmp_path: Path) -> None:
     lines = export_lines(tmp_path, "a")
     done = run_cli("import", tmp_path / "copy", stdin=lines[0] + lines[1][:10])
-    assert b"correct the input error that is reported below, and then " in done.stderr
+    assert b"correct the error that is reported below, and then " in done.stderr
 
 
 @pytest.mark.extended

@@ -37,3 +37,11 @@ def test_one_item_identifies_the_whole_table(tmp_path: Path) -> None:
 
 def test_the_name_of_a_queue_does_not_reverse_its_order(tmp_path: Path) -> None:
     assert list(values(tmp_path, [b"10", b"11"], "queue_profilo_queue")) == [10, 11]
+
+
+def test_a_directory_with_a_second_database_is_refused(tmp_path: Path) -> None:
+    for name in "data.db", "mail.db":
+        with closing(sqlite3.connect(tmp_path / name)) as connection:
+            connection.execute("CREATE TABLE queue_default (_id, data, timestamp)")
+    with pytest.raises(UsageError, match=r"contains the database mail\.db"):
+        other_queues.read(str(tmp_path), None)

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import islice
+from stat import S_ISVTX, S_IWGRP, S_IWOTH
 from typing import NamedTuple
 
 from rich.table import Column, Table
@@ -183,10 +184,21 @@ def _stuck_item(view: Inspection, item: QueueRecord, free_bytes: int, backlog: i
     return Advice("warning", "dead", text)
 
 
+def _is_shared(view: Inspection) -> bool:
+    """Return whether users other than the owner may write to the queue's files."""
+    return bool((view.path / "meta").stat().st_mode & (S_IWGRP | S_IWOTH))
+
+
 def _location(view: Inspection) -> Iterator[Advice]:
     kind = filesystem(view.path)
     stat = view.path.stat()
     yield Advice("ok", "path", f"{view.path}, owner {stat.st_uid}, mode {stat.st_mode & 0o777:o}")
+    if stat.st_mode & S_ISVTX and _is_shared(view):
+        text = (
+            "the directory has the sticky bit, so a consumer cannot delete the segments that "
+            f"other users have created; run chmod -t {shlex.quote(str(view.path))}"
+        )
+        yield Advice("warning", "permissions", text)
     if kind.startswith(_UNSUPPORTED):
         text = f"{kind} does not support coherent shared mappings; move the queue to a local disk"
         yield Advice("warning", "filesystem", text)
@@ -216,7 +228,7 @@ def _semaphore(view: Inspection) -> Iterator[Advice]:
             "/dev/shm, or they will wait longer for the header lock"
         )
         yield Advice("ok" if not view.members else "warning", "semaphore", text)
-    elif found.uid not in (-1, view.path.stat().st_uid):
+    elif found.uid not in (-1, (view.path / "meta").stat().st_uid) and not _is_shared(view):
         text = f"{found.name} belongs to user {found.uid}, not to the owner of the queue"
         yield Advice("warning", "semaphore", text + "; delete it so that it is recreated")
     elif 0 not in (*in_use, *found.identity) and in_use != found.identity:
