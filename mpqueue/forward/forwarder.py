@@ -297,9 +297,11 @@ class Forwarder:
                 except self._reported_after:
                     if self._connected:
                         # The interrupt may have left the state in memory half updated.
+                        counted = file.state.sent
                         file.close()
                         file = self._open_state()
                         self._check_before_stopping(file)
+                        self.sent += max(0, file.state.sent - counted)  # The interrupted batch.
                     raise
                 finally:
                     self._before_reporting()

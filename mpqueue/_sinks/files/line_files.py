@@ -33,8 +33,10 @@ def names_of(current: str, *, dated: bool = True) -> list[str]:
     """
     directory, base = os.path.split(current)
     stem, extension = map(re.escape, os.path.splitext(base))
-    # For example, app.log.1, app.log-20260101.gz, app.1.log or app.log.gz.
-    rotated = re.compile(rf"{stem}({extension}[._-]\d[\d._-]*|[._-]\d[\d._-]*{extension})")
+    # For example, app.log.1, app.log-20260101.gz, app.1.log, app.log.1.old or app.log.gz. A short
+    # number needs a separator, because app2.log is likely to be another program's log.
+    number = r"([._-]\d|\d{8}|\d{4}-\d\d-)[\d._-]*"
+    rotated = re.compile(rf"{stem}({extension}{number}|{number}{extension})(\.old|\.bak)?")
     found = []
     for name in os.listdir(directory):
         if not dated and DATED.fullmatch(name, len(base)):

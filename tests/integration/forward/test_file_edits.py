@@ -254,3 +254,15 @@ def test_copytruncate_loses_nothing_without_the_retain_option(
     forwarder.run(once=True)
     assert (forwarder.lost, len(out.read_bytes().splitlines())) == (0, 500)
     assert not Path(q.path, "segment-000000000001").exists()  # The forwarder freed it on exit.
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("copy", ["F.1.old", "F20260101", "F2026-01-01.bak"])
+def test_a_copy_with_another_logrotate_name_is_recognized(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, copy: str
+) -> None:
+    open_queue().put(b"1")
+    forward_once(f"file:{tmp_path}/F")
+    shutil.copy(tmp_path / "F", tmp_path / copy)
+    os.truncate(tmp_path / "F", 0)
+    assert "0 resent, 0 lost" in forward_once(f"file:{tmp_path}/F")

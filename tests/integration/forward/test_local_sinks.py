@@ -504,6 +504,7 @@ def test_a_backup_takes_over_the_file_after_an_orderly_stop_during_a_write(
         patch.setattr(Reconciler, "confirm", interrupt)
         with pytest.raises(KeyboardInterrupt):
             running.run(once=True)
+    assert running.sent == 1
     mpqueue.backup(q.path, tmp_path / "copy")
     forward_once(url, "--trust-backup", path=tmp_path / "copy")
     assert [line["body"] for line in lines(tmp_path / "out")] == ["1"]
