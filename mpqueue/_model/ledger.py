@@ -30,9 +30,9 @@ item that a batch has passed over is therefore never sent under the same offset,
 failed. It is moved to the end of the queue instead. See `State.passed` and `_sinks.offsets`.
 
 Rolling the queue's disk back to a snapshot breaks the invariant. The older ledger still lists the
-records that were removed from it later, when they were lost or dead-lettered, and the sink does not
-have those records. The queue cannot distinguish such a rollback from a power cut, so the forwarder
-also stores a list of the removed records in the sink. See `Omissions`.
+records that were removed from it later, because they were lost or left the queue unsent, and the
+sink does not have those records. The queue cannot distinguish such a rollback from a power cut, so
+the forwarder also stores a list of the removed records in the sink. See `Omissions`.
 
 A rollback also erases `State.passed`, so the queue can send an item to one server after another
 server has passed over it. The first connection to each server after a reboot therefore leaves a
@@ -197,9 +197,9 @@ class Reboots(NamedTuple):
         later = (position for reboot, position in self.confirmed if reboot > epoch)
         return max(after, min(later, default=until)), until
 
-    def trusting(self, until: Position) -> Reboots:
-        """Return a copy with which every server's offset is trusted up to `until`."""
-        return Reboots([(epoch, max(position, until)) for epoch, position in self.confirmed])
+    def trusting(self, epoch: int, until: Position) -> Reboots:
+        """Return a copy with which a server last written in `epoch` is trusted up to `until`."""
+        return Reboots([(at, max(end, until) if at > epoch else end) for at, end in self.confirmed])
 
 
 class Base(NamedTuple):

@@ -100,6 +100,7 @@ class LinesFile(BaseSink):
         self._is_backup, self._unsaved_omissions = self._queue != source.uuid, ""
         self._decrypted_from, self._acked = source.decrypted_from, source.acked
         self.receipt = max(source.receipt, ~source.receipt)
+        self._found_every_record = False
         self._has_history = bool(source.receipt and source.confirmed)
         path, position_of = os.path.realpath(self._path), partial(offset_in, self._queue)
         self._audit = Audit(path, position_of, source.sent, (source.confirmed or (0, 0))[1])
@@ -183,6 +184,7 @@ class LinesFile(BaseSink):
         compare = identity or self._has_history
         changed = identity != self._audit.identity if compare else self._audit.stamp
         absent = self._audit.absent(position[1]) if changed and position else []
+        self._found_every_record = bool(changed and position and not absent)
         if absent and checksum(absent) != skipped:
             if (choice := self._acked()) is None:
                 items = count(sum(last - first + 1 for first, last in absent), "item")

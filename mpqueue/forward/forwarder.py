@@ -694,6 +694,8 @@ class Forwarder:
             if feed is not None:
                 self._ack(feed)
 
+        if feed is not None and reconciler.needs_acks(records):
+            self._save_and_ack(feed, reconciler)
         # Read the flag from the class and not from the instance. A proxy object may return the real
         # sink's flag, but fail to pass an assignment to `_before_commit` on to that sink.
         overlaps = getattr(type(self._sink), "_calls_before_commit", False)

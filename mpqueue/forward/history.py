@@ -20,6 +20,7 @@ from mpqueue.codecs.registry import decode_body
 from mpqueue.exceptions import CodecError
 from mpqueue.forward.record import Record
 from mpqueue.pipeline import _sink_headers
+from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import read_control
 from mpqueue.reader.files import read_meta
 from mpqueue.reader.inspect import UnfinishedPuts
@@ -58,6 +59,16 @@ def recovered_end(queue: Queue[Any]) -> int:
     """
     control = read_control(path := Path(queue.path), read_meta(path)[0])
     return control.values["epoch_previous_seq"] if control and control.current else 0
+
+
+def untouched_from(queue: Queue[Any]) -> int:
+    """Return a sequence number that is higher than that of every resolved or held item."""
+    control = read_control(path := Path(queue.path), read_meta(path)[0])
+    if not (control and control.current):
+        return queue.stats().next_seq
+    acks = Acks(control, None)
+    bits = int.from_bytes(acks.bitmap(), "little").bit_length()
+    return max(acks.window_start, (acks.window_start & ~31) + bits)
 
 
 def queued_until(queue: Queue[Any], until: Position, since: float = 0) -> Iterator[Position]:

@@ -1,7 +1,18 @@
-"""Read and update the list of lost and dead-lettered items that is stored in a sink.
+"""Read and update the list of the items that a sink lacks although it has later ones.
 
-The list shows which items the sink lacks although it has later ones. See
-`mpqueue._model.ledger.Omissions`.
+The list is stored in the sink. See `mpqueue._model.ledger.Omissions`.
+
+A snapshot of the queue may have an item queued and list it as sent, although a later batch passed
+over the item. The list must therefore cover every item that a batch passes over before that batch
+is stored. Only delayed items are exempt, because the forwarder never acks one as already sent (see
+`Sequencer._admit`). They are common, and listing them would cost a request per batch.
+
+A skipped range is known to consist of delayed items if both of the following are true:
+
+- When the forwarder connected, no consumer had resolved, held or passed over any item in or after
+  the range. This covers every way in which an item can leave the queue between connections.
+- Since then, no item that may be in the range has been rejected, or has left the queue other than
+  by an ordinary ack or a move. The forwarder is the consumer, so the acks are its own.
 """
 
 from __future__ import annotations
@@ -24,26 +35,26 @@ from mpqueue._model.ledger import (
     offset_of,
 )
 from mpqueue._model.reconciliation import Range
+from mpqueue._model.stats import Stats
 from mpqueue.exceptions import MpqueueError
 from mpqueue.forward import history
 from mpqueue.forward.sink import BaseSink
 
 
 class OmissionList:
-    """The forwarder's copy of a sink's list of lost and dead-lettered items."""
+    """The forwarder's copy of a sink's list of omitted items."""
 
     def __init__(self, queue: Queue[Any], sink: BaseSink, file: StateFile) -> None:
         self._queue, self._sink, self._file = queue, sink, file
         self.is_kept = False  # Whether the sink keeps such a list.
         self.saved = Omissions()  # The list for the UUID and name with which the sink is open.
         self.ranges: set[Range] = set()  # The listed items, under all UUIDs and names of the queue.
-        self.diverged: set[Range] = set()  # The results of `Reboots.unproven()`, likewise.
+        # The results of `Reboots.unproven()` under all UUIDs and names, each with its `epoch`.
+        self.diverged: dict[Range, int] = {}
         self._exact: set[Range] = set()  # The part of `ranges` that cannot have been merged.
         self._written = 0  # The last epoch in which the open sink is known to have been written.
-        # `_failures` holds the last seen counters of lost, rejected, dead-lettered and corrupt
-        # items. Those items are assumed to have sequence numbers below `_failures_end`. If a batch
-        # skips higher numbers, they are harmless and are not added to the sink's list.
-        self._failures, self._failures_end = (0, 0, 0, 0), 0
+        self._removals: tuple[int, ...] = ()  # The last result of `_count_removals()`.
+        self._exempt_from = 0  # From this sequence number on, only delayed items were passed over.
 
     def __contains__(self, position: Position) -> bool:
         return any(after < position <= until for after, until in self.ranges)
@@ -53,9 +64,14 @@ class OmissionList:
         """Whether the sink's list has a range above the sink offset."""
         return bool(self.saved.ranges) and self.saved.ranges[-1][1] > self._file.ledger.sink
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the next update of the sink's list may merge its oldest ranges."""
+        return len(self.saved.ranges) > MAX_OMISSIONS
+
     def clear(self) -> None:
         """Forget the lists that were read from the sink."""
-        self.ranges, self.diverged, self._exact = set(), set(), set()
+        self.ranges, self.diverged, self._exact = set(), {}, set()
 
     def load(self, saved: Omissions | None, share: Range, last: Position) -> None:
         """Remember `saved`, the list that was read from a newly opened sink.
@@ -67,12 +83,12 @@ class OmissionList:
         after, until = share[0], min(share[1], last)
         self.ranges.update(self.saved.between(after, until))
         if self.has_marks:  # logd lists every record if it cannot identify the lost ones.
-            merged = len(self.saved.ranges) > MAX_OMISSIONS
-            self._exact.update(Omissions(0, self.saved.ranges[merged:]).between(after, until))
+            exact = self.saved.ranges[self.is_full :]
+            self._exact.update(Omissions(0, exact).between(after, until))
         self._written = max(self.saved.epoch, offset_of(last)[0])
         after, until = self._file.reboots.unproven(self._written, after, until)
-        if self.has_marks and after < until:
-            self.diverged.add((after, until))
+        if self.has_marks and after < until and not self._sink._found_every_record:
+            self.diverged[after, until] = self._written
 
     @property
     def has_marks(self) -> bool:
@@ -88,8 +104,15 @@ class OmissionList:
         self._save(self.saved._replace(epoch=epoch))
 
     def restart(self) -> None:
-        """Forget which failures the sink was told about, because it may have been replaced."""
-        self._failures = 0, 0, 0, 0
+        """Determine which items may have left the queue unsent before this connection."""
+        if self.is_kept:
+            state, self._removals = self._file.state, self._count_removals(self._queue.stats())
+            untouched = history.untouched_from(self._queue)
+            self._exempt_from = max(untouched, state.passed + 1, state.rejected + 1)
+
+    def _count_removals(self, stats: Stats) -> tuple[int, ...]:
+        unacked = stats.items_resolved - stats.items_acked  # Dead letters count as acked.
+        return unacked, stats.dead_items, stats.loss_events, self._file.state.rejected
 
     def count_forgotten(self) -> int:
         """Return an upper bound on the lost items that the queue's own count no longer includes.
@@ -116,30 +139,35 @@ class OmissionList:
         return min(limit, count_possible(spans) - queued)
 
     def note_skipped(self, ranges: list[Range], lookahead: int) -> None:
-        """Tell the sink which items the next batch skips, if they may be lost or dead-lettered.
+        """Tell the sink which items the next batch passes over, unless they are all delayed.
 
-        `ranges` has the skipped positions. Most of them are harmless: recovery leaves sequence
-        numbers unused, and a delayed item is sent under a new number. Reporting those could cost an
-        extra request per batch. Skipped numbers are therefore reported only after an item has been
-        lost or rejected, and only for the next `lookahead` sequence numbers.
+        `ranges` has the skipped positions. No saved state lists an item as sent if it is more than
+        `lookahead` sequence numbers beyond the end of the ledger.
         """
-        ledger, state, saved = self._file.ledger, self._file.state, self.saved.ranges
+        ledger = self._file.ledger
         if ranges:
             stats = self._queue.stats()
-            failures = state.lost, state.rejected, stats.dead_items, stats.loss_events
-            if failures != self._failures:
-                self._failures = failures
-                self._failures_end = min(stats.next_seq, offset_of(ledger.end)[1] + lookahead)
-            ranges = [each for each in ranges if offset_of(each[0])[1] < self._failures_end]
+            if (removals := self._count_removals(stats)) != self._removals:
+                end = min(stats.next_seq, offset_of(ledger.end)[1] + lookahead)
+                self._removals = removals
+                self._exempt_from = max(self._exempt_from, stats.read_seq, end)
+            ranges = [each for each in ranges if not self._is_exempt(each, stats)]
         if ranges or self.is_ahead:
             # If the list is too long, extended() merges the oldest ranges. For example, items 3 and
             # 7 become 3 to 7, although the sink has 4 to 6. If a power cut then undid the acks of 4
             # to 6, they would be sent twice, so make the acks durable first. Skip that step during
             # a resend, because checkpoint() could reclaim the items that are still to be resent.
-            if len(saved) > MAX_OMISSIONS and ledger.sink >= ledger.confirmed:
+            if self.is_full and ledger.sink >= ledger.confirmed:
                 with suppress(MpqueueError):
                     self._queue.checkpoint()
-            self._save(self.saved.extended(ledger.sink, ranges, state.lost))
+            self._save(self.saved.extended(ledger.sink, ranges, self._file.state.lost))
+
+    def _is_exempt(self, skipped: Range, stats: Stats) -> bool:
+        (epoch, seq), (last_epoch, last_seq) = map(offset_of, skipped)
+        # Recovery removes items without the consumer: incomplete ones at the end of an epoch, and
+        # corrupt ones anywhere in the earlier epochs.
+        recovered = epoch < (stats.epoch if stats.loss_events else last_epoch)
+        return not last_seq or (seq + 1 >= self._exempt_from and not recovered)
 
     def note_lost_lines(self, position: Position) -> None:
         """If logd has counted a new loss, list every record up to `position` as possibly missing.

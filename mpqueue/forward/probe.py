@@ -362,7 +362,7 @@ class Prober:
         if stored := max(found.values()):
             # A choice to skip acked items applied only to the previous destination.
             bases, receipt = resume(_without_skips(sent), uuid, name, stored)
-            if receipt == NO_EVIDENCE and self._sink._needs_receipt:
+            if self._sink._rejects_receipt(receipt):
                 key = " ".join([*state.target, uuid])
                 receipt = invalidated(self._file.last_receipts.get(key, 0))
             bases = recall(self._departures(), state.sink, bases, Base(stored, uuid, name=name))

@@ -13,7 +13,7 @@ made in `mpqueue._model.ledger` and `mpqueue._model.reconciliation`.
   reconciler saves that report, because the sink may be unable to detect the loss again later.
 - Before each write, it adds the batch to the ledger. If the sink has lost earlier records that were
   not resent, it counts them as lost, because the batch moves the sink offset past them. The
-  sink is told which lost or dead-lettered items the batch omits.
+  sink is told which items the batch passes over. See `mpqueue.forward.omissions`.
 - After each write, it records the confirmation. Only then may the items be acked.
 
 `mpqueue.forward.probe` defines the terms probe, position, receipt and base.
@@ -133,9 +133,11 @@ class Reconciler:
         Return `found` with the state to save. See `mpqueue._model.ledger.Reboots`.
         """
         file, state, epoch = self._file, found.state, self._queue.stats().epoch
-        reboots = file.reboots.trusting(max((until for _, until in found.diverged), default=0))
-        is_new = self._omissions.has_marks and state.reboot < epoch
-        if is_new and offset_of(history.oldest_queued(self._queue))[0] < epoch:
+        reboots = file.reboots
+        for (_, until), written in self._omissions.diverged.items():
+            if until <= end_of(found.bases):  # The mark does not cover a former name or UUID.
+                reboots = reboots.trusting(written, until)
+        if state.reboot < epoch and offset_of(history.oldest_queued(self._queue))[0] < epoch:
             reboots = Reboots([*reboots.confirmed, (epoch, position_of(state.offset))])
             state = state._replace(reboot=epoch)
         if self._omissions.predates(state.reboot):
@@ -385,8 +387,8 @@ class Reconciler:
     def is_stored(self, offset: Offset) -> bool:
         """Return whether a sink that has reached `offset` has the item at that offset.
 
-        The sink has the item if the ledger lists it as sent, and the sink does not list it as lost
-        or dead-lettered.
+        The sink has the item if the ledger lists it as sent, and the sink does not list it as
+        omitted.
         """
         position = position_of(offset)
         return self.ledger.was_sent(position) and position not in self._omissions
@@ -416,6 +418,14 @@ class Reconciler:
         ledger, (span, *others) = self.ledger, _spans(records)
         follows = ledger.sink == ledger.end == span.first - 1
         return follows and not others and not self._omissions.is_ahead
+
+    def needs_acks(self, records: Sequence[Record]) -> bool:
+        """Return whether the confirmed items must be acked before `offer()` is called.
+
+        That call may merge the sink's ranges of omitted items, so that they also cover confirmed
+        ones. If those were still queued after a crash, they would be sent twice.
+        """
+        return self._omissions.is_full and not self.is_continuation(records)
 
     def offer(self, records: Sequence[Record]) -> None:
         """Record that these records are about to be sent.

@@ -211,7 +211,7 @@ class BaseSink(Sink):
     _before_commit: Callable[[], object] = list
     _min_retain_s = 0.0  # While the forwarder runs, it retains acked items for at least this long.
     _can_fail_back = True  # False if no copy with another history can replace the sink.
-    _needs_receipt = False  # Whether the sink always requires --acked if it gets `NO_EVIDENCE`.
+    _found_every_record = False  # Whether the sink has read back all sent records since `open()`.
     _offset_is_exact = True  # False if records after the reported offset may have been stored.
     # Whether a queue that is restored from a backup writes to the same place as its original,
     # although it has a new UUID.
@@ -262,6 +262,10 @@ class BaseSink(Sink):
 
         If a later write survives a crash or failover, this list must survive too.
         """
+
+    def _rejects_receipt(self, receipt: int) -> bool:
+        """Return whether the open sink would require --acked because `receipt` is not its own."""
+        return False
 
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         """Yield the offsets of the records that the sink still has, starting at `first`.

@@ -216,7 +216,7 @@ class PostgresTables(BaseSink):
     """A `Sink` that copies records into a PostgreSQL table."""
 
     receipt = 0
-    _needs_receipt = _limits_resend = _calls_before_commit = True
+    _limits_resend = _calls_before_commit = True
     _may_prepare = True  # False once a session has lost a prepared statement.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
@@ -372,6 +372,9 @@ class PostgresTables(BaseSink):
             )
         self.receipt = receipt
         return changed
+
+    def _rejects_receipt(self, receipt: int) -> bool:
+        return Receipt.unpack(receipt).table != Receipt.unpack(self.receipt).table
 
     def _count_rows(self, partitions: list[int] | None, until: int) -> int:
         """Count this queue's rows up to the sequence number `until`, stopping at ROWS_LIMIT.

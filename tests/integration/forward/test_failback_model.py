@@ -228,6 +228,16 @@ class RollbackWorld(ClusterWorld):
         self.retained = False  # An item cannot be inserted before a server's later items.
         self.reboot()
 
+    def reboot_during_a_batch(self, replica_confirms: bool) -> None:
+        """Reboot while only the leader has a batch, use a replica, and return to the leader."""
+        self.play(("put", ["now"] * 2), ("switch_to", "Z", "Z"), ("run", "kill"), ("reboot",))
+        self.switch_to("Z", "leader")
+        with mock.patch.object(self.broker, "write", side_effect=SinkUnavailable("read-only")):
+            self.run()
+        if replica_confirms:
+            self.run()
+        self.play(("switch_to", "leader", "Z"), ("run",))
+
     def attempt(self, batch: int, acked: Any = None) -> None:
         """Count a refusal as a report of the items that are missing at that time."""
         if acked:
@@ -297,6 +307,7 @@ ROLLBACK_ROUND = st.tuples(
     RUN,
     st.none() | PUT | st.just(("reboot",)),
     st.none() | RUN,
+    st.none() | event("reboot_during_a_batch", st.booleans()),
     st.just(TO_X),
     st.none() | RUN,
 )
@@ -342,6 +353,31 @@ def test_a_failback_to_a_history_that_a_rollback_has_erased_is_refused(case: str
         world.verify()  # This run passes --acked skip, which is needed only once.
         world.verify()
         assert world.refusals == 1
+
+
+@pytest.mark.parametrize("case", ["same reboot", "later reboot", "later reboot without skip"])
+def test_accepting_an_unmarked_server_does_not_make_another_one_trusted(case: str) -> None:
+    with simulation({}, RollbackWorld) as world:
+        world.play(("put", ["odd", "now"]), ("run", "kill"), ("switch_to", "Y", "complete"))
+        world.play(("erase", (*TO_X, b"odd"), ("run",)), TO_Y, ("run",))
+        if case == "same reboot":
+            world.play(("switch_to", "complete", "Y"), ("run",))
+        else:
+            world.reboot_during_a_batch(case == "later reboot")
+        assert (world.missing(), world.refusals) == (set(), "without skip" not in case)
+        world.play(TO_X)
+        with pytest.raises(SinkRefused, match="rolled back to a snapshot at that reboot"):
+            Forwarder(world.queue, world.broker).run(once=True)
+
+
+def test_a_reboot_is_recorded_while_a_sink_without_marks_is_used() -> None:
+    with simulation({}, RollbackWorld) as world:
+        world.play(("run",), ("put", ["odd", "now"]), ("erase", (*TO_X, b"odd"), ("run",)))
+        other = Broker(world)
+        other.name, other.server = "another sink", 1
+        Forwarder(world.queue, other, acked="skip", on_warning=len).run(once=True)
+        with pytest.raises(SinkRefused, match="rolled back to a snapshot at that reboot"):
+            Forwarder(world.queue, world.broker).run(once=True)
 
 
 def test_a_failback_is_refused_if_it_affects_only_a_former_name() -> None:

@@ -269,3 +269,15 @@ def test_rotation_does_not_require_the_earlier_files(
         out.shell(f"cd o; {rotate}")
         main(["forward", str(out.spool), f"file:{out.root}/o/F", "--check"])
     out.send("4")
+
+
+@pytest.mark.parametrize("complete", [True, False])
+def test_a_deleted_checkpoint_needs_no_choice_after_a_reboot_if_every_line_remains(
+    out: Output, monkeypatch: pytest.MonkeyPatch, complete: bool
+) -> None:
+    out.send("01")
+    out.put("234")
+    monkeypatch.setenv("MPQ_BOOT_ID", "second")
+    out.send()
+    out.shell("rm o/F.mark" + "; sed -i 4d o/F" * (not complete))
+    out.send(code=0 if complete else 7)

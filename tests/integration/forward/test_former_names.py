@@ -353,3 +353,18 @@ def test_postgres_is_refused_after_a_rollback_a_failover_and_a_failback(
     copy_rows("x", "mpq")
     assert "may lack up to 2 acked items" in forward_once(url, path=snapshot, code=7)
     mpqueue.destroy(snapshot)
+
+
+@pytest.mark.parametrize("truncated", [False, True])
+def test_a_return_from_another_sink_is_refused_only_if_the_table_has_changed(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path, truncated: bool
+) -> None:
+    q, url, client = schema
+    q.set_options(retain=3600)
+    q.put(b"x")
+    forward_once(url)
+    q.put(b"y")
+    forward_once(f"file:{tmp_path}/out", "--acked=skip")
+    if truncated:
+        client.execute("TRUNCATE mpq_message")
+    forward_once(url, code=7 if truncated else 0)

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import itertools
 import shutil
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -19,8 +19,9 @@ from hypothesis import strategies as st
 
 from forward_rig import snapshot_before_an_ack
 from instruments import size
+from mpqueue import Consumer, Full
 from mpqueue._model.ledger import MAX_OMISSIONS
-from mpqueue.forward import Forwarder, SinkLost, SinkRefused
+from mpqueue.forward import Forwarder, Record, SinkLost, SinkRefused
 from mpqueue.forward.sink import BaseSink
 from test_forward_model import (
     BATCHES,
@@ -74,27 +75,76 @@ class SnapshotWorld(World):
         super().__init__(directory, options)
         self.broker = RecordingBroker(self)
 
-    def revert_disk(self, step: int, batch: int, dead: int, records: int) -> None:
-        """Take a snapshot during or after a run, lose or dead-letter items, and return to it."""
+    def remove(self, how: str, items: int) -> None:
+        """Make up to `items` items leave their positions without being sent. See `REMOVALS`."""
+        if how == "purge":
+            self.queue.purge()
+        elif how == "purge during a run":
+
+            def discard_once(consumer: Consumer[Any], *arguments: Any, **options: Any) -> Any:
+                if limits:  # A purge discards the items in steps, and a batch can follow each.
+                    consumer._discard_until(self.queue.stats().floor + limits.pop())
+                return reserve(consumer, *arguments, **options)
+
+            reserve, limits = Consumer.reserve_many, [items]
+            with mock.patch.object(Consumer, "reserve_many", discard_once):
+                self.settle()
+        elif how in ("ack", "dead", "redrive"):
+            self.consume(["ack" if how == "ack" else "dead"] * items)
+            if how == "redrive":
+                self.redrive()
+        else:
+            with self.queue.consumer() as consumer:
+                reserved = consumer.reserve_many(2 * items + 1, timeout=0)
+                with suppress(Full):
+                    for item in reserved[1::2]:
+                        consumer.requeue(item) if how == "requeue" else item.ack()
+                for item in reserved:
+                    if not item.settled:
+                        item._unreserve()
+
+    def revert_disk(
+        self, step: int, batch: int, removed: int, records: int, how: str = "dead"
+    ) -> None:
+        """Take a snapshot during or after a run, lose or remove items, and return to it."""
         self.forward({step: "kill"}, batch)
         self.queue.checkpoint()
         copy = shutil.copytree(self.paths[-1], self.directory / f"snapshot{len(self.paths)}")
-        lost = self.lost, self.exactly_lost
-        self.consume(["dead"] * dead)
+        before = self.lost, self.exactly_lost, self.consumed.copy()
+        self.remove(how, removed)
         self.settle()
         self.roll_back(records)
         self.forward({}, batch)
-        self.lost, self.exactly_lost = lost  # The snapshot must account for the later losses.
+        # The snapshot must account for the later losses and removals.
+        self.lost, self.exactly_lost, self.consumed = before
         self.paths.append(copy)
         self.synced, self.exact = self.state_file.read_bytes(), False
         self.reboot()
+
+    def verify_after_rollback(self) -> None:
+        try:
+            self.settle()
+        except SinkRefused as error:  # The sink is ahead of the snapshot.
+            if "another --name" not in str(error):
+                raise
+            self.name, self.answer = "restarted", "resend"
+            self.used.add((self.broker.server, self.name))
+        self.verify()
 
     def stored(self) -> list[bytes]:
         return [record.body for record in self.broker.stream]
 
 
 TWELVE = ("put", ["now"] * 12, 20_000)
-REVERT = event("revert_disk", st.integers(0, 12), BATCHES, st.integers(0, 3), st.just(0) | RECORDS)
+REMOVALS = ["ack", "ack out of order", "dead", "redrive", "requeue", "purge", "purge during a run"]
+REVERT = event(
+    "revert_disk",
+    st.integers(0, 12),
+    BATCHES,
+    st.integers(0, 3),
+    st.just(0) | RECORDS,
+    st.sampled_from(REMOVALS),
+)
 
 
 @pytest.mark.extended
@@ -110,14 +160,7 @@ def test_every_item_is_accounted_for_after_a_disk_rollback(examples: int) -> Non
         with simulation(options, SnapshotWorld) as world:
             for name, *arguments in filter(None, itertools.chain(*rounds, last)):
                 getattr(world, name)(*arguments)
-            try:
-                world.settle()
-            except SinkRefused as error:  # The sink is ahead of the snapshot.
-                if "another --name" not in str(error):
-                    raise
-                world.name, world.answer = "restarted", "resend"
-                world.used.add((world.broker.server, world.name))
-            world.verify()
+            world.verify_after_rollback()
 
     check()
 
@@ -130,6 +173,37 @@ def test_only_the_omitted_items_are_sent_again(dead: int, records: int) -> None:
         assert world.stored() != world.accepted
         world.verify()
         assert (sorted(world.stored()), world.lost) == (world.accepted, 0)
+
+
+@pytest.mark.parametrize("how", ["ack", "ack out of order", "purge during a run"])
+def test_an_item_that_left_the_queue_after_the_snapshot_is_sent(how: str) -> None:
+    with simulation({}, SnapshotWorld) as world:
+        world.put(["now"] * 12, 10)
+        world.revert_disk(4, 1, 3, 0, how)
+        world.verify()
+        assert (sorted(world.stored()), world.lost) == (world.accepted, 0)
+
+
+@pytest.mark.extended
+def test_a_kill_after_a_merge_of_the_omissions_causes_no_duplicates() -> None:
+    def save_and_stop(text: str) -> None:
+        save(text)
+        if world.broker.stream:
+            raise KeyboardInterrupt
+
+    def write(batch: Sequence[Record]) -> int:
+        world.broker.prefetch()
+        return Broker.write(world.broker, batch)
+
+    with simulation({}, SnapshotWorld) as world:
+        world.put(["now"] * 300, 10)
+        world.remove("ack out of order", 150)
+        save = world.broker._save_omissions
+        stopping = mock.patch.multiple(world.broker, _save_omissions=save_and_stop, write=write)
+        with stopping, pytest.raises(KeyboardInterrupt):
+            world.forward({}, 100)
+        world.settle()
+        assert world.stored() == world.accepted[::2]
 
 
 @pytest.mark.extended
@@ -225,13 +299,17 @@ def test_a_power_cut_after_a_rejection_causes_no_duplicates(step: int, has_progr
         assert world.stored() == [label for label in world.accepted if label[:3] == b"now"]
 
 
-def test_delayed_items_cost_no_requests_except_one_after_a_reboot() -> None:
+def test_delayed_items_cost_no_requests_except_two_after_a_reboot() -> None:
     with simulation({}, SnapshotWorld) as world:
-        for _ in range(2):
+        world.put(["bad", "now"], 10)
+        world.settle()
+        for requests in 0, 0, 2:
+            if requests:
+                world.reboot()
+            before = len(world.broker.history)
             world.put(["now", "far", "due"] * 3, 10)
             world.forward({}, 1)
-            world.reboot()
-        assert len(world.broker.history) == 1
+            assert len(world.broker.history) - before == requests
 
 
 @pytest.mark.parametrize("returns", [True, False])
