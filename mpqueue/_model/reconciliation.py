@@ -472,8 +472,9 @@ def adopt(
     # subtracted here because it is part of the loss from decide().
     if found.counted > state.lost or found.forgotten:
         state = state._replace(lost=max(state.lost, found.counted - found.forgotten))
+        # Keep the omitted items from being counted again. logd compares only the totals.
         for each in found.omitted:
-            apply(ledger.weaken(*each, Kind.PRESUMED))
+            apply(ledger.weaken(*each, Kind.PRESUMED if facts.is_logd else Kind.SUMMARY))
     return changes, ledger.confirmed, state
 
 

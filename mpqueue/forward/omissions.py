@@ -120,12 +120,13 @@ class OmissionList:
         Rolling the queue back to a snapshot also rolls back its count of lost items. The sink
         stores a copy of that count, so the difference shows how many losses were forgotten. Later
         losses on another server can make up that difference. An acked item is therefore also
-        counted if the ledger lists it as sent, and a range that was never merged lists it as not.
+        counted if the ledger lists it as sent or presumed sent, and a range that was never merged
+        lists it as omitted.
         """
         ledger, counted = self._file.ledger, self.saved.lost
         listed = [span for each in self.ranges for span in ledger.between(*each)]
         exact = [span for each in self._exact for span in ledger.between(*each)]
-        sent = [span for span in exact if span.kind == Kind.SENT]
+        sent = [span for span in exact if span.kind != Kind.SUMMARY]
         forgotten = self._count_acked(listed, counted - self._file.state.lost)
         return max(forgotten, self._count_acked(sent, counted))
 

@@ -483,7 +483,8 @@ def test_a_complete_replica_at_a_new_address_clears_a_suspected_loss() -> None:
         assert (world.lost, len(world.broker.stream)) == (0, 3)
 
 
-def test_a_later_loss_does_not_hide_one_that_a_rollback_has_erased() -> None:
+@pytest.mark.parametrize("power_cut", [False, True])
+def test_a_later_loss_does_not_hide_one_that_a_rollback_has_erased(power_cut: bool) -> None:
     def lose(item: int, keeping: int) -> None:
         """Roll the stream back, and resend every item except `item`."""
         records = world.broker.stream[keeping:]
@@ -494,7 +495,9 @@ def test_a_later_loss_does_not_hide_one_that_a_rollback_has_erased() -> None:
 
     with simulation({}, RollbackWorld) as world:
         world.lose = lose
-        world.play(("put", ["now"] * 4), ("run",), ("switch_to", "Y", "Y"))
+        # After a power cut, the ledger lists the items only as presumed sent.
+        run = ("run", "power cut", 1, 3) if power_cut else ("run",)
+        world.play(("put", ["now"] * 4), run, ("run",), ("switch_to", "Y", "Y"))
         world.play(("erase", ("lose", 1, 1)), TO_Y, ("lose", 2, 2), TO_X)
         assert (world.missing(), world.lost) == ({world.accepted[1]}, 1)
         for _ in range(2):
