@@ -145,6 +145,11 @@ class ClusterWorld(World):
         missing = self.missing() - self.counted
         assert len(missing) <= forwarder.lost, f"the loss of {missing} was not counted"
         assert not (missing and self.retained), "a retained item was not resent"
+        if forwarder.lost > len(missing):  # The count may include a second copy of a stored item.
+            stored = {each.body: each.offset for each in self.broker.stream}
+            records = itertools.chain(*self.broker.histories)
+            copies = {x.body for x in records if x.offset > stored.get(x.body, x.offset)}
+            missing.update(sorted(copies - self.counted)[: forwarder.lost - len(missing)])
         self.counted |= missing
         self.lost, self.unreported = self.lost + forwarder.lost, 0
         assert len(self.missing()) <= self.lost
