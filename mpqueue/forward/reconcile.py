@@ -86,7 +86,7 @@ class Reconciler:
         if file.corrupt:
             run.warn(
                 f"{queue.path}: the `{file.name}` file is corrupt, so it is no longer known "
-                "exactly which items were sent; queued items are not affected"
+                "exactly which items were written; queued items are not affected"
             )
         ledger_recovery.complete(queue, file)
 

@@ -338,7 +338,7 @@ def test_doctor_warns_of_a_sticky_directory_only_if_the_queue_is_shared(
 def test_doctor_accepts_another_users_semaphore_only_if_the_queue_is_shared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    other = semaphore.Semaphore("/name", uid=os.geteuid() + 1)
+    other = semaphore.Semaphore(name="/name", uid=os.geteuid() + 1)
     monkeypatch.setattr(semaphore, "inspect", lambda name: other)
     for mode in 0o600, 0o660:
         mpqueue.Queue(tmp_path / str(mode), mode=mode).close()
