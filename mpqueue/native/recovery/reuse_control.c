@@ -211,10 +211,12 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
         queue->io->close(queue->io, fd);
     queue->io->free(queue->io, slot);
     /* oldest_generation must not decrease, because the earlier segments were already reclaimed or
-     * detached. If items are held or `retain` is set, it must not increase either, because only the
-     * consumer can tell which segments may be deleted. */
-    const bool keep_ring = *any_held || mpq_load(queue->control->retain_ns) != 0;
+     * detached. If items are held or retained, it must not increase either, because only the
+     * consumer can tell which segments may be deleted. A retention period may have been started
+     * without the `retain` option; see mpq_retain_at_least(). */
     uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
+    const bool keep_ring = *any_held || mpq_load(queue->control->retain_ns) != 0 ||
+                           mpq_load(mpq_ring_at(queue, previous_oldest)->freed_at) != 0;
     const uint64_t start = mpq_consumer_record_read(queue->control).window_position;
     const uint64_t current = MPQ_POSITION_GEN(start);
     /* If the last rebuild found no items, it placed the window start in a generation that never

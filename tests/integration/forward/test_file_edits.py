@@ -251,6 +251,8 @@ def test_copytruncate_loses_nothing_without_the_retain_option(
     forwarder._reported_after = (KeyboardInterrupt,)
     with suppress(KeyboardInterrupt):
         forwarder.run(once=True, heartbeat=rotate)
+    q.close()
+    forwarder = Forwarder(open_queue(), open_sink(f"file:{out}"))
     forwarder.run(once=True)
     assert (forwarder.lost, len(out.read_bytes().splitlines())) == (0, 500)
     assert not Path(q.path, "segment-000000000001").exists()  # The forwarder freed it on exit.
