@@ -69,10 +69,10 @@ def lose(server: Nats, oldest: int, others: frozenset[int]) -> None:
 def forward(server: Nats, q: mpqueue.Queue, batch: int, crash: int) -> None:
     """Run the forwarder, and choose to resend if it asks."""
 
-    def confirm(*arguments: Any) -> None:
+    def confirm(*arguments: Any, **options: Any) -> None:
         if next(writes) == crash:
             raise Crash
-        original(*arguments)
+        original(*arguments, **options)
 
     writes, original = itertools.count(1), Reconciler.confirm
     make = partial(Forwarder, q, batch=batch, retry_timeout=0, strict=True)

@@ -28,7 +28,7 @@ DIE_BEFORE_CONFIRMING = """
 import os, sys
 from mpqueue.cli import main
 from mpqueue.forward.reconcile import Reconciler
-Reconciler.confirm = lambda *_: os._exit(9)
+Reconciler.confirm = lambda *_, **options: os._exit(9)
 main(sys.argv[1:])
 """
 

@@ -773,9 +773,9 @@ def test_a_switch_to_another_sink_and_back_does_not_hide_an_emptied_table(
     forward_once(f"file:{tmp_path}/fallback", "--acked", "skip")
     if emptied:
         client.execute("TRUNCATE mpq_message")
-    assert "may have been replaced" in forward_once(url, code=7)
-    choice = "--acked=resend" if emptied else "--acked=skip"
-    assert f"{emptied:d} resent, 0 lost" in forward_once(url, choice)
+        assert "may have been replaced" in forward_once(url, code=7)
+    choice = ["--acked=resend"] if emptied else []
+    assert f"{emptied:d} resent, 0 lost" in forward_once(url, *choice)
 
 
 @pytest.mark.exhaustive
