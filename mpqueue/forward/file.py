@@ -164,9 +164,9 @@ class LinesFile(BaseSink):
             if gap:
                 problem = "lacks lines at its start or in its middle"
             raise SinkRefused(
-                f"the file {problem}, and no readable copy of the lines is next to it, so unread "
-                "lines may have been lost. Pass --acked resend to send the acked items again, or "
-                "--acked skip if all lines were saved"
+                f"the file {problem}. Its directory has no readable copy of the missing lines, so "
+                "they may have been lost before another program read them. Pass --acked resend to "
+                "send the acked items again, or --acked skip if the lines were saved elsewhere"
             )
         return choice == "resend"
 
