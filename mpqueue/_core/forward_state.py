@@ -172,7 +172,7 @@ class StateFile:
         self.resent = Resend()
         self.watches: list[Watch] = []
         self.reboots = Reboots()
-        self.last_receipts: dict[str, int] = {}
+        self.last_receipts: dict[str, LastReceipt] = {}
         self.retracted: deque[tuple[Position, Position]] = deque(maxlen=_MAX_RETRACTED)
         self.corrupt = found is None and os.pread(self._fileno(), 2, 0) not in (b"", PLACEHOLDER)
         self._size = self._replay(state.size)
@@ -227,7 +227,7 @@ class StateFile:
             elif isinstance(entry, Reboots):
                 self.reboots = entry
             elif isinstance(entry, LastReceipt):
-                self.last_receipts[entry.destination] = entry.receipt
+                self.last_receipts[entry.destination] = entry
             elif isinstance(entry, list):
                 self.watches = entry
             elif isinstance(entry, dict):
@@ -305,10 +305,10 @@ class StateFile:
             self._pending.append(_named_entry(reboots=reboots.confirmed))
             self.reboots = reboots
 
-    def leave(self, destination: str, receipt: int) -> None:
+    def leave(self, last: LastReceipt) -> None:
         """Remember the last receipt of a destination. The next `save()` writes it."""
-        self._pending.append(_named_entry(left=(destination, receipt)))
-        self.last_receipts[destination] = receipt
+        self._pending.append(_named_entry(left=last))
+        self.last_receipts[last.destination] = last
 
     def retract(self, ranges: list[tuple[Position, Position]]) -> None:
         """Add ranges to `retracted`. The next `save()` writes them."""
@@ -431,7 +431,7 @@ class StateFile:
                 _named_entry(resent=self.resent.time_ns, exact=self.resent.exact),
                 _named_entry(watches=self.watches),
                 _named_entry(reboots=self.reboots.confirmed),
-                *(_named_entry(left=each) for each in self.last_receipts.items()),
+                *(_named_entry(left=each) for each in self.last_receipts.values()),
                 _named_entry(retracted=[*self.retracted]),
                 _entry(Change(0, self.ledger.end, self.ledger.spans)),
                 _named_entry(notes=self.notes),

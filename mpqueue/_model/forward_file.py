@@ -62,6 +62,7 @@ class LastReceipt(NamedTuple):
 
     destination: str  # The sink's address, the queue's name and its UUID, separated by spaces.
     receipt: int
+    position: Position = 0  # The receipt proves nothing about the records after this position.
 
 
 _Named = Resend | Retraction | Reboots | LastReceipt

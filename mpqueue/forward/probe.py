@@ -34,7 +34,7 @@ from mpqueue._core.ledger_recovery import possibly_sent
 from mpqueue._core.queue import Queue
 from mpqueue._model import forward_messages as messages
 from mpqueue._model import reconciliation
-from mpqueue._model.forward_file import ALL_NAMES, NAME, State, scope_of
+from mpqueue._model.forward_file import ALL_NAMES, NAME, LastReceipt, State, scope_of
 from mpqueue._model.forward_messages import Problem, Reason
 from mpqueue._model.ledger import (
     NO_EVIDENCE,
@@ -363,8 +363,11 @@ class Prober:
             # A choice to skip acked items applied only to the previous destination.
             bases, receipt = resume(_without_skips(sent), uuid, name, stored)
             if self._sink._rejects_receipt(receipt):
-                key = " ".join([*state.target, uuid])
-                receipt = invalidated(self._file.last_receipts.get(key, 0))
+                # Later records were sent through another address. They may have been stored in a
+                # partition that the remembered receipt does not describe.
+                last = self._file.last_receipts.get(self._key(state.target))
+                covers = last and found[uuid] <= last.position
+                receipt = invalidated(last.receipt) if last and covers else NO_EVIDENCE
             bases = recall(self._departures(), state.sink, bases, Base(stored, uuid, name=name))
             return self._resending(state._replace(receipt=receipt), bases, sent, stored)
         self.questions = self.questions._replace(renaming=before.sink == state.sink)
@@ -395,8 +398,12 @@ class Prober:
         file, before = self._file, self._file.state
         file.set_departures(self._departures())
         if before.receipt and before.origin == self._run.offsets.first_epoch:
-            key = " ".join([*before.target, self._queue.uuid])
-            file.leave(key, NO_EVIDENCE if before.in_doubt else before.receipt)
+            receipt = NO_EVIDENCE if before.in_doubt or before.missing else before.receipt
+            file.leave(LastReceipt(self._key(before.target), receipt, position_of(before.offset)))
+
+    def _key(self, target: tuple[str, str]) -> str:
+        """Return the value of `LastReceipt.destination` for an address and a name."""
+        return " ".join([*target, self._queue.uuid])
 
     def _skip_acked(self, state: State, sent: Bases) -> tuple[State, Bases]:
         """Apply --acked skip to a new destination, so that it receives only the queued items.

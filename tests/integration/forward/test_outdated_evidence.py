@@ -1,0 +1,42 @@
+"""An outdated receipt or list of omitted items must not hide a loss."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from forward_rig import ForwardOnce, forward_once
+from test_refusals import Schema, postgres, schema
+
+pytestmark = pytest.mark.extended
+
+__all__ = ["forward_once", "postgres", "schema"]  # fixtures
+
+SECOND_PARTITION = "CREATE TABLE p2 PARTITION OF mpq_message FOR VALUES FROM (3) TO (100)"
+
+
+@pytest.fixture
+def partitioned(schema: Schema) -> Schema:
+    """Replace mpq_message with a table whose only partition accepts items 1 and 2."""
+    schema[2].execute(
+        "ALTER TABLE mpq_message RENAME TO plain; "
+        "CREATE TABLE mpq_message (LIKE plain INCLUDING ALL) PARTITION BY RANGE (seq); "
+        "CREATE TABLE p1 PARTITION OF mpq_message FOR VALUES FROM (0) TO (3)"
+    )
+    return schema
+
+
+def test_a_remembered_receipt_does_not_cover_items_sent_through_another_address(
+    partitioned: Schema, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    q, url, client = partitioned
+    q.put_many([b"1", b"2"])
+    forward_once(url)
+    forward_once(alias := f"{url}%20-cwork_mem%3D4MB")
+    client.execute(SECOND_PARTITION)
+    q.put(b"3")
+    forward_once(alias)
+    forward_once(f"file:{tmp_path}/out", "--acked=skip")
+    client.execute("TRUNCATE p2")
+    assert "truncated" in forward_once(url, code=7)
