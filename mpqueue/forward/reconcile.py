@@ -226,15 +226,20 @@ class Reconciler:
         rolled back to a snapshot. A rollback begins a new epoch, so only earlier epochs are
         checked.
 
-        A sink that keeps its own list of such items needs no check. For other sinks, the records
-        are read back if possible. Every item that is not found is included, even if the ledger
-        lists it as confirmed, because the sink may have lost it after the snapshot.
+        If the sink keeps no list of such items, the records are read back if possible. Every item
+        that is not found is included, even if the ledger lists it as confirmed, because the sink
+        may have lost it after the snapshot.
+
+        A sink with a list is checked only if it has gained a partition, and only for unconfirmed
+        items. After the snapshot, that partition may have received those items and lost them.
         """
-        if self._omissions.is_kept or not found.last:
+        has_list = self._omissions.is_kept
+        if not found.last or (has_list and not self._sink._has_outgrown(found.state.receipt)):
             return
+        proven = max(end_of(found.bases), position_of(found.state.offset) if has_list else 0)
         until = min(found.position, position_of((self._queue.stats().epoch, 0)))
         first = history.next_to_send(self._queue, found.state.rejected, until)
-        if (end := max(first - 1, end_of(found.bases))) >= until:
+        if (end := max(first - 1, proven)) >= until:
             return
         if latest := found.state.offered_time:
             # An item that was put after the last send cannot have been sent. If the ledger lists
@@ -246,7 +251,8 @@ class Reconciler:
                     raise self._refusal(Problem(Reason.NEVER_SENT, offset_of(position)))
         # The sink offset normally proves that the record at that offset was stored. It does not if
         # `_offset_is_exact` is false, because the sink may be repeating the forwarder's own value.
-        stored = {found.position} if self._sink._offset_is_exact else set()
+        # Nor does it if a partition may have lost the record.
+        stored = {found.position} if self._sink._offset_is_exact and not has_list else set()
         for offset in self._sink._read_back(offset_of(end + 1)):
             stored.add(position_of(offset))
             self._run.heartbeat()

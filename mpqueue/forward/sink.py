@@ -267,10 +267,14 @@ class BaseSink(Sink):
         """Return whether the open sink would require --acked because `receipt` is not its own."""
         return False
 
+    def _has_outgrown(self, receipt: int) -> bool:
+        """Return whether the open sink has storage, such as a partition, that `receipt` lacks."""
+        return False
+
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         """Yield the offsets of the records that the sink still has, starting at `first`.
 
-        The forwarder calls this method only if `_load_omissions()` returns None.
+        It is called only if `_load_omissions()` returns None or `_has_outgrown()` returns True.
         """
         return iter(())
 

@@ -139,6 +139,12 @@ def has_dropped(summary: int) -> bool:
     return bool(_SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))[1])
 
 
+def has_added(before: int, summary: int) -> bool:
+    """Return whether `summary` has a partition that is newer than all of those in `before`."""
+    old, new = (_SUMMARY.unpack(each.to_bytes(_SUMMARY.size))[0] for each in (before, summary))
+    return bool(new > old)
+
+
 def _hash(bounds: bytes) -> int:
     return _native.xxh64(bounds) % (_MODULUS - 1) + 1
 

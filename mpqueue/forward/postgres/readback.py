@@ -40,12 +40,16 @@ _VALUES = "payload, headers::text, extract(epoch FROM enqueued_at)::float8"
 
 
 def offsets(
-    session: Any, queue: UUID, watchdog: Watchdog, heartbeat: Callable[[], object]
+    session: Any,
+    queue: UUID,
+    watchdog: Watchdog,
+    heartbeat: Callable[[], object],
+    after: Offset = (0, 0),
 ) -> Iterator[Offset]:
     """Yield the ascending offsets of a queue's rows, if the user is permitted to read them."""
     # Force the use of the index. A restored table has no planner statistics, so the server would
     # otherwise sort the table again for each page of results.
-    query, after = f"{FORCE_INDEX_SCAN}; {_OFFSETS}", (0, 0)
+    query = f"{FORCE_INDEX_SCAN}; {_OFFSETS}"
     with suppress(errors.InsufficientPrivilege):
         while True:
             with watchdog.limit():

@@ -23,7 +23,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from mpqueue import _native
-from mpqueue.forward.postgres.partitions import compare_partitions
+from mpqueue.forward.postgres.partitions import compare_partitions, has_added
 
 ROWS_LIMIT = 1 << 20
 """The number of rows at which counting stops. It exceeds any count that a receipt can hold."""
@@ -120,6 +120,11 @@ def is_former_primary(previous: int, receipt: int) -> bool:
     """
     before, now = Receipt.unpack(previous), Receipt.unpack(receipt)
     return now.table == before.table and 0 < now.timeline < before.timeline
+
+
+def has_new_partition(previous: int, receipt: int) -> bool:
+    """Return whether a partition was added between the last and the current receipt."""
+    return has_added(Receipt.unpack(previous).partitions, Receipt.unpack(receipt).partitions)
 
 
 @lru_cache(maxsize=1)  # Every batch between two checks passes the same value.

@@ -71,6 +71,7 @@ from mpqueue.forward.postgres.receipt import (
     ROWS_LIMIT,
     Receipt,
     after_write,
+    has_new_partition,
     is_former_primary,
     renew,
 )
@@ -375,6 +376,14 @@ class PostgresTables(BaseSink):
 
     def _rejects_receipt(self, receipt: int) -> bool:
         return Receipt.unpack(receipt).table != Receipt.unpack(self.receipt).table
+
+    def _has_outgrown(self, receipt: int) -> bool:
+        return has_new_partition(receipt, self.receipt)
+
+    def _read_back(self, first: Offset) -> Iterator[Offset]:
+        with self._errors():
+            arguments = self._watchdog, self._heartbeat, (first[0], first[1] - 1)
+            yield from readback.offsets(self._session, self._queue, *arguments)
 
     def _count_rows(self, partitions: list[int] | None, until: int) -> int:
         """Count this queue's rows up to the sequence number `until`, stopping at ROWS_LIMIT.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
 
+import mpqueue
 from forward_rig import ForwardOnce, forward_once
 from test_refusals import Schema, postgres, schema
 
@@ -13,7 +15,7 @@ pytestmark = pytest.mark.extended
 
 __all__ = ["forward_once", "postgres", "schema"]  # fixtures
 
-SECOND_PARTITION = "CREATE TABLE p2 PARTITION OF mpq_message FOR VALUES FROM (3) TO (100)"
+SECOND_PARTITION = "CREATE TABLE p2 PARTITION OF mpq_message FOR VALUES FROM (3) TO (MAXVALUE)"
 
 
 @pytest.fixture
@@ -40,3 +42,21 @@ def test_a_remembered_receipt_does_not_cover_items_sent_through_another_address(
     forward_once(f"file:{tmp_path}/out", "--acked=skip")
     client.execute("TRUNCATE p2")
     assert "truncated" in forward_once(url, code=7)
+
+
+@pytest.mark.parametrize("truncated", [False, True])
+def test_a_rollback_does_not_hide_the_truncation_of_a_newer_partition(
+    partitioned: Schema, forward_once: ForwardOnce, tmp_path: Path, truncated: bool
+) -> None:
+    q, url, client = partitioned
+    q.put_many([b"1", b"2", b"3", b"4"])
+    assert "create that partition" in forward_once(url, "--retry-timeout=1ms", code=74)
+    snapshot = shutil.copytree(q.path, tmp_path / "snapshot")
+    client.execute(SECOND_PARTITION)
+    forward_once(url)
+    client.execute("DELETE FROM p1")  # A reader has processed the confirmed items.
+    if truncated:
+        client.execute("TRUNCATE p2")
+    forward_once(url, path=snapshot)
+    mpqueue.destroy(snapshot)
+    assert client.execute("SELECT payload FROM mpq_message").fetchall() == [(b"3",), (b"4",)]
