@@ -149,15 +149,21 @@ class Omissions(NamedTuple):
     """
     epoch: int = 0
     """The newest epoch of `Reboots` in which the forwarder has accepted this server, or 0."""
+    start: Position = 0
+    """The position after which the list begins. The sink may lack any item up to this one.
+
+    For example, a destination that was started with `--acked skip` lacks the earlier items. They
+    are kept apart from `ranges`, because their absence does not indicate a loss.
+    """
 
     @classmethod
     def parse(cls, text: str) -> Omissions:
         """Decode the JSON form of the value. Raise ValueError or TypeError if it is malformed."""
-        lost, ranges, *epoch = json.loads(text)
+        lost, ranges, *rest = json.loads(text)
         bounds = [operator.index(each) for after, until in ranges for each in (after, until)]
         if bounds != sorted(bounds):
             raise ValueError("the ranges are not in ascending order")
-        return cls(operator.index(lost), ranges, *map(operator.index, epoch))
+        return cls(operator.index(lost), ranges, *map(operator.index, rest))
 
     def between(self, after: Position, until: Position) -> list[tuple[Position, Position]]:
         """Return the parts of the ranges in (after, until]."""
@@ -175,7 +181,7 @@ class Omissions(NamedTuple):
         kept = self.between(0, sink)
         if len(kept) > MAX_OMISSIONS:
             kept[:-MAX_OMISSIONS] = [(kept[0][0], kept[-MAX_OMISSIONS - 1][1])]
-        return Omissions(lost, [*kept, *ranges], self.epoch)
+        return self._replace(lost=lost, ranges=[*kept, *ranges])
 
 
 class Reboots(NamedTuple):

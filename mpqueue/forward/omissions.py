@@ -32,6 +32,7 @@ from mpqueue._model.ledger import (
     Position,
     Span,
     count_possible,
+    end_of,
     offset_of,
 )
 from mpqueue._model.reconciliation import Range
@@ -52,6 +53,7 @@ class OmissionList:
         # The results of `Reboots.unproven()` under all UUIDs and names, each with its `epoch`.
         self.diverged: dict[Range, int] = {}
         self._exact: set[Range] = set()  # The part of `ranges` that cannot have been merged.
+        self._is_unused = False  # Whether the sink had no record when it was opened.
         self._written = 0  # The last epoch in which the open sink is known to have been written.
         self._removals: tuple[int, ...] = ()  # The last result of `_count_removals()`.
         self._exempt_from = 0  # From this sequence number on, only delayed items were passed over.
@@ -60,9 +62,15 @@ class OmissionList:
         return any(after < position <= until for after, until in self.ranges)
 
     @property
-    def is_ahead(self) -> bool:
-        """Whether the sink's list has a range above the sink offset."""
-        return bool(self.saved.ranges) and self.saved.ranges[-1][1] > self._file.ledger.sink
+    def is_outdated(self) -> bool:
+        """Whether the sink's list has the wrong start, or a range above the sink offset."""
+        ahead = bool(self.saved.ranges) and self.saved.ranges[-1][1] > self._file.ledger.sink
+        return ahead or (self.is_kept and self.saved.start != self._start)
+
+    @property
+    def _start(self) -> Position:
+        """The value that `Omissions.start` must have before the next write."""
+        return end_of(self._file.bases) if self._is_unused else self.saved.start
 
     @property
     def is_full(self) -> bool:
@@ -82,6 +90,9 @@ class OmissionList:
         self.is_kept, self.saved = saved is not None, saved or Omissions()
         after, until = share[0], min(share[1], last)
         self.ranges.update(self.saved.between(after, until))
+        if after < (start := min(self.saved.start, until)):
+            self.ranges.add((after, start))
+        self._is_unused = not last
         if self.has_marks:  # logd lists every record if it cannot identify the lost ones.
             exact = self.saved.ranges[self.is_full :]
             self._exact.update(Omissions(0, exact).between(after, until))
@@ -153,7 +164,7 @@ class OmissionList:
                 self._removals = removals
                 self._exempt_from = max(self._exempt_from, stats.read_seq, end)
             ranges = [each for each in ranges if not self._is_exempt(each, stats)]
-        if ranges or self.is_ahead:
+        if ranges or self.is_outdated:
             # If the list is too long, extended() merges the oldest ranges. For example, items 3 and
             # 7 become 3 to 7, although the sink has 4 to 6. If a power cut then undid the acks of 4
             # to 6, they would be sent twice, so make the acks durable first. Skip that step during
@@ -161,7 +172,8 @@ class OmissionList:
             if self.is_full and ledger.sink >= ledger.confirmed:
                 with suppress(MpqueueError):
                     self._queue.checkpoint()
-            self._save(self.saved.extended(ledger.sink, ranges, self._file.state.lost))
+            extended = self.saved.extended(ledger.sink, ranges, self._file.state.lost)
+            self._save(extended._replace(start=self._start))
 
     def _is_exempt(self, skipped: Range, stats: Stats) -> bool:
         (epoch, seq), (last_epoch, last_seq) = map(offset_of, skipped)

@@ -423,7 +423,7 @@ class Reconciler:
         """
         ledger, (span, *others) = self.ledger, _spans(records)
         follows = ledger.sink == ledger.end == span.first - 1
-        return follows and not others and not self._omissions.is_ahead
+        return follows and not others and not self._omissions.is_outdated
 
     def needs_acks(self, records: Sequence[Record]) -> bool:
         """Return whether the confirmed items must be acked before `offer()` is called.

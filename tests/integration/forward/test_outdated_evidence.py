@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 import mpqueue
-from forward_rig import ForwardOnce, forward_once
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, forward_once, snapshot_before_an_ack
+from mpqueue.forward import Forwarder, open_sink
 from test_refusals import Schema, postgres, schema
 
 pytestmark = pytest.mark.extended
@@ -60,3 +64,24 @@ def test_a_rollback_does_not_hide_the_truncation_of_a_newer_partition(
     forward_once(url, path=snapshot)
     mpqueue.destroy(snapshot)
     assert client.execute("SELECT payload FROM mpq_message").fetchall() == [(b"3",), (b"4",)]
+
+
+def test_a_rollback_sends_the_items_that_a_new_destination_has_skipped(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    q, old, new = open_queue(), f"file:{tmp_path}/old", tmp_path / "new"
+    q.put_many([b"1", b"2", b"3", b"4"])
+    with snapshot_before_an_ack(q) as snapshot:
+        Forwarder(q, open_sink(old), batch=1).run(once=True)
+    with q.consumer() as consumer:
+        consumer.ack_many(consumer.reserve_many(2))  # No sink receives item 2.
+    stop = mock.patch.object(mpqueue.Consumer, "ack_many", side_effect=KeyboardInterrupt)
+    with stop, pytest.raises(KeyboardInterrupt):
+        Forwarder(q, open_sink(old), batch=1).run(once=True)
+    with q.consumer() as consumer:
+        consumer.reserve().ack()
+    assert "1 sent" in forward_once(f"file:{new}", "--acked=skip")
+    forward_once(f"file:{new}", path=snapshot, code=7)
+    assert " 0 lost" in forward_once(f"file:{new}", "--acked=skip", path=snapshot)
+    mpqueue.destroy(snapshot)
+    assert sorted(json.loads(line)["body"] for line in new.read_text().splitlines()) == list("1234")
