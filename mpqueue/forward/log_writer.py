@@ -30,6 +30,7 @@ I5  If a log that should be new ends with earlier records, it is a restored copy
 from __future__ import annotations
 
 import errno
+import json
 import os
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -44,7 +45,7 @@ from mpqueue._core.forward_state import StateFile, name_of
 from mpqueue._core.ledger_recovery import possibly_sent
 from mpqueue._core.queue import Queue
 from mpqueue._model.forward_file import LOGD_NAME
-from mpqueue._model.ledger import Change, Ledger, Position, offset_of, position_of
+from mpqueue._model.ledger import Change, Ledger, Omissions, Position, offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import read_rotated
 from mpqueue._sinks.files.line_files import (
@@ -314,6 +315,9 @@ class LogWriter(Forwarder):
         """Open the log, and warn if it was restored without some of its older records (I4)."""
         ledger, resending = self._state.ledger, self._is_rewriting()
         log = self._file.attach(self._resume, self._rewind, self._locate, self._recognize)
+        if not self._file._load_omissions():
+            # The .mark file is new. A former one may have listed items that the log lacks.
+            self._file._save_omissions(json.dumps(Omissions(start=position_of(log.position))))
         if not log.was_restored and (resending or self._resumed_at >= ledger.confirmed):
             return
         files = filter(None, (read(name, summarize) for name in names_of(log.path)))

@@ -188,7 +188,7 @@ class OmissionList:
         Lines have no IDs, so logd can count lost lines without knowing which records they were.
         """
         if self._file.name != NAME and (lost := self._file.state.lost) > self.saved.lost:
-            self._save(Omissions(lost, [(0, position)]))
+            self._save(Omissions(lost, [(0, position)], start=self.saved.start))
 
     def _save(self, omissions: Omissions) -> None:
         self.saved = omissions

@@ -12,7 +12,9 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, snapshot_before_an_ack
+from mpqueue.cli import main
 from mpqueue.forward import Forwarder, open_sink
+from test_final_checks import after_the_first_batch
 from test_refusals import Schema, postgres, schema
 
 pytestmark = pytest.mark.extended
@@ -85,3 +87,25 @@ def test_a_rollback_sends_the_items_that_a_new_destination_has_skipped(
     assert " 0 lost" in forward_once(f"file:{new}", "--acked=skip", path=snapshot)
     mpqueue.destroy(snapshot)
     assert sorted(json.loads(line)["body"] for line in new.read_text().splitlines()) == list("1234")
+
+
+def test_a_new_mark_file_does_not_hide_the_items_that_a_log_lacks(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    def logd(path: object) -> None:
+        assert main(["logd", str(path), "--file", str(log), "--raw", "--until-empty"]) == 0
+
+    q, log, snapshot = open_queue(), tmp_path / "log", tmp_path / "snapshot"
+    values = [b"%d" % number for number in range(5000)]
+    q.put_many(values, atomic=False)
+    with after_the_first_batch(lambda: shutil.copytree(q.path, snapshot), terminate=True):
+        main(["logd", str(q.path), "--file", str(log), "--raw"])
+    with q.consumer() as consumer:
+        consumer.reserve().ack()
+    logd(q.path)
+    assert len(log.read_bytes().split()) == len(values) - 1
+    log.with_name("log.mark").unlink()
+    logd(q.path)
+    logd(snapshot)
+    mpqueue.destroy(snapshot)
+    assert set(log.read_bytes().split()) == set(values)

@@ -217,7 +217,7 @@ def test_a_checkpoint_without_the_hash_of_the_whole_line_is_valid(
 ) -> None:
     _write(spool, out, "01", command)
     checkpoint = Path(f"{out}.mark")
-    slots = [json.loads(line[:-16]) for line in checkpoint.read_bytes().splitlines()]
+    slots = [json.loads(line[:-16]) for line in checkpoint.read_bytes().splitlines()[:2]]
     older = [{name: value for name, value in slot.items() if name != "line"} for slot in slots]
     checkpoint.write_bytes(b"".join(map(sector_record.pack, older)))
     shutil.copy(out, f"{out}.1")
