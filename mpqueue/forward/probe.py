@@ -126,6 +126,7 @@ class Prober:
         # loss that the sink reports concerns only this range. It is empty for a new destination.
         self._sent_range = (0, 0)
         self._sink_problem = ""  # The last possible loss that the open sink has reported.
+        self._is_elsewhere = False  # Whether the sink is known to differ from the last run's.
         self._opened_at: Position | None = None  # The sink offset when it was opened, if known.
         # The number of records that were removed unread and are not yet counted, by UUID and name.
         self._removed_unread: dict[tuple[str, str], int] = {}
@@ -164,7 +165,7 @@ class Prober:
         """Open the sink and read its offset, without changing the ledger."""
         self.questions = self.questions._replace(doubt=0, renaming=False)
         self._omissions.clear()
-        self.unverified, self._removed_unread = {}, {}
+        self.unverified, self._removed_unread, self._is_elsewhere = {}, {}, False
         queue, found = self._queue, self._destination()
         if found.unused and self.questions.acked is None:
             return found  # The operator's choice determines which records must be checked.
@@ -354,6 +355,9 @@ class Prober:
             for each in dict.fromkeys(base.uuid for base in _without_skips(sent))
         }
         if before.sink != state.sink:
+            # A receipt also depends on the name and UUID, so it is comparable only if they match.
+            comparable = before.name == name and not bases and before.receipt > 0
+            self._is_elsewhere = comparable and self._sink._rejects_receipt(before.receipt)
             # The records under other names are looked up later, by _check_bases().
             sent = tuple(
                 at_new_address(base, found.get(base.uuid, 0) if base.name == name else confirmed)
@@ -400,6 +404,19 @@ class Prober:
         if before.receipt and before.origin == self._run.offsets.first_epoch:
             receipt = NO_EVIDENCE if before.in_doubt or before.missing else before.receipt
             file.leave(LastReceipt(self._key(before.target), receipt, position_of(before.offset)))
+
+    def save_doubt(self) -> int:
+        """Return the value to add to `State.in_doubt` after the sink was refused.
+
+        A possible loss in another database does not concern the last run's sink. In that case,
+        forget the other database's receipt instead, so that it keeps requiring --acked.
+        """
+        if not (self._is_elsewhere and self.questions.doubt):
+            return self.questions.doubt
+        self._file.leave(LastReceipt(self._key(self.target), NO_EVIDENCE))
+        self._file.save(self._file.state)
+        self._file.sync_or_discard_journal()
+        return 0
 
     def _key(self, target: tuple[str, str]) -> str:
         """Return the value of `LastReceipt.destination` for an address and a name."""

@@ -363,7 +363,7 @@ class Reconciler:
             watches = [each._replace(receipt=distrust(each.receipt)) for each in file.watches]
             state = file.state._replace(receipt=distrust(file.state.receipt))
             if isinstance(error, (SinkRefused, SinkLost)):
-                doubt = join_scopes(state.in_doubt, self.prober.questions.doubt)
+                doubt = join_scopes(state.in_doubt, self.prober.save_doubt())
                 state = state._replace(in_doubt=doubt)
             questions = file.questions | self.prober.questions_in(error)
             if (bases, watches, state, questions) != (

@@ -109,3 +109,20 @@ def test_a_new_mark_file_does_not_hide_the_items_that_a_log_lacks(
     logd(snapshot)
     mpqueue.destroy(snapshot)
     assert set(log.read_bytes().split()) == set(values)
+
+
+def test_a_possible_loss_in_a_former_database_does_not_block_the_current_one(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, former, client = schema
+    q.set_options(retain=3600)
+    q.put(b"1")
+    forward_once(former)
+    client.execute(f"CREATE SCHEMA of_{q.uuid}_new")
+    forward_once(current := f"{former}_new", "--create", "--acked=resend")
+    client.execute("ALTER TABLE mpq_message RENAME TO saved")
+    client.execute("CREATE TABLE mpq_message (LIKE saved INCLUDING ALL)")
+    forward_once(former, code=7)
+    forward_once(current)
+    client.execute("DROP TABLE mpq_message; ALTER TABLE saved RENAME TO mpq_message")
+    forward_once(former, code=7)  # The doubt outlasts its cause.
