@@ -30,7 +30,7 @@ _OFFSETS = (
     "WHERE queue = %s AND (epoch, seq) > (%s, %s) AND payload IS NOT NULL "
     # Return no rows if headers or payload was dropped and added again, which erases its values.
     # Such a column has a number (attnum) above the original 4 or 5.
-    "AND (SELECT max(attnum) <= 5 FROM pg_attribute "
+    "AND (SELECT %s OR max(attnum) <= 5 FROM pg_attribute "
     "WHERE attrelid = 'mpq_message'::regclass AND attname IN ('headers', 'payload')) "
     "ORDER BY epoch, seq LIMIT %s) AS page "
     "WHERE total - octet_length(payload) < %s ORDER BY epoch, seq"
@@ -45,15 +45,21 @@ def offsets(
     watchdog: Watchdog,
     heartbeat: Callable[[], object],
     after: Offset = (0, 0),
+    *,
+    same_columns: bool = False,
 ) -> Iterator[Offset]:
-    """Yield the ascending offsets of a queue's rows, if the user is permitted to read them."""
+    """Yield the ascending offsets of a queue's rows, if the user is permitted to read them.
+
+    Pass `same_columns` if it is known that no column was recreated since the rows were written.
+    """
     # Force the use of the index. A restored table has no planner statistics, so the server would
     # otherwise sort the table again for each page of results.
     query = f"{FORCE_INDEX_SCAN}; {_OFFSETS}"
     with suppress(errors.InsufficientPrivilege):
         while True:
+            values = [queue, *after, same_columns, _PAGE, _PAGE_BYTES]
             with watchdog.limit():
-                cursor = ClientCursor(session).execute(query, [queue, *after, _PAGE, _PAGE_BYTES])
+                cursor = ClientCursor(session).execute(query, values)
             while cursor.nextset():
                 pass
             if not (rows := cursor.fetchall()):

@@ -383,7 +383,8 @@ class PostgresTables(BaseSink):
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         with self._errors():
             arguments = self._watchdog, self._heartbeat, (first[0], first[1] - 1)
-            yield from readback.offsets(self._session, self._queue, *arguments)
+            # A recreated column changes the table's identity, which last_offset() has checked.
+            yield from readback.offsets(self._session, self._queue, *arguments, same_columns=True)
 
     def _count_rows(self, partitions: list[int] | None, until: int) -> int:
         """Count this queue's rows up to the sequence number `until`, stopping at ROWS_LIMIT.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from pathlib import Path
 from unittest import mock
@@ -12,6 +13,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, snapshot_before_an_ack
+from mpqueue._sinks.files.checkpoint import SLOT
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, open_sink
 from test_final_checks import after_the_first_batch
@@ -29,7 +31,7 @@ def partitioned(schema: Schema) -> Schema:
     """Replace mpq_message with a table whose only partition accepts items 1 and 2."""
     schema[2].execute(
         "ALTER TABLE mpq_message RENAME TO plain; "
-        "CREATE TABLE mpq_message (LIKE plain INCLUDING ALL) PARTITION BY RANGE (seq); "
+        "CREATE TABLE mpq_message (extra int, LIKE plain INCLUDING ALL) PARTITION BY RANGE (seq); "
         "CREATE TABLE p1 PARTITION OF mpq_message FOR VALUES FROM (0) TO (3)"
     )
     return schema
@@ -109,6 +111,18 @@ def test_a_new_mark_file_does_not_hide_the_items_that_a_log_lacks(
     logd(snapshot)
     mpqueue.destroy(snapshot)
     assert set(log.read_bytes().split()) == set(values)
+
+
+def test_a_mark_file_without_a_list_of_omitted_items_causes_no_duplicates(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    q, log = open_queue(), tmp_path / "log"
+    command = ["logd", str(q.path), "--file", str(log), "--raw", "--until-empty"]
+    q.put_many([b"1", b"2"])
+    with mock.patch.object(mpqueue.Consumer, "ack_many", side_effect=OSError("crash")):
+        assert main(command) == 74
+    os.truncate(f"{log}.mark", 2 * SLOT)  # An earlier version wrote only the checkpoints.
+    assert (main(command), log.read_bytes()) == (0, b"1\n2\n")
 
 
 def test_a_possible_loss_in_a_former_database_does_not_block_the_current_one(
