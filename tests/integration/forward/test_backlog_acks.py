@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Sequence
 from itertools import count
 
@@ -9,6 +10,7 @@ import pytest
 
 from conftest import OpenQueue
 from mpqueue import forward
+from mpqueue._core.forward_state import StateFile
 from mpqueue._model import forward_file
 from test_forwarder import MemorySink, run
 
@@ -55,4 +57,21 @@ def test_a_stop_between_batches_repeats_no_item_and_uses_no_attempt(
     assert (len(sink.records), first.sent, len(q)) == (6, 6, 10 - acked)
     second = run(q, sink)
     assert (second.skipped, second.sent) == (6 - acked, 4)
+    assert (sink.bodies(), len(q), len(q.dead)) == (BODIES, 0, 0)
+
+
+def test_a_confirmation_that_cannot_be_saved_uses_no_attempt(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def save_until_the_first_write(file: StateFile, state: forward_file.State) -> None:
+        if sink.records:
+            raise OSError(errno.EIO, "the state file cannot be written")
+        save(file, state)
+
+    q, sink, save = open_queue(max_attempts=1), PrefetchingSink(), StateFile.save
+    q.put_many(BODIES)
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="state file"):
+        patch.setattr(StateFile, "save", save_until_the_first_write)
+        run(q, sink, batch=3)
+    run(q, sink)
     assert (sink.bodies(), len(q), len(q.dead)) == (BODIES, 0, 0)
