@@ -314,15 +314,10 @@ class LogWriter(Forwarder):
     def _attach(self) -> None:
         """Open the log, and warn if it was restored without some of its older records (I4)."""
         ledger, resending = self._state.ledger, self._is_rewriting()
-        uuids = []  # Receives the UUID in the .mark file, or "" if that file had no checkpoint.
-
-        def resume(uuid: str, last: Offset) -> Offset:
-            uuids.append(uuid)
-            return self._resume(uuid, last)
-
-        log = self._file.attach(resume, self._rewind, self._locate, self._recognize)
-        if not (any(uuids) or self._file._load_omissions()):
-            # The .mark file is new. A former one may have listed items that the log lacks.
+        log = self._file.attach(self._resume, self._rewind, self._locate, self._recognize)
+        if not self._file._load_omissions():
+            # The .mark file is new, or logd was killed while creating it. A former .mark file may
+            # have listed items that the log lacks.
             self._file._save_omissions(json.dumps(Omissions(start=position_of(log.position))))
         if not log.was_restored and (resending or self._resumed_at >= ledger.confirmed):
             return

@@ -91,8 +91,9 @@ def test_a_rollback_sends_the_items_that_a_new_destination_has_skipped(
     assert sorted(json.loads(line)["body"] for line in new.read_text().splitlines()) == list("1234")
 
 
+@pytest.mark.parametrize("killed", [False, True])
 def test_a_new_mark_file_does_not_hide_the_items_that_a_log_lacks(
-    open_queue: OpenQueue, tmp_path: Path
+    open_queue: OpenQueue, tmp_path: Path, killed: bool
 ) -> None:
     def logd(path: object) -> None:
         assert main(["logd", str(path), "--file", str(log), "--raw", "--until-empty"]) == 0
@@ -108,21 +109,11 @@ def test_a_new_mark_file_does_not_hide_the_items_that_a_log_lacks(
     assert len(log.read_bytes().split()) == len(values) - 1
     log.with_name("log.mark").unlink()
     logd(q.path)
+    if killed:  # Only the checkpoints were written before the kill.
+        os.truncate(f"{log}.mark", 2 * SLOT)
     logd(snapshot)
     mpqueue.destroy(snapshot)
     assert set(log.read_bytes().split()) == set(values)
-
-
-def test_a_mark_file_without_a_list_of_omitted_items_causes_no_duplicates(
-    open_queue: OpenQueue, tmp_path: Path
-) -> None:
-    q, log = open_queue(), tmp_path / "log"
-    command = ["logd", str(q.path), "--file", str(log), "--raw", "--until-empty"]
-    q.put_many([b"1", b"2"])
-    with mock.patch.object(mpqueue.Consumer, "ack_many", side_effect=OSError("crash")):
-        assert main(command) == 74
-    os.truncate(f"{log}.mark", 2 * SLOT)  # An earlier version wrote only the checkpoints.
-    assert (main(command), log.read_bytes()) == (0, b"1\n2\n")
 
 
 def test_a_possible_loss_in_a_former_database_does_not_block_the_current_one(
