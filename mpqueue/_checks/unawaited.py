@@ -4,7 +4,8 @@ Correct programs also free coroutines that never started, for example with a can
 library or during garbage collection. A coroutine therefore prevents the ack only if both of these
 conditions are true:
 
-- A statement such as `handle(value)` called the coroutine's function and discarded the result.
+- A statement such as `handle(value)` or `handlers[kind](value)` discarded the coroutine that the
+  call returned.
 - The function that contains the statement is still on the call stack at the ack. The statement
   thus belongs to the block, and not to a library, a finalizer or another thread, task or greenlet.
 
@@ -29,6 +30,8 @@ from mpqueue.exceptions import UnsettledItem
 # count_put() and a description of the call. The key is `(id(frame), id(frame.f_code))`. The frame
 # itself is not stored, because that would keep its variables alive.
 _discarded: dict[tuple[int, int], tuple[int, str]] = {}
+# A statement such as `pending.pop()` discards an existing coroutine on purpose.
+_REMOVERS = {"pop", "popleft", "popitem", "heappop", "get", "get_nowait", "next"}
 
 
 @functools.cache
@@ -43,22 +46,18 @@ def watch() -> None:
 
 def _record(coroutine: Any) -> None:
     frame = sys._getframe().f_back
-    if frame is None or (callee := _discarded_callee(frame.f_code, frame.f_lasti)) is None:
+    name = frame and _discarded_callee(frame.f_code, frame.f_lasti)
+    if not frame or not name or (name in _REMOVERS and name != coroutine.__name__):
         return
-    name = callee.argval
-    if name != coroutine.__name__ and callee.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
-        # The variable may be an alias of the function, such as a `handler` parameter.
-        name = getattr(frame.f_locals.get(name, frame.f_globals.get(name)), "__name__", None)
-    if name == coroutine.__name__:
-        call = f"{coroutine.__qualname__}() at {frame.f_code.co_filename}:{frame.f_lineno}"
-        # Increase the count of started puts, although this call is not a put. A `with item:` block
-        # calls refuse_unawaited() only if that count changed during the block.
-        _discarded[id(frame), id(frame.f_code)] = count_put(), call
+    call = f"{coroutine.__qualname__}() at {frame.f_code.co_filename}:{frame.f_lineno}"
+    # Increase the count of started puts, although this call is not a put. A `with item:` block
+    # calls refuse_unawaited() only if that count changed during the block.
+    _discarded[id(frame), id(frame.f_code)] = count_put(), call
 
 
 @code_cache
-def _discarded_callee(code: CodeType, offset: int) -> dis.Instruction | None:
-    """Return the instruction that loads `f` in a statement of the form `f(...)`.
+def _discarded_callee(code: CodeType, offset: int) -> str | None:
+    """Return "f" for a statement such as `f(...)`, `x.f(...)` or `f[key](...)`.
 
     `offset` must point to the instruction that discards the result of the call. For any other
     instruction, return None.
@@ -71,7 +70,7 @@ def _discarded_callee(code: CodeType, offset: int) -> dis.Instruction | None:
         return None
     # The callee starts at the same source position as the call, whereas the arguments start later.
     loads = [
-        each
+        each.argval
         for each in earlier
         if each.opname.startswith("LOAD_") and isinstance(each.argval, str) and each.positions
         if (each.positions.lineno, each.positions.col_offset) == (span.lineno, span.col_offset)
@@ -84,8 +83,7 @@ def statement_name(code: CodeType, offset: int) -> str | None:
     """Return "f" if the call in progress at `offset` is the statement `f(...)` or `x.f(...)`."""
     # Find the next instruction without `dis`, which is slow. Inline caches consist of zero bytes.
     rest = code.co_code[offset + 2 :].lstrip(b"\0")
-    callee = _discarded_callee(code, len(code.co_code) - len(rest)) if rest else None
-    return callee.argval if callee else None
+    return _discarded_callee(code, len(code.co_code) - len(rest)) if rest else None
 
 
 def refuse_unawaited(before: int) -> None:

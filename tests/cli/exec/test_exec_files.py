@@ -98,6 +98,26 @@ def test_a_command_that_expects_an_argument_acks_nothing(rig: Rig, command: list
     assert (len(rig.q), rig.dead_letters()) == (8, [])
 
 
+@pytest.mark.parametrize(
+    ("source", "kept"),
+    [
+        ('rm -f "$1"', 2),
+        ('main() {\n  rm -f "$1"\n}\nmain "$@"', 2),
+        ('name=${1:-}; read name; echo "$name" >/dev/null', 0),
+        ('# Ignores $1.\nlog() { : "$1"; }\nrun() {\n  log "$1"\n}\nrun "${1:-all}" {}', 0),
+    ],
+)
+@pytest.mark.parametrize("shell", [[], pytest.param(["sh"], marks=pytest.mark.extended)])
+def test_a_script_file_that_expects_an_argument_acks_nothing(
+    rig: Rig, source: str, kept: int, shell: list[str]
+) -> None:
+    (script := rig.where / "handle").write_text(f"#!/bin/sh\n{source}\n")
+    script.chmod(0o755)
+    rig.q.put_many([b"a", b"b"])
+    rig.run("--", *shell, str(script), code=2 if kept else 0)
+    assert len(rig.q) == kept
+
+
 def test_an_empty_item_does_not_count_as_read(rig: Rig) -> None:
     rig.q.put_many([b"", b"file"])
     assert "passed on stdin" in rig.run("--raw", "--", "rm", "-f", "{}", code=2)

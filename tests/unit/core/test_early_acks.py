@@ -56,7 +56,7 @@ async def handle(*values: object) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-@pytest.mark.parametrize("style", ["function", "alias", "attribute", "unpacking"])
+@pytest.mark.parametrize("style", ["function", "alias", "attribute", "table", "field", "unpacking"])
 def test_a_call_without_await_is_not_acked(open_queue: OpenQueue, style: str) -> None:
     async def consume(handler: Any) -> None:
         async with AsyncQueue(q).consumer() as consumer:
@@ -68,6 +68,10 @@ def test_a_call_without_await_is_not_acked(open_queue: OpenQueue, style: str) ->
                     handler(item.body or None)
                 elif style == "attribute":
                     asyncio.to_thread(print, end=item.body)
+                elif style == "table":
+                    handlers[item.body](item.body)
+                elif style == "field":
+                    worker.callback(item.body)
                 else:
                     handle(*item.body)
             assert (len(q), q.stats().items_nacked) == (1, 1)
@@ -75,7 +79,7 @@ def test_a_call_without_await_is_not_acked(open_queue: OpenQueue, style: str) ->
                 await handle()
             assert len(q) == 0
 
-    q = open_queue()
+    q, handlers, worker = open_queue(), {b"job": handle}, mock.Mock(callback=handle)
     q.put(b"job")
     asyncio.run(consume(handle))
 

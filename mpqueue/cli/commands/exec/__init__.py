@@ -8,11 +8,10 @@ import shutil
 
 from mpqueue._util import blocked_puts
 from mpqueue._util.process_reaper import ProcessReaper
+from mpqueue.cli.commands.exec.placeholders import SHELLS
 from mpqueue.cli.commands.exec.runner import BATCH_MAX, RelayMonitor, Runner
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import arguments, exit_codes, key_file, supervision
-
-_SHELLS = ("sh", "ash", "bash", "dash", "ksh", "zsh")
 
 EXAMPLES = """
 # Run four commands at a time, and retry failures after a delay.
@@ -89,7 +88,7 @@ def run(args: argparse.Namespace) -> int:
     if not args.command:
         raise exit_codes.UsageError("exec: no command given; use `mpqueue exec PATH -- CMD`")
     match args.command:
-        case [shell, *_, "-c" | "-ec" | "-lc", ""] if shell.rpartition("/")[2] in _SHELLS:
+        case [shell, *_, "-c" | "-ec" | "-lc", ""] if shell.rpartition("/")[2] in SHELLS:
             raise exit_codes.UsageError(
                 f"exec: the script for {shell} is empty, so every item would be acked without "
                 "being processed; check for an unset shell variable"

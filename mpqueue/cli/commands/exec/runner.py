@@ -29,6 +29,7 @@ from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.supervisor import PollTarget, Supervisor
 from mpqueue._util import blocked_puts
 from mpqueue._util.process_reaper import ProcessReaper
+from mpqueue.cli.commands.exec.placeholders import expects_argument
 from mpqueue.cli.commands.exec.process import Command, base_environment, item_environment
 from mpqueue.cli.commands.exec.retry_search import RetrySearch
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
@@ -121,10 +122,10 @@ class Runner(Supervisor):
         # The runner warns if this command exits with status 0 without reading stdin. Only one
         # command is watched: the first one or, if it fails, the next one to start.
         self._watched: Command | None = None
-        # Whether the command line has a placeholder such as {} or $1. While this is true, every
+        # Whether the command has a placeholder such as {} or $1. While this is true, every
         # command is watched, and succeeding without reading stdin is an error instead of a warning.
         # It becomes false once a command has read its item and succeeded.
-        self._expects_argument = _has_placeholder(args.command)
+        self._expects_argument = expects_argument(args.command)
 
     def busy(self) -> Collection[Command]:
         return self._running.values()
@@ -430,25 +431,6 @@ class Runner(Supervisor):
             self._relay.report(f"{describe(items)}: {cause}; pausing for {POSTPONE_S:g} s")
             self._batches.appendleft(items)
             self._resume_at = time.monotonic() + POSTPONE_S
-
-
-def _has_placeholder(command: list[str]) -> bool:
-    """Return whether a command line seems to expect its item as an argument, as with xargs(1).
-
-    Return False if the command uses the item's ID, key or headers, because it may then be ignoring
-    the body on purpose.
-    """
-    line = " ".join(command)
-    if re.search(r"MPQUEUE_(ID|KEY|H)", line):
-        return False
-    # find(1) and xargs(1) replace {} themselves.
-    if "{}" in re.sub(r"(\s-exec(dir)?|\bxargs)\s[^;|&\n]*", "", line):
-        return True
-    # In `sh -c SCRIPT NAME`, NAME sets only $0. Another word after it would set $1.
-    has_name = len(command) > 3 and re.fullmatch(r"-[a-z]*c", command[-3])
-    script = " ".join(command[-2:]) if has_name else command[-1]
-    # In an awk program, $1 is a field.
-    return bool(re.search(r"\$\{?[1@*]", re.sub(r"awk\s[^{$|]*\{[^}]*\}", "", script)))
 
 
 def _is_unrunnable(program: str, command: Command) -> bool:

@@ -1,0 +1,68 @@
+"""Recognize a command that expects its item as an argument, although `exec` passes it on stdin.
+
+Such a command often succeeds without doing any work, as `rm -f {}` does. The runner uses the result
+only for a command that has not read its stdin.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from contextlib import suppress
+
+SHELLS = ("sh", "ash", "bash", "dash", "ksh", "zsh")
+
+_SCRIPT_BYTES = 1 << 16
+_SHEBANG = re.compile(rf"#!.*\b({'|'.join(SHELLS)})\b")
+_METADATA = re.compile(r"MPQUEUE_(ID|KEY|H)")
+_ARGUMENT = re.compile(r"\$\{?[1@*]")
+_AWK_PROGRAM = re.compile(r"awk\s[^{$|]*\{[^}]*\}")
+# In these parts of a script, $1 is not a required argument of the script.
+_OTHER_USES = re.compile(
+    r"""
+      ^[ \t]*\#.*                                                # a comment
+    | (\w[ \t]*\(\)|^function\ \w+)\s*\{(.*\}$|[\s\S]*?^\})      # a function
+    | \$\{1:?-[^}]                                               # an argument with a default
+    """,
+    re.MULTILINE | re.VERBOSE,
+)
+
+
+def expects_argument(command: list[str]) -> bool:
+    """Return whether a command line or its shell script has a placeholder such as {} or $1.
+
+    Return False if the command uses the item's ID, key or headers, because it may then be ignoring
+    the body on purpose.
+    """
+    if source := _read_script(command):
+        return not _METADATA.search(source) and _uses_argument(_OTHER_USES.sub("", source))
+    line = " ".join(command)
+    if _METADATA.search(line):
+        return False
+    # find(1) and xargs(1) replace {} themselves.
+    if "{}" in re.sub(r"(\s-exec(dir)?|\bxargs)\s[^;|&\n]*", "", line):
+        return True
+    # In `sh -c SCRIPT NAME`, NAME sets only $0. Another word after it would set $1.
+    has_name = len(command) > 3 and re.fullmatch(r"-[a-z]*c", command[-3])
+    return _uses_argument(" ".join(command[-2:]) if has_name else command[-1])
+
+
+def _uses_argument(script: str) -> bool:
+    return bool(_ARGUMENT.search(_AWK_PROGRAM.sub("", script)))  # In awk, $1 is a field.
+
+
+def _read_script(command: list[str]) -> str:
+    """Return the start of the shell script that `command` runs without arguments, or ""."""
+    match command:
+        case [program]:
+            path, is_shell = shutil.which(program) or program, False
+        case [program, path] if os.path.basename(program) in SHELLS:
+            is_shell = True
+        case _:
+            return ""
+    if os.path.isfile(path):  # Reading a pipe would take the script away from the shell.
+        with suppress(OSError), open(path, encoding="latin-1") as file:
+            source = file.read(_SCRIPT_BYTES)
+            return source if is_shell or _SHEBANG.match(source) else ""
+    return ""
