@@ -221,6 +221,9 @@ def _only_starters(block: ast.With) -> list[str]:
             case ast.Call(func=ast.Attribute(_, "exception")):
                 # Future.exception() waits for the result, whereas Logger.exception() has a message.
                 return bool(node.args) and not uses_result(node.func)
+            case ast.Call(func=ast.Attribute(_, "acquire"), args=[]):
+                # A semaphore may limit the pending jobs, but cannot wait for one that starts later.
+                return node.lineno < starters[0].lineno
             case ast.Call() if _gets_loop(node):
                 return True
             case ast.Call():

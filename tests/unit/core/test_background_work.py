@@ -28,6 +28,7 @@ async def main(item, work):
         work(value)
 
     futures, table, count, cluster = [], dict(), 0, Cluster()
+    slots = threading.Semaphore()
     with ThreadPoolExecutor() as executor, multiprocessing.pool.ThreadPool(1) as pool:
         self = types.SimpleNamespace(executor=executor)
         async with asyncio.TaskGroup() as group:
@@ -51,6 +52,7 @@ REFUSED = [
     "with item:\n result = async_work(item.value)\n print(result)\n return result",
     "with item: threading.Timer(0, work, [item.value]).start()",
     "with item: executor.map(work, [item.value])",
+    "with item:\n slots.acquire()\n executor.submit(work, item.value).add_done_callback(id)",
     "with item: pool.imap_unordered(work, [item.value])",
     "with item: group.create_task(async_work(item.value))",
     "with item: threading.Thread(target=work, args=[item.value]).start()",
@@ -76,6 +78,8 @@ ACCEPTED = [
     "with item: print(item.value); executor.submit(work, 1)",
     "with item:\n print(item.value)\n if item.value: executor.submit(work, item.value)",
     "with item: executor.submit(work, 'unrelated')",
+    "with item:\n slots.acquire()\n future = executor.submit(work, item.value)\n"
+    " future.add_done_callback(lambda _: slots.release())\n slots.acquire()",
     "with item: executor.submit(work, item.value).result()",
     "with item: await asyncio.gather(async_work(item.value))",
     "with item:\n result = work(item.value)\n return result",
