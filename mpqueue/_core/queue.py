@@ -425,12 +425,11 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             self._immediate_shutdown = True
 
     def full(self) -> bool:
-        """Return whether `capacity`, `max_bytes`, `max_segments` or the disk leaves no space.
+        """Return whether the next put would probably have to wait for space.
 
-        The result is only advisory, because the size of the next item has to be estimated. The
-        estimate is the average size of the unacked items. If the queue is empty, the check of the
-        disk uses the average size of all items ever put instead. The check of `max_segments` uses
-        the larger of the two averages.
+        The limits are `capacity`, `max_bytes`, `max_segments` and the free disk space. The result
+        is only advisory, because the size of the next item is unknown. This method estimates it
+        from the average size of the unacked items and of all items ever put.
         """
         now, options = self._bounded_stats(), self.options
         free, backlog, depth = now["free_bytes"], now["backlog_bytes"], now["depth"]

@@ -116,7 +116,10 @@ class Topology:
             self._due[url] = 0.0 if url in self._awaited else time.monotonic() + _RETRY_S
 
     async def _compare(self, url: str) -> None:
-        """Compare a server with the connected one. Remove it from `_due` if the result is final."""
+        """Check that the server at `url` has the same cluster and stream as the connected server.
+
+        Record a mismatch in `_conflict`. Remove `url` from `_due` unless the check must be redone.
+        """
         if not (info := await _greeting(url, self._timeout_s)):
             return
         key = "cluster" if self._own.get("cluster") else "server_id"
