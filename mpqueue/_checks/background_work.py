@@ -32,7 +32,8 @@ _STARTERS = _COROUTINE_STARTERS | {
     *("start_soon", "Thread", "Timer", "Process", "spawn", "spawn_later"),
     *("deferToThread", "deferToThreadPool", "callInThread", "spawn_callback", "add_callback"),
 }
-# These methods count as starters if their result is discarded. See _is_starter() for map().
+# These methods count as starting background work if the caller discards their result. map() counts
+# only for a `concurrent.futures` executor, because Pool.map() waits for the work.
 _MAPS = {"map", "imap", "imap_unordered"}
 # A starter must be defined in one of these packages. Elsewhere, a method such as Celery's
 # apply_async() may store the job durably before it returns.
@@ -40,8 +41,9 @@ _PACKAGES = {
     *("concurrent", "multiprocessing", "threading"),
     *("asyncio", "trio", "anyio", "twisted", "tornado", "distributed", "gevent"),
 }
-# The calls that return the current event loop. A starter that is called on their result, as in
-# `get_running_loop().create_task()`, counts as one whatever package defines the loop.
+# The calls that return the current event loop. A call on their result, as in
+# `get_running_loop().create_task()`, can start background work whatever package defines the loop,
+# so it is not checked against _PACKAGES.
 _LOOP_GETTERS = "get_running_loop()", "get_event_loop()", "IOLoop.current()"
 # The names of the calls that neither process an item nor wait for a result.
 _BOOKKEEPING = {
@@ -49,7 +51,8 @@ _BOOKKEEPING = {
     *("len", "str", "int", "bytes", "loads", "decode", "Path", "partial"),
     *("monotonic", "perf_counter"),
 }
-# These calls are bookkeeping only if they use the starter's result, as in `tasks.add(task)`.
+# These calls are assumed not to process the item, but only if they use the task, future or thread
+# that runs the background work, as in `tasks.add(task)`.
 _TRACKING = {
     *("append", "add", "add_done_callback", "start"),
     *("addCallback", "addCallbacks", "addErrback", "addBoth"),
@@ -74,10 +77,11 @@ def refuse_background_work(frame: FrameType) -> None:
 
 
 def _starter_at(frame: FrameType, candidates: dict[int, list[str]]) -> str | None:
-    """Return the name of a starter if the code at the frame's line only starts background work.
+    """If the code at the frame's line only starts background work, name the call that starts it.
 
-    `candidates` maps line numbers to the calls that look like starters in the source code. The
-    result is None unless each of the line's calls really refers to a starter at run time.
+    `candidates` maps line numbers to the names of calls, such as "pool.submit", that appear in the
+    source code to start work without waiting for it. Return the line's first name if the objects in
+    `frame` confirm this for all of its names. Otherwise, return None.
     """
     if not (names := candidates and candidates.get(frame.f_lineno)):
         return None
@@ -93,8 +97,8 @@ def _starter_at(frame: FrameType, candidates: dict[int, list[str]]) -> str | Non
 def candidate_blocks(code: CodeType) -> dict[int, list[str]]:
     """Find the `with` blocks that appear to do nothing but start background work.
 
-    Return the starters that each block calls, such as "self.pool.submit", keyed by the block's line
-    number. The result is empty if the source code is unavailable.
+    The result maps each block's line number to the names of the calls that start the work, such as
+    "self.pool.submit". It is empty if the source code is unavailable.
     """
     if not (_mentions_starter(code) or _returns_in_block(code)):
         return {}
@@ -115,7 +119,11 @@ def refuse_early_task_done(frame: FrameType) -> None:
 
 @code_cache
 def _candidate_calls(code: CodeType) -> dict[int, list[str]]:
-    """Like `candidate_blocks`, for the statements between `value = q.get()` and task_done()."""
+    """Find the task_done() calls that may be reached after only starting background work.
+
+    The result maps the line number of each task_done() call to the names of the calls that start
+    the work, such as "pool.submit". The list is empty if the code after get() may do other work.
+    """
     with suppress(*_UNREADABLE):
         nodes = ast.walk(_parse(code)) if _mentions_starter(code) or code.co_exceptiontable else ()
         bodies = (body for node in nodes if isinstance(body := getattr(node, "body", 0), list))
@@ -124,9 +132,10 @@ def _candidate_calls(code: CodeType) -> dict[int, list[str]]:
 
 
 def _early_calls(body: list[ast.stmt]) -> Iterator[tuple[int, list[str]]]:
-    """For each task_done() call, yield its line and the starters called since the preceding get().
+    """Yield the line of each task_done() call, and the calls before it that start background work.
 
-    The list of starters is empty if the statements between the two calls may do other work.
+    The calls are given by name, and are those since the preceding get(). The list is empty if the
+    statements between get() and task_done() may do any other work.
     """
     for start, first in enumerate(body):
         match first:
@@ -152,7 +161,11 @@ def _mentions_starter(code: CodeType) -> bool:
 
 
 def _returns_in_block(code: CodeType) -> bool:
-    """Return whether the code may have `return VALUE` in a `with` block, which compiles to SWAP."""
+    """Return whether the code may have `return VALUE` inside a `with` block.
+
+    This is a quick test of the bytecode, in which such a statement computes the value and then runs
+    a SWAP instruction.
+    """
     names = (each.opname for each in dis.get_instructions(code))
     return any(a.startswith(("CALL", "LOAD_FAST")) and b == "SWAP" for a, b in pairwise(names))
 
@@ -176,13 +189,18 @@ def _find_blocks(tree: ast.Module, code: CodeType) -> dict[int, list[str]]:
 
 
 def _only_starters(block: ast.With) -> list[str]:
-    """Return the starters that `block` calls, or an empty list if it may do other work."""
+    """Return the names of the calls in `block` that start background work, such as "pool.submit".
+
+    Return an empty list if the block may also process the item itself or wait for the work.
+    """
     nodes = [node for statement in block.body for node in _evaluated(statement)]
     starters = [node for node in nodes if isinstance(node, ast.Call) and _name(node) in _STARTERS]
     match block.body[-1:]:
         case [ast.Expr(ast.Call() as call)] if _name(call) in _MAPS:
             starters.append(call)
-        case [ast.Return(ast.Call() as call)] if not starters:  # It may only create a coroutine.
+        # `return f(...)` leaves the item unprocessed too if `f` is a coroutine function. That is
+        # checked later, at run time.
+        case [ast.Return(ast.Call() as call)] if not starters:
             starters.append(call)
         case [ast.Return(ast.Name(result))] if not starters:
             for statement in block.body:
@@ -198,7 +216,8 @@ def _only_starters(block: ast.With) -> list[str]:
     ]
     item = block.items[0].optional_vars or block.items[0].context_expr
     match block.items[0].context_expr:
-        case ast.Call(ast.Attribute(_, "process"), [argument]):  # This is otel.Traced.process().
+        # In `with traced.process(item):`, which uses otel.Traced, the item is the argument.
+        case ast.Call(ast.Attribute(_, "process"), [argument]):
             item = argument
     uses_item = _dependency_test([item], nodes)
     uses_result = _dependency_test(starters, nodes)
@@ -222,7 +241,8 @@ def _only_starters(block: ast.With) -> list[str]:
                 # Future.exception() waits for the result, whereas Logger.exception() has a message.
                 return bool(node.args) and not uses_result(node.func)
             case ast.Call(func=ast.Attribute(_, "acquire"), args=[]):
-                # A semaphore may limit the pending jobs, but cannot wait for one that starts later.
+                # An acquire() before the work is started only limits the number of pending jobs. An
+                # acquire() after that point may be waiting for the work to finish.
                 return node.lineno < starters[0].lineno
             case ast.Call() if _gets_loop(node):
                 return True
@@ -305,11 +325,12 @@ def _is_variable(target: ast.expr) -> bool:
 
 
 def _is_starter(frame: FrameType, name: str) -> bool:
-    """Return whether a dotted name refers to a method of an event loop or to code in _PACKAGES.
+    """Return whether calling the dotted `name` in `frame` would leave its work unfinished.
 
-    If the name is not one of _STARTERS or _MAPS, return whether it refers to a coroutine function
-    or a generator function instead, because calling one does none of its work. The lookup runs no
-    application code.
+    A name such as "pool.submit", whose last part is in _STARTERS or _MAPS, must refer to a method
+    of an event loop or to code in _PACKAGES. Any other name must refer to a coroutine function or a
+    generator function, because calling one does none of its work. The lookup runs no application
+    code.
     """
     prefix, _, last = name.rpartition(".")
     if last in _STARTERS and prefix.endswith(_LOOP_GETTERS):

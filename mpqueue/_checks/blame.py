@@ -20,7 +20,9 @@ from mpqueue._native import interrupts, is_shutdown, signals_handled
 from mpqueue._util import log
 
 RELEASE_LOOP = 1000  # Releasing one item this many times in a row causes a warning.
-_RETRY_LOOP = 100  # The C extension counts retries only up to 127.
+# After this many retries of a `with item:` block whose delivery has ended, each retry sleeps. The
+# value must not exceed 127, where the C extension stops counting.
+_RETRY_LOOP = 100
 _RETRY_PAUSE_S = 0.01
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
 # The event loops in which is_shared() has found several canceled tasks during the loop's current
@@ -35,9 +37,9 @@ def is_shutdown_since(error: object, signals: int) -> bool:
 
     `signals` is the number of SIGINT and SIGTERM signals that had been handled when the item was
     delivered. If another signal has arrived since, any cancellation counts as a requested stop. In
-    all other cases, the result is that of is_shutdown(). Pass None as `error` for a cancellation
-    that the application has caught. The C function of the same name, in
-    native/python/checks/interrupts.c, applies the same rule.
+    all other cases, the native is_shutdown() decides whether `error` is such a stop. Pass None as
+    `error` for a cancellation that the application has caught. is_shutdown_since() in
+    native/python/checks/interrupts.c applies the same rule.
     """
     canceled = not isinstance(error, Exception | SystemExit)
     return (canceled and signals_handled() != signals) or is_shutdown(error)

@@ -315,7 +315,7 @@ def _awaiting_task(future: Any, work: Any) -> Any:
 
     The executor can start a call before the task awaits its future. If asyncio has submitted the
     call, the first search for each future therefore waits up to _SUSPEND_SECONDS for the task.
-    `work` is the result of _work_item().
+    `work` is the ThreadPoolExecutor's record of the call, or None in an AnyIO thread.
     """
     deadline = 0 if hasattr(future, "_mpqueue_error") else monotonic() + _SUSPEND_SECONDS
     while _wrapper(future) is None:

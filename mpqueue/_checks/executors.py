@@ -71,8 +71,9 @@ def _recording(submit: Callable[..., Any]) -> Callable[..., Any]:
             return submit(self, *args, **kwargs)
         except RuntimeError:
             if getattr(self, "_thread_name_prefix", None) != OWN_THREAD_PREFIX:
-                # Count the rejection as a put, because a `with item:` block calls refuse_rejected()
-                # only if puts_started() has changed during the block.
+                # Increase the count of started puts, although nothing was put. A `with item:` block
+                # looks for rejected work before its ack only if that count changed during the
+                # block.
                 _this_thread.rejected_at = count_put()
             raise
 

@@ -37,7 +37,8 @@ class Verdict(enum.IntEnum):
     """What the bytecode says about a task_done() call, in increasing order of severity."""
 
     PLAIN = 0  # The item is finished, and later task_done() calls from this function need no check.
-    FINISHED = 1  # The item is finished.
+    # The item is finished, but later task_done() calls from this function must be checked again.
+    FINISHED = 1
     # The call can be reached only by catching one of the exceptions in _INTERRUPTS.
     INTERRUPTED = 2
     # The function may have yielded or returned the value, and its caller may not have processed it.
@@ -49,10 +50,11 @@ _unchecked: dict[int, weakref.ref[CodeType]] = {}
 
 
 def _new_offsets(code: CodeType) -> set[int] | None:
-    """Return a new, empty set if the function needs checking, or None if it does not.
+    """Return an empty set in which to collect the bytecode offsets of a function's get() calls.
 
-    `TaskFlow.record_get()` adds the bytecode offsets of the function's get() calls to the set. Its
-    docstring explains which functions need checking.
+    Return None if the function cannot reach task_done() with an unprocessed item, and so needs no
+    check. Only generators, `__next__()` and `__anext__()` methods, and functions that mention an
+    exception in _INTERRUPTS can do that.
     """
     flags, name = code.co_flags, code.co_name
     if flags & _GENERATOR or name in _NEXT or not _INTERRUPTS.isdisjoint(code.co_names):

@@ -39,7 +39,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 _PRUNE_MIN = 16
 _ENDED_TASKS_MAX = 256
 _KEEP_SECONDS = 10.0
-# The key in `_Puts` for a put method that was called without `await`. See _refuse_discarded().
+# The key under which `_Puts` records an async put method that was called without `await`. Such a
+# put never runs, so its entry prevents the ack even if the application catches the TypeError.
 _DISCARDED = 1
 # The state of an unfinished put that can never finish, because its batch or coroutine was freed.
 _ABANDONED = object()
@@ -61,7 +62,8 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     prune_at = _PRUNE_MIN
     block: object = None  # Identifies the job or `with item:` block that the task entered last.
     # The key of a put that was still unfinished when an item was acked, or 0. Until that put
-    # finishes, later acks are not checked. record_unchecked_ack() explains why.
+    # finishes, later acks are not refused, because the exception could discard the put and so lose
+    # the output of the item that is already acked.
     unfinished_at_ack: object = 0
 
     def state(self, key: object) -> object:
@@ -75,7 +77,8 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     def checks_suspended(self) -> bool:
         """Return whether acks are temporarily allowed despite unfinished puts.
 
-        record_unchecked_ack() explains when that is necessary.
+        They are allowed while a put that was unfinished at an earlier ack can still finish.
+        Refusing an ack then would raise an exception that could discard that put.
         """
         if not self.can_finish(self.unfinished_at_ack):
             self.unfinished_at_ack = 0
@@ -117,8 +120,8 @@ class _LoopPuts(local):
     prune_at = _PRUNE_MIN
 
     def __init__(self) -> None:
-        # Each entry has a task, its puts, and the serial number of the first put to take over. The
-        # key is the id() of the puts.
+        # Each entry has a task, its puts, and the serial number of the first of those puts that the
+        # thread will inherit when the loop stops. The key is the id() of the puts.
         self.entries: dict[int, tuple[weakref.ref[Any], _Puts, int]] = {}
 
     def add(self, task: Any, puts: _Puts, first: int) -> None:
@@ -362,9 +365,11 @@ def recorded(function: F) -> F:
 
 
 def _failure_state(reference: Callable[[], Any], kind: type, ignored: set[type]) -> object:
-    """Return a true value if a task has ended with an unretrieved exception of this type.
+    """Return a true value if a put's task has ended with an unretrieved exception of type `kind`.
 
-    If `_keep()` has freed the task, `ignored` has the type of that exception.
+    `reference` is a weak reference to the task. If the task has been freed, the result is
+    _ABANDONED if `kind` is in `ignored`, which has the type of any exception that the task still
+    held, unretrieved, when `_release_later()` freed it.
     """
     if (task := reference()) is None:
         return kind in ignored and _ABANDONED
@@ -381,9 +386,11 @@ def _keep(task: Any) -> None:
 
 
 def _release_later(holder: list[Any], seconds: float) -> None:
-    """Check a task from `_keep()` at growing intervals, and release it when the time is up.
+    """Keep a failed put's task alive until its exception is retrieved or the time limit passes.
 
-    The task is passed in a list, so that this function can drop the last reference to it.
+    This function schedules itself again after `seconds`, and doubles that interval until it reaches
+    _KEEP_SECONDS. The task is passed in the list `holder`, so that this function can drop the last
+    reference to it.
     """
     task = holder.pop()
     if task._log_traceback and seconds < _KEEP_SECONDS:
@@ -411,7 +418,11 @@ def _is_canceled(number: int) -> bool:
 
 
 def _source(key: Any) -> Any:
-    """Return the integer part of a key of `_Puts`."""
+    """Return the integer in a key of `_Puts`, without the child task that the key may include.
+
+    For a put in a batch or a transaction, the integer is the id() of the batch's list or of the
+    database connection.
+    """
     return key[0] if isinstance(key, tuple) else key
 
 

@@ -76,8 +76,9 @@ def current(stack: Stack | None = None) -> Unwinding | None:
     `except Empty:` may write out the items collected so far.
 
     The search starts with this thread's active exceptions. If `stack` is given, it continues with
-    the coroutines that await the caller. It then tries the exception that `forwarding` saved, and
-    finally checks whether the current asyncio task was canceled.
+    the coroutines that await the caller. Inside a method decorated with `forwarding`, it then tries
+    the exception that was propagating when that method was looked up. Finally, it checks whether
+    the current asyncio task was canceled.
     """
     # An ExitStack catches the exception of one callback before it calls the next, so
     # sys.exception() does not report it. Read it from the ExitStack's frame instead.
@@ -179,8 +180,8 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
     The callbacks of an ExitStack and of gevent's `link()` count as done callbacks, as does any
     callback that an event loop runs outside a task.
 
-    The second result is None if the future succeeded. A cancellation, Ctrl-C or a broken executor
-    is returned as an `interruption()`.
+    The second result is None if the future succeeded. After a cancellation, Ctrl-C or a broken
+    executor, it describes the work as interrupted, not as failed.
     """
     # gevent runs a callback as the outermost function of a new greenlet.
     if greenlet := getattr(sys.modules.get("gevent"), "Greenlet", None):

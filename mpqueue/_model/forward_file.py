@@ -155,7 +155,7 @@ class State(NamedTuple):
         return sector_record.pack(fields)
 
     def losing(self, records: int) -> State:
-        """Return the state with more records counted as lost, and not yet reported."""
+        """Return a copy with `records` added to the totals of lost and of unreported records."""
         return self._replace(lost=self.lost + records, unreported=self.unreported + records)
 
     @property

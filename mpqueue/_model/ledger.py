@@ -148,7 +148,11 @@ class Omissions(NamedTuple):
     Each pair (after, until) is a range that excludes `after` and includes `until`.
     """
     epoch: int = 0
-    """The newest epoch of `Reboots` in which the forwarder has accepted this server, or 0."""
+    """The epoch that began with the last reboot after which this server was accepted, or 0.
+
+    A reboot may have rolled the queue's disk back. This field shows that the forwarder has
+    connected to this server since then. `Reboots` explains why that matters.
+    """
     start: Position = 0
     """The position after which the list begins. The sink may lack any item up to this one.
 
@@ -204,7 +208,11 @@ class Reboots(NamedTuple):
         return max(after, min(later, default=until)), until
 
     def trusting(self, epoch: int, until: Position) -> Reboots:
-        """Return a copy with which a server last written in `epoch` is trusted up to `until`."""
+        """Return a copy in which a server last written in `epoch` is trusted up to `until`.
+
+        `unproven()` then no longer reports that such a server may lack the items up to that
+        position.
+        """
         return Reboots([(at, max(end, until) if at > epoch else end) for at, end in self.confirmed])
 
 
@@ -243,10 +251,12 @@ destination comes last.
 
 
 class Watch(NamedTuple):
-    """A range of records that had to be resent, although the sink has them under `uuid` and `name`.
+    """A range of records that the sink has under a former `uuid` or `name`, and must keep.
 
-    The records that could not be resent are counted as lost and leave the ledger. The operator can
-    see that the sink still has them, and may rely on that. Their loss must therefore be reported.
+    The forwarder had to resend these records under the current UUID and name. Those that it could
+    not resend are counted as lost and leave the ledger. The operator can see that the sink still
+    has the old copies, and may rely on them. The forwarder therefore keeps checking those copies,
+    and reports if they disappear.
     """
 
     after: Position
@@ -255,12 +265,13 @@ class Watch(NamedTuple):
     sink: str  # The hash of the address at which the range was first watched.
     uuid: str
     name: str
-    receipt: int = 0  # See `Base.receipt`.
+    receipt: int = 0  # The sink's data for detecting a loss, as of the last check of this range.
 
     def unlisted(self, ledger: Ledger, sink: Position, after: Position, until: Position) -> int:
         """Return an upper bound on the watched records in (after, until] that the ledger lacks.
 
-        `sink` is the sink offset. A summary below it does not prove that any record was resent.
+        `sink` is the sink offset. A `Kind.SUMMARY` span up to that offset does not show which of
+        its items were resent, so its records count as absent from the ledger.
         """
         watched = Span(self.after + 1, self.until, self.records).clip(after, until)
         spans = ledger.between(after, until)
@@ -431,7 +442,11 @@ def check_bases(
 
 
 def watches_for(ledger: Ledger, bases: Bases, after: Position, sink: str) -> list[Watch]:
-    """Return a `Watch` for each base that the sink should have, without the part up to `after`."""
+    """Return a `Watch` for each range in `bases` that the sink is expected to have.
+
+    A `Watch` makes the forwarder keep checking those records. The records up to the position
+    `after` are left out. `sink` is the hash of the sink's address.
+    """
     watches = []
     for previous, base in pairwise((Base(), *bases)):
         start = max(after, previous.position)
@@ -574,7 +589,7 @@ class Ledger:
     # ---- Transitions. Those that return a Change take effect when it is passed to apply().
 
     def advance(self, position: Position) -> int:
-        """Record that the sink now ends at `position`, and count the newly confirmed records."""
+        """Set the sink offset to `position`, and return the number of newly confirmed records."""
         newly = count_possible(self.between(self.confirmed, position))
         self.sink, self.confirmed = position, max(self.confirmed, position)
         return newly

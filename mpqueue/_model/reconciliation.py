@@ -67,7 +67,10 @@ _EITHER = "skip", "resend"
 
 
 class Questions(NamedTuple):
-    """The operator's answer, and the facts that determine which questions it answers (I1 to I3)."""
+    """The value of --acked, and the facts that determine which possible losses it applies to.
+
+    Each possible loss is called a question, and is identified by a one-line summary.
+    """
 
     acked: str | None = None  # The value of --acked, or None after the first connection.
     target: tuple[str, str] = ("", "")  # The address and the name that this run uses.
@@ -91,7 +94,10 @@ class Questions(NamedTuple):
         return self.acked if allowed or self.acked != "skip" else None
 
     def ask(self, summary: str) -> tuple[Questions, str | None]:
-        """Return the updated value, and the answer to a question (I1, I2).
+        """Return an updated copy of this object, and the --acked value that answers a question.
+
+        The answer is None if --acked does not apply. If earlier runs have reported no question,
+        "skip" answers only the first one that is asked, and the copy remembers which one that was.
 
         After a change of address or name, "skip" does not answer the run's first question, because
         it already answers whether the new destination needs the acked items.
@@ -104,11 +110,12 @@ class Questions(NamedTuple):
     ) -> tuple[Questions, str | None]:
         """Like `ask()`, but for a possible loss that the sink reports for the names in `scope`."""
         asked = self._replace(doubt=join_scopes(self.doubt, scope))
-        if self.renaming and self.acked == "skip":  # I3
+        # "skip" cannot dismiss a loss in a run that switches to an unused name.
+        if self.renaming and self.acked == "skip":
             return asked, None
         if not has_ledger:
             # There are two problems: the ledger is missing, and the sink reports a loss. If earlier
-            # runs have reported nothing, "skip" may dismiss only one problem (I2). Use it for the
+            # runs have reported nothing, "skip" may dismiss only one problem. Use it for the
             # missing ledger, so that the run stops and shows the loss to the operator.
             asked = asked._reserving(Problem(Reason.NO_LEDGER).summary)
         return asked.ask(summary)
@@ -125,16 +132,20 @@ class Facts(NamedTuple):
     ledger: Ledger
     possibly_sent: PossiblySent
     bases: Bases = ()
-    bases_lost: bool = False  # See `StateFile.bases_lost`.
+    # Whether the state file has lost its list of the ranges sent under former UUIDs or names.
+    bases_lost: bool = False
     is_logd: bool = False
-    retracted: Sequence[Range] = ()  # See `StateFile.retracted`.
-    has_departures: bool = False  # Whether an earlier destination had any bases.
+    retracted: Sequence[Range] = ()  # Records that were sent, but later removed from the ledger.
+    # Whether an earlier destination relied on records sent under another UUID, name or address.
+    has_departures: bool = False
 
     @property
     def has_split_history(self) -> bool:
         """Whether some destination may have this queue's later records without the earlier ones.
 
-        That requires a switch with `--acked skip` or a restore, either of which leaves a base.
+        That can happen only after a change of destination with `--acked skip`, or after the queue
+        was restored from a backup. Both events add a `Base`. The result is also true if the saved
+        state is too incomplete to tell.
         """
         return bool(self.bases or self.has_departures or self.bases_lost or not self.before.sink)
 
@@ -166,12 +177,15 @@ class Probe(NamedTuple):
     # reader had processed them.
     removed: Sequence[int] = ()
     omitted: Sequence[Range] = ()  # The items that the sink lists as lost or dead-lettered.
-    diverged: Sequence[Range] = ()  # The items that the sink may lack according to `Reboots`.
+    # The items that the server may lack although it has later ones, because it was last written
+    # before a reboot that may have rolled the queue's disk back.
+    diverged: Sequence[Range] = ()
     counted: int = 0  # The queue's total of lost records, as last stored in the sink.
     # The number of lost records that the queue's total no longer includes, because the queue was
     # rolled back to a snapshot.
     forgotten: int = 0
-    # Each watched range, and the position up to which the sink still has its records.
+    # Each range that is still checked under a former name or UUID (a `Watch`), and the position up
+    # to which the sink has its records.
     watched: Sequence[tuple[Watch, Position]] = ()
 
     @property
@@ -193,9 +207,11 @@ class Probe(NamedTuple):
         return ledger.write_off_ranges(ranges).lost + sum(self.removed) + unrecorded + watched
 
     def review_watches(self, ledger: Ledger) -> tuple[int, list[Watch]]:
-        """Return an upper bound on the watched records that are gone, and the remaining watches.
+        """Count the records that have disappeared from the ranges in `watched`.
 
-        Records that are in the ledger are not counted, because they were or will be resent.
+        Those ranges were sent under a former name or UUID. Return an upper bound on the count, and
+        the parts of the ranges that must still be checked. Records that are in the ledger are not
+        counted, because they were or will be resent.
         """
         lost, watches = 0, []
         for watch, stored in self.watched:
@@ -204,7 +220,9 @@ class Probe(NamedTuple):
             total = unlisted(watch.after, watch.until)
             lost += min(total, unlisted(stored, watch.until))
             if watch.after < stored and (total or self.position < stored):
-                # Lower `records`, or the resent records that are cut off would count as unlisted.
+                # The range now ends at `stored`, so reduce its number of records to match.
+                # Otherwise, the resent records after `stored` would later count as missing from the
+                # ledger.
                 listed = count_possible(ledger.between(watch.after, stored))
                 records = min(watch.records, listed + min(total, unlisted(watch.after, stored)))
                 watches.append(watch._replace(until=stored, records=records))
@@ -237,9 +255,12 @@ class Outcome(NamedTuple):
     refusal: Problem | None = None
     is_question: bool = False  # Whether --acked skip may dismiss the refusal in the next run.
     answered: tuple[Problem, ...] = ()  # The problems that --acked has resolved.
-    doubted: tuple[Range, ...] = ()  # The ranges to mark as `Kind.PRESUMED`.
+    # The ranges that are treated as missing although the sink may have them. The caller marks them
+    # as `Kind.PRESUMED`, so that their loss is reported as an upper bound.
+    doubted: tuple[Range, ...] = ()
     loss: Change = Change(0, 0)  # Counts the missing records that can no longer be resent.
-    watches: Sequence[Watch] = ()  # The ranges to watch from now on.
+    # The ranges under a former name or UUID that later connections must keep checking.
+    watches: Sequence[Watch] = ()
 
     @property
     def action(self) -> Action:
@@ -299,7 +320,8 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
     outcome = outcome._replace(watches=watches)
     if not hidden:
         return outcome
-    outcome = outcome._replace(questions=outcome.questions._replace(doubt=0))  # It was answered.
+    # Reset `doubt`, because --acked has answered any possible loss that the sink reported.
+    outcome = outcome._replace(questions=outcome.questions._replace(doubt=0))
     return outcome.asking(Problem.counting(Reason.HIDDEN, hidden), _EITHER)
 
 
@@ -353,7 +375,8 @@ def gone(base: Base, uuid: str) -> Problem:
 def ledger_problem(facts: Facts, position: Position | None, resolved: Position) -> Problem | None:
     """Return why a missing or outdated ledger requires --acked, or None if it does not.
 
-    `position` is the sink offset, or None if it is unknown. For `resolved`, see `Probe`.
+    `position` is the sink offset, or None if it is unknown. If the queue has no ledger, `resolved`
+    is an upper bound on the positions of the acked items.
     """
     if facts.before.sink:
         missing = facts.bases_lost
@@ -472,7 +495,9 @@ def adopt(
     # subtracted here because it is part of the loss from decide().
     if found.counted > state.lost or found.forgotten:
         state = state._replace(lost=max(state.lost, found.counted - found.forgotten))
-        # Keep the omitted items from being counted again. logd compares only the totals.
+        # Mark the items that the sink lists as omitted as only partly sent, so that the next run
+        # does not count them as lost again. For logd, which compares only the totals of lost items,
+        # marking them as probably sent is enough.
         for each in found.omitted:
             apply(ledger.weaken(*each, Kind.PRESUMED if facts.is_logd else Kind.SUMMARY))
     return changes, ledger.confirmed, state

@@ -370,7 +370,11 @@ def member(entry: Sequence[Any]) -> Member:
 
 
 def with_delays(saved: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
-    """Complete the raw statistics that close() saved, using the current number of delayed items."""
+    """Return a closed handle's saved statistics, with the delay-related fields filled in.
+
+    `saved` is the snapshot that `Queue.close()` took. The number of delayed items and the age of
+    the oldest item come from `now`, a snapshot from a newly opened handle.
+    """
     waiting = max(0, saved["depth"] - saved["reserved_items"])
     delayed = min(waiting, now["delayed_items"])
     return saved | {

@@ -88,15 +88,19 @@ class Sequencer:
         self._warn = warn
         self._was_sent = was_sent
         self._last = _NO_OFFSET  # The highest offset that the sink has or is about to receive.
-        self._passed = 0  # The highest sequence number that an earlier connection passed over.
+        # The highest sequence number that an earlier connection to the sink left out while it sent
+        # a later item.
+        self._passed = 0
         self._returned = _NO_OFFSET  # The last offset that in_order() returned on this connection.
-        self._no_space: Full | NoSpace | None = None  # Why an item was last postponed.
+        # The latest error that prevented moving or dead-lettering an item for lack of space.
+        self._no_space: Full | NoSpace | None = None
         # Whether an item was returned, moved or dead-lettered since await_postponed() last waited.
         self._progress = True
         # The body size and the error of the last move that failed in the current batch.
         self._failed_move: tuple[int, Full | NoSpace] | None = None
         self._warned: set[str] = set()
-        self._reasons: dict[int, str] = {}  # The rejected items that await dead-lettering.
+        # The sink's reason for rejecting each item that awaits dead-lettering, by sequence number.
+        self._reasons: dict[int, str] = {}
         self.rejected_up_to = 0
         """The highest sequence number that an earlier run rejected but could not dead-letter.
 
@@ -155,7 +159,11 @@ class Sequencer:
         return True
 
     def _was_passed_over(self, item: Item[Any]) -> bool:
-        """Return whether a batch of an earlier connection may have left the item out (I5)."""
+        """Return whether an earlier connection may have sent later items without sending this one.
+
+        Such an item must not be sent under its old offset. A server that has the later items would
+        appear to have this one too (I5).
+        """
         # An item without a delay can be queued again after it was left out only if a power cut
         # has undone its ack. It then belongs to an earlier epoch.
         return (

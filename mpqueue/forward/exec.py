@@ -140,10 +140,11 @@ class Command(BaseSink):
         return self._confirmed
 
     def _load_omissions(self) -> str:
-        """Return an empty list, because a command cannot store one and does not need it.
+        """Return "", because a command cannot store a list of the items that it did not receive.
 
-        Other sinks need the list if the queue is rolled back to a snapshot while they keep their
-        offset. This sink's offset is stored in the queue, so it is rolled back too.
+        This sink does not need such a list. Other sinks need it if the queue is rolled back to a
+        snapshot while they keep their offset. This sink's offset is stored in the queue, so it is
+        rolled back too.
         """
         return ""
 

@@ -301,7 +301,8 @@ class Forwarder:
                         file.close()
                         file = self._open_state()
                         self._check_before_stopping(file)
-                        self.sent += max(0, file.state.sent - counted)  # The interrupted batch.
+                        # Count the records of the interrupted write that the sink has stored.
+                        self.sent += max(0, file.state.sent - counted)
                     raise
                 finally:
                     self._before_reporting()
@@ -389,7 +390,8 @@ class Forwarder:
         If the shutdown interrupted a write, mark the records that reached the sink as confirmed.
         Nothing is resent.
         """
-        # Save the state now. Otherwise, file.close() could not mark the losses as reported.
+        # Write the state file now, because file.close() marks the losses as reported only if the
+        # file has been saved since it was opened.
         file.save(file.state)
         reconciler = self._reconciler(file)
         # Allow more time if many records are unconfirmed, because the sink may have to read them
@@ -687,7 +689,11 @@ class Forwarder:
     def _offering(
         self, reconciler: Reconciler, records: Sequence[Record], feed: Feed | None
     ) -> Iterator[None]:
-        """Add the records to the ledger before the write in the block can store them."""
+        """Add the records to the ledger before the sink can store them.
+
+        The `with` block writes the records. They are normally added before the block runs. If the
+        sink supports it, they are instead added during the write, just before the commit.
+        """
 
         def offer() -> None:
             reconciler.offer(records)
@@ -696,8 +702,9 @@ class Forwarder:
 
         if feed is not None and reconciler.needs_acks(records):
             self._save_and_ack(feed, reconciler)
-        # Read the flag from the class and not from the instance. A proxy object may return the real
-        # sink's flag, but fail to pass an assignment to `_before_commit` on to that sink.
+        # Read `_calls_before_commit` from the class and not from the instance. A proxy object may
+        # return the real sink's value, but fail to pass an assignment to `_before_commit` on to
+        # that sink.
         overlaps = getattr(type(self._sink), "_calls_before_commit", False)
         if not (overlaps and reconciler.is_continuation(records)):
             offer()
@@ -727,7 +734,8 @@ class Forwarder:
                     f"{self._sink.name}: --acked {self._acked} was not needed, because the "
                     "forwarder found no problem that requires this choice"
                 )
-            self._reached, self._acked = True, None  # `acked` applies to one connection only.
+            # The --acked choice applies only to the first successful connection.
+            self._reached, self._acked = True, None
             if not self._writes_failing:
                 self._note_success()
             for batch in self._in_batches(self._missing(reconciler)):
@@ -744,8 +752,9 @@ class Forwarder:
 
     def _resend(self, reconciler: Reconciler, batch: list[Record]) -> None:
         while batch:
-            # Save the time of the resend before writing (I6), because the sink may store the
-            # records even if the write reports a failure.
+            # A resend restarts the `retain` period of the acked items, so save its time. Do so
+            # before writing, because the sink may store the records even if the write reports a
+            # failure.
             reconciler.note_resend(time.time_ns())
             accepted = self._write(reconciler, batch)
             self.resent += accepted

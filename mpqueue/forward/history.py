@@ -35,9 +35,10 @@ def oldest_queued(queue: Queue[Any]) -> Position:
 def _first_queued(
     queue: Queue[Any], accept: Callable[[reader.QueueRecord], bool], until: Position = 0
 ) -> Position:
-    """Return the position of the first item that `accept` selects or that is still being put.
+    """Return the position of the first queued item that `accept` selects.
 
-    If there is none, return the position of the next put. The search ends at `until`, if given.
+    The search ends at the first unfinished put, or at `until` if that is given. If it finds no
+    item, return the position of the unfinished put, or else that of the next put.
     """
     stats, puts = queue.stats(), UnfinishedPuts()
     with reader.inspect(queue.path) as view:

@@ -312,12 +312,13 @@ class LogWriter(Forwarder):
         self._state.state = self._state.state._replace(receipt=-1)
 
     def _attach(self) -> None:
-        """Open the log, and warn if it was restored without some of its older records (I4)."""
+        """Open the log, and warn if it was restored without some of its older records."""
         ledger, resending = self._state.ledger, self._is_rewriting()
         log = self._file.attach(self._resume, self._rewind, self._locate, self._recognize)
         if not self._file._load_omissions():
-            # The .mark file is new, or logd was killed while creating it. A former .mark file may
-            # have listed items that the log lacks.
+            # The .mark file has no list of the items that the log lacks, because that file is new
+            # or logd was killed while creating it. An earlier list may have been lost, so save a
+            # list which says that any item up to the current position may be absent.
             self._file._save_omissions(json.dumps(Omissions(start=position_of(log.position))))
         if not log.was_restored and (resending or self._resumed_at >= ledger.confirmed):
             return
@@ -389,9 +390,10 @@ class LogWriter(Forwarder):
         return offset_of(self._resumed_at)
 
     def _position_without_checkpoint(self, default: Position) -> Position:
-        """Return the position of the last record in a log whose .mark file is unusable (I3).
+        """Return the position of the last record in a log whose .mark file is missing or corrupt.
 
-        Return `default` if the log has disappeared too.
+        The position is found by comparing the end of the log with the records that the queue still
+        stores. Return 0 if it cannot be found, and `default` if the log has disappeared too.
         """
         confirmed, ends = self._state.ledger.confirmed, endings(self._file.address)
         if (newest := next(ends, None)) is None:
@@ -460,10 +462,11 @@ class LogWriter(Forwarder):
         self._count_as_lost(lost)
 
     def _rewind(self, last: Offset, delta: Delta) -> Offset:
-        """Return the offset after which to resume writing to a log that was changed (I2).
+        """Return the offset after which to resume writing to a log that another program changed.
 
-        `last` is the offset of the last record written. Missing records that were already rewritten
-        once are counted as lost instead.
+        `last` is the offset of the last record written, and `delta` describes how the file differs
+        from its checkpoint. Missing records that were already rewritten once are counted as lost
+        instead of being written again.
         """
         file, end = self._state, position_of(last)
         # Estimate where the log now ends, assuming one line per record. `estimate` is the position
@@ -603,7 +606,9 @@ class LogWriter(Forwarder):
     def _locate(self, last: Offset, ending: bytes, backdated: bool) -> Offset | None:
         """Return the offset of the last record in a file that has replaced the log.
 
-        Return None if the file appears to be a new log and not an older copy.
+        Return None if the file appears to be a new log and not an older copy. `last` is the offset
+        of the last record written, and `ending` is the file's last bytes. `backdated` is true if
+        the file seems to have been restored with an old modification time.
         """
         file, end = self._state, position_of(last)
         found = self._find(ending)
@@ -622,7 +627,12 @@ class LogWriter(Forwarder):
         return self._resume_after(found, "the log was replaced, and no rotated copy is next to it")
 
     def _recognize(self, last: Offset) -> Offset:
-        """Return the offset after which to resume writing to a log that should be new (I5)."""
+        """Check whether a log file that should be new is really a restored older copy.
+
+        It is a copy if it contains a series of records that were written before. In that case,
+        return the offset of the last one, so that the later records are written again. Otherwise,
+        return `last`, the offset of the last record written.
+        """
         end = position_of(last)
         log = read(self._file.address, summarize) if end else None
         if log is None or log.lines < _RESTORED_RECORDS:

@@ -50,26 +50,33 @@ class OmissionList:
         self.is_kept = False  # Whether the sink keeps such a list.
         self.saved = Omissions()  # The list for the UUID and name with which the sink is open.
         self.ranges: set[Range] = set()  # The listed items, under all UUIDs and names of the queue.
-        # The results of `Reboots.unproven()` under all UUIDs and names, each with its `epoch`.
+        # The ranges that the server may lack because it was last written before a reboot of the
+        # queue's machine, under all UUIDs and names. Each maps to the epoch of that last write.
         self.diverged: dict[Range, int] = {}
-        self._exact: set[Range] = set()  # The part of `ranges` that cannot have been merged.
+        # The part of `ranges` that was never merged, and so includes no item that the sink has.
+        self._exact: set[Range] = set()
         self._is_unused = False  # Whether the sink had no record when it was opened.
         self._written = 0  # The last epoch in which the open sink is known to have been written.
         self._removals: tuple[int, ...] = ()  # The last result of `_count_removals()`.
-        self._exempt_from = 0  # From this sequence number on, only delayed items were passed over.
+        # From this sequence number on, every item that a batch skips is a delayed one, and need not
+        # be added to the sink's list.
+        self._exempt_from = 0
 
     def __contains__(self, position: Position) -> bool:
         return any(after < position <= until for after, until in self.ranges)
 
     @property
     def is_outdated(self) -> bool:
-        """Whether the sink's list has the wrong start, or a range above the sink offset."""
+        """Whether the sink's list must be saved again before the next write.
+
+        That is so if its `start` field is out of date, or if it has a range above the sink offset.
+        """
         ahead = bool(self.saved.ranges) and self.saved.ranges[-1][1] > self._file.ledger.sink
         return ahead or (self.is_kept and self.saved.start != self._start)
 
     @property
     def _start(self) -> Position:
-        """The value that `Omissions.start` must have before the next write."""
+        """The position up to which the sink may lack any item, to be saved in `Omissions.start`."""
         return end_of(self._file.bases) if self._is_unused else self.saved.start
 
     @property
@@ -93,7 +100,9 @@ class OmissionList:
         if after < (start := min(self.saved.start, until)):
             self.ranges.add((after, start))
         self._is_unused = not last
-        if self.has_marks:  # logd lists every record if it cannot identify the lost ones.
+        # This condition excludes logd, whose list is not exact. If logd cannot identify the lost
+        # records, it lists all of them.
+        if self.has_marks:
             exact = self.saved.ranges[self.is_full :]
             self._exact.update(Omissions(0, exact).between(after, until))
         self._written = max(self.saved.epoch, offset_of(last)[0])
@@ -103,19 +112,32 @@ class OmissionList:
 
     @property
     def has_marks(self) -> bool:
-        """Whether the sink stores `Omissions.epoch`."""
+        """Whether the sink's list also records the last reboot of the queue's machine.
+
+        That record, `Omissions.epoch`, is needed only if a failover can replace the sink with a
+        server that has received other items.
+        """
         return self.is_kept and self._sink._can_fail_back
 
     def predates(self, epoch: int) -> bool:
-        """Return whether the open sink needs `mark()` to show that it was accepted in `epoch`."""
+        """Return whether the open sink was last written before `epoch`, and so needs `mark()`."""
         return self.has_marks and self._written < epoch
 
     def mark(self, epoch: int) -> None:
-        """Record in the sink that the forwarder has accepted it in `epoch`. See `Reboots`."""
+        """Store in the sink's list that the forwarder has accepted this server in `epoch`.
+
+        `epoch` began with a reboot, which may have rolled the queue's disk back. Without this mark,
+        later connections would not trust the server to have the items that were unconfirmed at that
+        reboot.
+        """
         self._save(self.saved._replace(epoch=epoch))
 
     def restart(self) -> None:
-        """Determine which items may have left the queue unsent before this connection."""
+        """For a new connection, set `_exempt_from` above every item that may have left the queue.
+
+        Items below that sequence number may have been consumed or rejected without being sent, so
+        the sink must be told if a batch skips them.
+        """
         if self.is_kept:
             state, self._removals = self._file.state, self._count_removals(self._queue.stats())
             untouched = history.untouched_from(self._queue)
@@ -129,10 +151,11 @@ class OmissionList:
         """Return an upper bound on the lost items that the queue's own count no longer includes.
 
         Rolling the queue back to a snapshot also rolls back its count of lost items. The sink
-        stores a copy of that count, so the difference shows how many losses were forgotten. Later
-        losses on another server can make up that difference. An acked item is therefore also
-        counted if the ledger lists it as sent or presumed sent, and a range that was never merged
-        lists it as omitted.
+        stores a copy of that count, so the difference shows how many losses were forgotten.
+
+        The difference can be too small if the queue has since counted new losses on another server.
+        This method therefore also counts the acked items that the ledger lists as sent or presumed
+        sent, but that the sink definitely lists as omitted. It returns the larger count.
         """
         ledger, counted = self._file.ledger, self.saved.lost
         listed = [span for each in self.ranges for span in ledger.between(*each)]

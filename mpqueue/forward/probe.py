@@ -16,7 +16,7 @@ sink only when it opens the sink with the same queue UUID and name as before. Ev
 may now lead to another table or stream. The sink must therefore check that the receipt describes
 the table or stream that it has opened.
 
-The labels I1 to I4 refer to the rules for --acked in `mpqueue._model.reconciliation`.
+`mpqueue._model.reconciliation` has the rules that determine which problems --acked applies to.
 """
 
 from __future__ import annotations
@@ -98,7 +98,8 @@ class Run(NamedTuple):
     trust_backup: bool
     # Returns the value of --acked, or None once the first connection has succeeded.
     acked: Callable[[], str | None]
-    on_choice: Callable[[str], object]  # Is called with each problem that requires --acked.
+    # Is called with the summary of each problem to which the value of --acked is applied.
+    on_choice: Callable[[str], object]
     on_removed: Callable[[int], object]
     warn: Callable[[str], object]
     heartbeat: Callable[[], object]
@@ -143,7 +144,7 @@ class Prober:
 
     @property
     def questions(self) -> Questions:
-        """The questions of this run, with the value of --acked that applies now."""
+        """The current value of --acked, and the facts that decide which problems it answers."""
         return self._questions._replace(acked=self._run.acked(), target=self.target)
 
     @questions.setter
@@ -211,10 +212,14 @@ class Prober:
         return history.newest_resolved(self._queue) if needed else 0
 
     def _check_watch(self, found: Probe, watch: Watch) -> tuple[Watch, Position | None]:
-        """Return the watch with its current receipt, and the position up to which it is intact.
+        """Check that the sink still has a range of records under a former name or UUID.
 
-        The position is None if the sink offset under the current UUID and name applies. If the
-        sink suspects a loss, all of the records count as gone, and --acked is not required.
+        `watch` describes the range. Return `watch` with the sink's current receipt, and the
+        position up to which the sink has the records.
+
+        The position is None if the range is stored together with the records of the current UUID
+        and name. The caller then uses the current sink offset. If the sink suspects a loss, all of
+        the records count as gone, and --acked is not required.
 
         Raises:
             SinkUnavailable: The records cannot be checked now. With --acked skip, they count as
@@ -222,7 +227,8 @@ class Prober:
         """
 
         def answer() -> str | None:
-            # Whether to use a former primary is the operator's choice for all names and UUIDs.
+            # Give the sink the --acked choice only if it asks whether to use a server that may be a
+            # former primary. That choice applies to all names and UUIDs.
             asks = self._sink._problem == FORMER_PRIMARY
             return self._answer_sink(watch.uuid, watch.name, 0) if asks else None
 
@@ -270,8 +276,8 @@ class Prober:
         that the sink has, and the parts that it has lost.
 
         With --acked skip, stop checking a former name whose records are all gone or unreadable. The
-        exception is a run that switches to an unused name. In such a run, "skip" cannot dismiss a
-        loss (I3), so the records that are gone count as missing.
+        exception is a run that switches to an unused name. In such a run, "skip" only means that
+        the new name does not need the acked items, so the records that are gone count as missing.
         """
         verified: dict[Base, Base] = {}  # The checked bases, with their current receipts.
         abandoned: list[Base] = []
@@ -385,9 +391,14 @@ class Prober:
         return Probe(*self._skip_acked(state, sent), unused=True)
 
     def _resending(self, state: State, bases: Bases, sent: Bases, stored: Position) -> Probe:
-        """Watch the records after `stored` that were sent under other names, and will be resent."""
-        # This probe gives each watch a new receipt. With the old one, an earlier sign of a loss
-        # would end the watch, although the sink may still have the records.
+        """Return the `Probe` for a new destination, which must receive the records after `stored`.
+
+        Some of those records may have been sent under other names. The result has a `Watch` for
+        each such range, so that later checks notice if the sink loses those earlier copies.
+        """
+        # Clear the receipts, so that the sink issues new ones when the ranges are checked. An old
+        # receipt may show an earlier sign of a loss. The records would then count as gone, although
+        # the sink may still have them.
         sent = tuple(base._replace(receipt=0) for base in sent)
         watches = watches_for(self._ledger, sent, stored, state.sink)
         watched = [(each, each.until) for each in watches if each.name != state.name]
@@ -398,7 +409,11 @@ class Prober:
         return depart(self._file.departures, *self._file.state.target, self._file.bases)
 
     def leave(self) -> None:
-        """Save what is needed to return to the last run's destination, before a switch."""
+        """Remember the previous destination's `Base` ranges and receipt, before switching from it.
+
+        They are needed if the forwarder returns to that destination. The caller must save the state
+        file.
+        """
         file, before = self._file, self._file.state
         file.set_departures(self._departures())
         if before.receipt and before.origin == self._run.offsets.first_epoch:
@@ -408,8 +423,10 @@ class Prober:
     def save_doubt(self) -> int:
         """Return the value to add to `State.in_doubt` after the sink was refused.
 
-        A possible loss in another database does not concern the last run's sink. In that case,
-        forget the other database's receipt instead, so that it keeps requiring --acked.
+        The value identifies the names for which the sink has reported a possible loss, or is 0. If
+        this run has opened a different database than the last run did, its report does not concern
+        the last run's sink, so return 0. In that case, erase the receipt that is saved for this
+        run's database, so that the next run that uses it requires --acked again.
         """
         if not (self._is_elsewhere and self.questions.doubt):
             return self.questions.doubt
@@ -452,7 +469,12 @@ class Prober:
         return False
 
     def _choice(self, problem: str) -> str | None:
-        """Return the value of --acked if it applies to this problem (I1, I2), or else None."""
+        """Return the value of --acked if it applies to this problem, or else None.
+
+        "resend" applies to every problem. "skip" applies to the problems that earlier runs have
+        reported. If there are none and the destination is unchanged, it applies to this run's first
+        problem.
+        """
         self.questions, choice = self.questions.ask(problem)
         if choice:
             self._run.on_choice(problem)
@@ -466,7 +488,9 @@ class Prober:
         """
         own, has_ledger = self._sink._problem, self._file.state.sink and not self._file.bases_lost
         self._sink_problem = own or messages.SINK_IS_UNSURE.format(name, uuid)
-        if own == FORMER_PRIMARY:  # Nothing is in doubt, because the offset shows what is missing.
+        # A former primary's offset shows exactly which records it lacks, so ask for the operator's
+        # choice without recording a possible loss.
+        if own == FORMER_PRIMARY:
             return self._choice(own)
         self.questions, choice = self.questions.ask_for_sink(
             self._sink_problem, ALL_NAMES if own else scope_of(uuid, name), bool(has_ledger)
@@ -505,12 +529,13 @@ class Prober:
     def questions_in(self, error: SinkError) -> set[int]:
         """Return the hashes of the problems that --acked skip may dismiss in the next run.
 
-        They are the problem that caused `error`, and those that a missing ledger causes (I4). The
-        latter are appended to the error's message, so that the operator sees every problem that
-        "skip" will dismiss.
+        They are the problem that caused `error`, and any problems that result from a missing
+        ledger. The latter are appended to the error's message, so that the operator sees every
+        problem that "skip" will dismiss.
         """
         questions, state = self.questions, self._file.state
-        if not error._problem or (questions.renaming and questions.doubt):  # I3
+        # "skip" never dismisses a loss that the sink reports during a switch to an unused name.
+        if not error._problem or (questions.renaming and questions.doubt):
             return set()
         if questions.acked and not questions.answer(error._problem):
             error.args = (f"{error}. {messages.NOT_ANSWERED}",)
@@ -518,7 +543,7 @@ class Prober:
         if state.missing and not state.sink:
             also.append(Problem.counting(Reason.HIDDEN, state.missing))
         others = [each.summary for each in also if each and each.summary != error._problem]
-        for summary in others:  # I4
+        for summary in others:  # Show the operator the other problems that "skip" will dismiss.
             error.args = (f"{error}. {messages.ALSO_SKIPPED}: {summary}",)
         return set(map(questions.hash_of, [error._problem, *others]))
 

@@ -102,7 +102,8 @@ class Reconciler:
         file, ledger = self._file, self.ledger
         outcome = self._decide(observed := self._observe(), checking=False)
         found, unproven = outcome.found, list(self._find_unproven(observed))
-        self.prober.questions = outcome.questions._replace(doubt=0)  # --acked has answered it.
+        # Reset `doubt`, because --acked has answered any possible loss that the sink reported.
+        self.prober.questions = outcome.questions._replace(doubt=0)
         for each in outcome.doubted:
             file.apply(ledger.weaken(*each, Kind.PRESUMED))
         self._enforce_strict(outcome.loss)
@@ -128,14 +129,21 @@ class Reconciler:
         self.has_connected = True
 
     def _mark_server(self, found: Probe) -> Probe:
-        """If this is the server's first connection since a reboot, mark it as accepted.
+        """After a reboot of the queue's machine, store the queue's new epoch in the sink.
 
-        Return `found` with the state to save. See `mpqueue._model.ledger.Reboots`.
+        A reboot may have rolled the queue's disk back. If items were queued at that time, the
+        server may lack some of them although it has later ones. The stored epoch shows later
+        connections that the forwarder has already dealt with that risk for this server.
+        `mpqueue._model.ledger.Reboots` has the details.
+
+        Return a copy of `found` whose `state` is the one to save in the state file.
         """
         file, state, epoch = self._file, found.state, self._queue.stats().epoch
         reboots = file.reboots
         for (_, until), written in self._omissions.diverged.items():
-            if until <= end_of(found.bases):  # The mark does not cover a former name or UUID.
+            # The epoch is stored in the sink only for the current name and UUID. For a range that
+            # was sent under a former one, record in `reboots` that it is now trusted.
+            if until <= end_of(found.bases):
                 reboots = reboots.trusting(written, until)
         if state.reboot < epoch and offset_of(history.oldest_queued(self._queue))[0] < epoch:
             reboots = Reboots([*reboots.confirmed, (epoch, position_of(state.offset))])
@@ -147,7 +155,12 @@ class Reconciler:
         return found._replace(state=state._replace(passed=file.state.passed))
 
     def _withdraw_queued(self, ranges: list[Range]) -> None:
-        """Make the queued items in `ranges` move to the tail, even if another server has them."""
+        """Durably remove from the ledger the items in `ranges` that are still queued.
+
+        The open sink may lack these items although it has later ones. The forwarder will move them
+        to the end of the queue and send them under new offsets, even if another server already has
+        them.
+        """
         file, end = self._file, max((until for _, until in ranges), default=0)
         offsets = [
             offset_of(position)
@@ -205,7 +218,8 @@ class Reconciler:
             found = self._decide(self.prober.probe()).found
         missing = found.count_missing(self.ledger, self._possibly_sent) + found.forgotten
         if current:
-            saved = self._file.state  # Read it after the probe, in which logd can count a loss.
+            # Read the state only now, because logd can add to its loss count during the probe.
+            saved = self._file.state
             self._omissions.note_lost_lines(found.position)
             behind = found.position < position_of(saved.offset)
             receipt = invalidated(saved.receipt) if behind else saved.receipt
@@ -286,7 +300,7 @@ class Reconciler:
             self._verify_all_names()
 
     def _copy_notes(self) -> bool:
-        """Copy the sink's notes, its data for detecting a loss, into the state to be saved next.
+        """Copy the sink's data for detecting a loss (its notes) into the state to be saved next.
 
         If the sink's last check found that unread records were removed, also count them as lost,
         because no later check finds them again. Return whether the state has changed.
@@ -300,7 +314,11 @@ class Reconciler:
         return bool(removed) or file.notes != before
 
     def save_missing(self, position: Position | None = None) -> None:
-        """Save the number of records that a changed sink lacks, in case the run ends now.
+        """Save in the state file an upper bound on the confirmed records that the sink lacks.
+
+        This method is called when the sink no longer matches what was written to it, as after a
+        failover. The saved number lets the loss be reported even if the run ends before it can
+        reconnect.
 
         `position` is the sink offset. If it is omitted, the sink is asked for it. If the sink does
         not answer, all confirmed records are counted as missing.
@@ -339,7 +357,9 @@ class Reconciler:
             missing = found.count_missing(self.ledger, self._possibly_sent)
             file.save(file.state._replace(missing=missing))
             raise SinkUnavailable(_MOVED)
-        if self._omissions.predates(file.state.reboot):  # The new connection lacks the mark.
+        # The probe has reconnected, possibly to a server that does not yet store the epoch of the
+        # queue's last reboot. Store that epoch in the server.
+        if self._omissions.predates(file.state.reboot):
             self._omissions.mark(file.state.reboot)
         receipts = found.bases, watches, self._sink.receipt or file.state.receipt
         if self._copy_notes() or receipts != (file.bases, file.watches, file.state.receipt):
@@ -379,7 +399,9 @@ class Reconciler:
                 file.rebase(bases)
                 file.set_watches(watches)
                 file.save(state)
-                if distrusted:  # On a full disk, the next run must not use the trusted receipts.
+                # A full disk may have kept the receipts from being saved as untrusted. In that
+                # case, discard the journal, so that the next run cannot use the old receipts.
+                if distrusted:
                     file.sync_or_discard_journal()
                 file.sync()
             raise
@@ -406,7 +428,8 @@ class Reconciler:
             SinkRefused: A record is not above the sink offset, but was never sent.
         """
         latest = self._file.state.offered_time
-        for number in range(len(records)):  # Iterating would create every record.
+        # Use an index, because iterating over `PlainRecords` builds a `Record` for every item.
+        for number in range(len(records)):
             position = position_of((record := records[number]).offset)
             if position > self.ledger.sink:
                 return number
@@ -419,7 +442,8 @@ class Reconciler:
     def is_continuation(self, records: Sequence[Record]) -> bool:
         """Return whether the records follow the sink's last one without a gap.
 
-        `offer()` then neither counts a loss nor uses the sink.
+        If they do, `offer()` can add them to the ledger without counting a loss or sending a
+        request to the sink. It is then safe to call `offer()` while a write is in progress.
         """
         ledger, (span, *others) = self.ledger, _spans(records)
         follows = ledger.sink == ledger.end == span.first - 1
@@ -428,13 +452,14 @@ class Reconciler:
     def needs_acks(self, records: Sequence[Record]) -> bool:
         """Return whether the confirmed items must be acked before `offer()` is called.
 
-        That call may merge the sink's ranges of omitted items, so that they also cover confirmed
-        ones. If those were still queued after a crash, they would be sent twice.
+        The sink keeps a list of the ranges of items that it lacks. If that list is full, `offer()`
+        merges its oldest ranges, and the merged range can include items that the sink has
+        confirmed. If those items were still queued after a crash, they would be sent twice.
         """
         return self._omissions.is_full and not self.is_continuation(records)
 
     def offer(self, records: Sequence[Record]) -> None:
-        """Record that these records are about to be sent.
+        """Add the records to the ledger and save it, because they are about to be sent.
 
         If the sink has lost earlier records that were not resent, this batch moves the sink offset
         past them for good. They are therefore counted as lost, or SinkLost is raised if `strict` is
@@ -448,8 +473,9 @@ class Reconciler:
         skips = any(ledger.end < after + 1 < limit for after, _ in skipped)
         self._omissions.note_lost_lines(ledger.sink)
         retracts = self._apply(ledger.offer(spans))
-        # Durably record what the batch passes over. A server may store the batch even if the write
-        # fails, so those items must never be sent under their current offsets.
+        # Save in `passed` the highest sequence number that this batch skips. A server may store the
+        # batch even if the write fails, so the skipped items must never be sent under their current
+        # offsets.
         passed = max([file.state.passed, *(offset_of(until)[1] for _, until in skipped)])
         passes, file.state = passed > file.state.passed, file.state._replace(passed=passed)
         # After a power cut, the unsynced part of the ledger is reconstructed by assuming that
@@ -528,7 +554,10 @@ class Reconciler:
 
     @property
     def extent(self) -> tuple[Position, int]:
-        """The arguments with which `withdraw_batch()` undoes the next `offer()`."""
+        """The ledger's end, and the highest sequence number that a batch has skipped.
+
+        Read this value before `offer()`, and pass it to `withdraw_batch()` to undo that call.
+        """
         return self.ledger.end, self._file.state.passed
 
     def withdraw_batch(self, end: Position, passed: int) -> None:
@@ -555,7 +584,7 @@ class Reconciler:
     # ---- Records that the sink has lost
 
     def missing_records(self) -> Iterator[Record]:
-        """Return the lost records that can be resent.
+        """Return the records that the sink has lost and that the queue can still resend.
 
         Raises:
             SinkLost: `strict` is set, and some lost records cannot be resent.
@@ -651,7 +680,10 @@ class Reconciler:
             raise SinkLost(self._describe_loss(change.lost, self._diagnose(change).exact))
 
     def _apply(self, change: Change) -> bool:
-        """Apply a change and count its loss. Return whether it removes records that were sent."""
+        """Apply a change to the ledger, and add `change.lost` to the total of lost records.
+
+        Return whether the change removes any record that the ledger listed as certainly sent.
+        """
         self._enforce_strict(change)
         change, file = self._diagnose(change), self._file
         removed = [span for span in self.ledger.removed_by(change) if span.kind == Kind.SENT]

@@ -210,7 +210,8 @@ class BaseSink(Sink):
     _calls_before_commit = False
     _before_commit: Callable[[], object] = list
     _min_retain_s = 0.0  # While the forwarder runs, it retains acked items for at least this long.
-    _can_fail_back = True  # False if no copy with another history can replace the sink.
+    # False if no failover can replace the sink with a server that has received other items.
+    _can_fail_back = True
     _found_every_record = False  # Whether the sink has read back all sent records since `open()`.
     _offset_is_exact = True  # False if records after the reported offset may have been stored.
     # Whether a queue that is restored from a backup writes to the same place as its original,

@@ -92,7 +92,7 @@ def may_reorder(queue: stores.StoreQueue[Any]) -> bool:
 
 
 def failed_repeatedly(queue: stores.StoreQueue[Any], count: int) -> bool:
-    """Return whether an item with `count` failed attempts must let other items go first."""
+    """Return whether an item with `count` failed attempts must wait behind other ready items."""
     return count >= 2 and may_reorder(queue)
 
 

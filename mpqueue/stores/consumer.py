@@ -272,9 +272,10 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         return self._role._reserve_range(first, end)
 
     def _set_unfinished(self, count: int) -> None:
-        """Do nothing, because a StoreQueue has no other handles.
+        """Ignore `count`, the number of acked items that are still being processed.
 
-        In a `Queue`, this method tells all handles how many acked items are still being processed.
+        The consumer of a `Queue` shares this number with the queue's other handles. A StoreQueue
+        has only one handle, so there is nothing to do.
         """
 
     def _end_seq(self) -> int:

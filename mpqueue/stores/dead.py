@@ -43,7 +43,9 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
 
     def _open_consumer(self, queue: Any, wait: float | None) -> Any:
         consumer = queue.consumer(wait)
-        with queue._state_lock:  # Include the dead letters that an earlier consumer has delayed.
+        # Cancel any delays that an earlier consumer set, so that the new consumer receives every
+        # dead letter without waiting.
+        with queue._state_lock:
             for seq in list(queue._delays):
                 queue._delays.add(seq, 0)
         return consumer

@@ -95,7 +95,10 @@ class DedupWindow:
             del self._known[digest]
 
     def restore(self, digest: bytes, seq: int) -> None:
-        """Add a key hash back, as the newest, after a failed attempt to remove its item."""
+        """Undo release(), because the commit that should have deleted the item has failed.
+
+        The key hash returns to the index as its newest entry.
+        """
         if self.window is not None:
             self._known.setdefault(digest, seq)
 

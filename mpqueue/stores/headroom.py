@@ -34,7 +34,7 @@ class Headroom:
 
     Args:
         store: The store's file or directory, whose owner and mode the headroom file gets.
-        path: The file, which the first put creates if necessary.
+        path: The headroom file, which the first put creates if necessary.
         size: The number of bytes to reserve. A large put reserves more.
         to_open: The free bytes that the database needs to open.
         for_acks: The bytes that are kept for acks. A commit that moves an item cannot use them.
@@ -93,7 +93,9 @@ class Headroom:
         with contextlib.suppress(OSError):
             found = os.lstat(self._path)
             self._size = min(found.st_size, found.st_blocks * 512)
-            if self._size < found.st_size:  # A sparse copy of the file reserves no space.
+            # A backup tool may have made the file sparse. It then reserves less disk space than its
+            # size suggests, so allocate its blocks again.
+            if self._size < found.st_size:
                 self._resize(found.st_size)
         if (missing := self._to_open + max(0, self._size - self._base) - self.free_bytes()) > 0:
             self.release(missing)
@@ -143,9 +145,9 @@ class Headroom:
         target = self._base + size // _STEP * _STEP
 
         def fits_in_files(released: int) -> bool:
-            # Return whether the database's unused pages can hold this commit and also make up for
-            # what the headroom file lacks, after `released` more bytes are taken from it. Unused
-            # pages count because the database's files never shrink after growing into that space.
+            # Return whether the database has enough unused pages for this commit, plus the bytes
+            # that the headroom file would lack after shrinking by `released`. Unused pages can
+            # replace reserved space, because later acks can write to them even if the disk is full.
             return reusable() >= max(0, target - self._size) + released + size + _SMALL_PUT
 
         short = self._size < target and _adds_items(store, ops)

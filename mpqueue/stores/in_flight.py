@@ -54,26 +54,37 @@ class InFlight(Generic[T]):
         self._consumer_ref = weakref.ref(consumer)
         self.queue: stores.StoreQueue[T] = queue
         self.closed = False
-        self._auto_closed = False  # _close_if_dropped() has closed the consumer.
+        # The consumer closed itself, because the application dropped it with no unsettled items.
+        self._auto_closed = False
         self._closing = False  # close() is still writing to the store.
         self._process, self._pid = process_key(), os.getpid()
         self._read_seq = queue._oldest  # The lowest sequence number that has not been read yet.
-        self._lowest_skipped = 1 << 64  # See Role.skip_to().
+        # The read position before Role.skip_to() first skipped any items, or 2**64 if it has not
+        # been called. The next consumer must start reading at or before this sequence number.
+        self._lowest_skipped = 1 << 64
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
-        self._reported_reentry = False  # See StoreItem._report_reentry().
-        self._reported_closed = False  # See SettleMixin._report_closed().
+        # Whether the warning about entering `with item:` for an acked item has been logged.
+        self._reported_reentry = False
+        # Whether the warning about using an item after its consumer was closed has been logged.
+        self._reported_closed = False
         self._returned = ReadyItems(queue._retry_turn)
         # An earlier consumer may have left items that failed at least twice, or that were released
         # with a delay (their count is 0). Read all of these items before retrying any of them, so
         # that they are sorted first. They then have the same order as in `mpqueue.Queue`.
         retries = (seq for seq, count in queue._counts.items() if count != 1)
         self._returned.let_others_go_first(max(retries, default=0) + 1)
-        self._oldest_unread: tuple[int, int] | None = None  # See Role._find_unread().
-        self._inherited_turn = queue._retry_turn  # See Role._inherit().
+        # The seq and put time of the oldest item that is neither delayed nor a retry, as cached by
+        # Role._find_unread().
+        self._oldest_unread: tuple[int, int] | None = None
+        # A sequence number that an earlier consumer saved, or 0. Unread items below it are
+        # delivered before the repeatedly failed items that earlier consumers left.
+        self._inherited_turn = queue._retry_turn
         # The next sequence number when this consumer was opened. Items from this number on never
         # overtake the retries that an earlier consumer left.
         self._end_at_open = queue._written
-        self._round_left = 0  # See _count_postponement().
+        # How many more releases with a delay may occur before another group of unread items is
+        # moved ahead of the items that keep being released.
+        self._round_left = 0
         self._in_flight: dict[int, Delivery] = {}
         # The deliveries whose lease has expired. Each can still be acked until its item is
         # redelivered or moved, or rewind() is called. native/retry/lease.c has the same rule.
@@ -85,17 +96,20 @@ class InFlight(Generic[T]):
         self._moved_to: dict[int, set[int]] = {}
         self._moved_from: dict[int, int] = {}
         self._expiries: dict[int, int] = {}  # How often each item's lease has expired.
-        self._unreported_seq = 0  # An item whose expiry has not been logged yet, or 0.
-        # Detects an item that is released endlessly. The fields are its seq, its release count, and
-        # the releases of other items since its last release. See native/ack/fairness.c.
+        # The latest item whose lease expired and that still needs a warning, or 0.
+        self._unreported_seq = 0
+        # Tracks one item, to detect that the application releases it endlessly. The fields are its
+        # seq, how often it was released, and how often other items were released since its last
+        # release. native/ack/fairness.c uses the same method.
         self._released = (0, 0, 0)
         self._isolation = Isolation(self._in_flight)
         # The seq of an item that is alone in flight on its last attempt, or 0. A crash is
         # attributed to that item.
         self._sole_seq = 0
         self._leases: list[tuple[float, int]] = []  # A heap of (expiry time, seq).
-        # When two leases end almost together, this is the later end time. An expiry at or before it
-        # is a shared failure, which is not blamed on any one item (see _expire()).
+        # The later expiry time of the last two leases that ended almost together. If an item's
+        # lease expires at or before this time, the item is not blamed, because another slow item
+        # may have caused the expiry.
         self._shared_expiry = 0.0
         # The time and reason of each item's first and latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
@@ -199,7 +213,9 @@ class InFlight(Generic[T]):
             self._return(seq)
         self.queue._counters["expired_leases"] += 1
         self._expired[seq] = delivery
-        if delivery.received:  # This is false if extend_lease(0) caused the expiry.
+        # Skip this if the application ended the lease on purpose with extend_lease(0), which clears
+        # `received`.
+        if delivery.received:
             delivery.expired, self._unreported_seq = True, seq
             self._expiries[seq] = self._expiries.get(seq, 0) + 1
 
@@ -438,8 +454,9 @@ class InFlight(Generic[T]):
         may have caused it. An item that has no attempts left is then retried alone instead of being
         dead-lettered, unless it was already alone in flight.
 
-        If the item has failed repeatedly, up to OTHERS_PER_FAILURE unread items are scheduled ahead
-        of the demoted items. This method does not demote the item itself; `_rank_retry()` does.
+        If the item has failed repeatedly, up to OTHERS_PER_FAILURE unread items may go before all
+        the items that keep failing. This method does not change the item's own place in the
+        delivery order; `_rank_retry()` does that.
         """
         queue, count = self.queue, self._in_flight[seq].attempts
         self._returned.note_failure(seq)
@@ -459,9 +476,10 @@ class InFlight(Generic[T]):
         self._returned.let_others_go_first(end)
 
     def _set_attributed(self, seq: int, attributed: bool) -> None:
-        """Record whether a failure of an item's latest attempt is attributed to the item itself.
+        """Record whether an item is to blame if its latest attempt fails or has failed.
 
-        The change is made in memory and is stored later. The caller holds the lock.
+        Pass false for `attributed` if another item could be the cause. The flag is changed only in
+        memory, and a later commit stores it. The caller holds the lock.
         """
         if attributed:
             self.queue._unattributed.discard(seq)

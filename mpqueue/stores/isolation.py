@@ -29,7 +29,9 @@ import time
 from collections.abc import Mapping
 
 LIMIT_S = 10.0
-_BRIEF_PAUSE_S = 0.25  # How long a suspect that is not alone in flight blocks other items.
+# How many seconds deliveries pause for the retry of an item that may have caused a crash, if other
+# items are still in flight and the item therefore cannot run alone.
+_BRIEF_PAUSE_S = 0.25
 # After this many seconds of retrying items one at a time to find the cause of a crash, new items
 # get a turn, so that they are not blocked until all the retries are done.
 _TURN_S = 2.0
@@ -62,15 +64,18 @@ class Isolation:
         # The sequence number and delivery of a slow item that was still in flight at `_wait_end`.
         # Later retries do not wait for it again.
         self._long_job: tuple[int, object] = (0, object())
-        self._turn_began = 0.0  # When the current series of one-at-a-time retries began, or 0.
+        # The monotonic time since which items have been retried one at a time without giving the
+        # other items a turn, or 0.
+        self._turn_began = 0.0
         # Until this time, new items go before those that must be retried alone.
         self._next_turn = 0.0
         self._waiting = False  # An item is waiting to be retried until no other item is in flight.
         self._reported = False  # The warning about retrying items alone has been logged.
-        # The monotonic time at which the one-at-a-time retries began (I6). It is reset to 0 when a
-        # failure creates a new suspect.
+        # The monotonic time at which the one-at-a-time retries began, used to limit their total
+        # duration (I6). It is reset to 0 when another item reaches max_attempts through a failure
+        # whose cause is unknown.
         self.period_began = 0.0
-        self.refused = False  # The last call to resume() returned False.
+        self.refused = False  # Whether deliveries were paused at the last call to resume().
         # The monotonic time at which deliveries resume, even if the item that is being retried
         # alone has not finished.
         self.until = 0.0
@@ -93,7 +98,7 @@ class Isolation:
         return True
 
     def take_suspect(self) -> int:
-        """Return the sequence number of the suspect that was retried last, or 0 if none.
+        """Return the seq of the item last retried to see whether it causes a crash, or 0 if none.
 
         After one nonzero result, always return 0, so that the caller logs only one warning.
         """
@@ -102,15 +107,17 @@ class Isolation:
         return seq
 
     def has_other_suspect(self, seq: int = 0) -> bool:
-        """Return whether a suspect other than `seq` is in flight, and isolation has not timed out.
+        """Return whether an item other than `seq` is being retried to see if it causes a crash.
 
-        If so, any other item that was in flight during a crash must wait (I3).
+        If so, the other items that were in flight during a crash must wait, so that a new crash has
+        only one possible cause (I3). The result is false once the time limit for all such retries
+        has passed.
         """
         other = self._suspect != seq and self._suspect in self._in_flight
         return other and time.monotonic() < self._exclusion_end
 
     def is_turn_of_others(self) -> bool:
-        """Return whether other items currently go before suspects (I4)."""
+        """Return whether items that may have caused a crash must now wait for the others (I4)."""
         return self._next_turn != 0 and time.monotonic() < self._next_turn
 
     def others_go_first(self, was_deferred: bool) -> bool:
@@ -136,6 +143,8 @@ class Isolation:
     def admit(self, seq: int, extra: int) -> float | None:
         """Decide whether to deliver a suspect that the caller has already put in flight.
 
+        A suspect is an item that reached max_attempts through a failure whose cause is unknown.
+
         A suspect that is alone in flight is delivered. Otherwise it waits up to LIMIT_S for the
         other items to be settled, and is then delivered anyway. If it fails again while they are
         still in flight, it is delayed. While a suspect waits or runs, other deliveries are paused,
@@ -146,7 +155,8 @@ class Isolation:
             extra: The number of attempts that it has had beyond max_attempts.
 
         Returns:
-            None to deliver the suspect, or else the delay in seconds with which to return it.
+            None if the caller should deliver the suspect now. Otherwise, the caller must return it
+            to the queue, and the result is its delay in seconds.
         """
         now = time.monotonic()
         self.period_began = self.period_began or now

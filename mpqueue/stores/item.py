@@ -77,7 +77,9 @@ class StoreItem(Generic[T]):
         self._single = False  # The item was reserved by itself, not by reserve_many().
         self._signals = signals_handled()
         self._exceptions = 0 if delivery is None else self._count_exceptions()
-        self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
+        # The application has tried to nack, release, requeue or dead-letter the item, so its `with`
+        # block must not ack it.
+        self._rejected = False
         self._blocks = 0  # The number of open `with` blocks. Only the outermost one acks.
         self._entries = 0  # The number of `with` blocks that have begun.
         self._refusals = 0  # How often a `with` block has raised StaleItem instead of starting.

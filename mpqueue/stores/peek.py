@@ -19,7 +19,11 @@ from mpqueue.stores.item import StoreItem
 
 
 def peek_after_retry(consumer: stores.role.Role[Any], seq: int) -> Iterator[StoreItem[Any]] | None:
-    """If `seq` is the last demoted item, return the other ready items. Otherwise, return None.
+    """Return the items that a peek should show after `seq`, without advancing the read position.
+
+    This applies only if `seq` was placed later in the delivery order, for example because it keeps
+    failing, and no other retry is ready except those that await isolation. Otherwise, return None,
+    and the caller continues to peek in the normal way.
 
     The caller holds the reserve lock and has just taken `seq` from the ready items.
     """

@@ -405,7 +405,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         items are accepted even if the queue is full or sealed.
         """
         for body, _ in bodies:
-            # A moved item is exempt, because it may have been put under a higher limit.
+            # Do not check the size of an item that is being moved (`also` deletes its original),
+            # because max_item may have been higher when the item was put.
             if len(body) > self.max_item and not also:
                 raise TooLarge(
                     f"{self.path}: an item of {len(body)} bytes is larger than max_item "

@@ -199,7 +199,11 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         raise QueueInUse(errno.EAGAIN, f"{self.path}: items arrive too fast to be listed")
 
     def _keys(self) -> KeyState:
-        """Return the state of the queue's encryption keys. See `codecs.keys`."""
+        """Return what the store records about encryption, in the form of `codecs.keys.KeyState`.
+
+        The fields are the queue's UUID, an empty codec name, the ID and fingerprint of each key,
+        and the encrypted secret that protects deduplication keys.
+        """
         value = self.store.get(CIPHERS) or b""
         mask = self.store.get(entries.DEDUP_MASK) or bytes(32)
         return self.uuid, "", tuple(_CIPHER.iter_unpack(value)), mask
@@ -234,7 +238,9 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         # stored attempt count of 0 shows that there was such a release, so start those items at 1.
         self._postponements = {seq: 1 for seq, count in self._counts.items() if count == 0}
         turn = self.store.get(entries.RETRY_TURN) if prefix == ITEMS else None
-        self._retry_turn = int.from_bytes(turn or b"")  # See Role._inherit().
+        # A saved sequence number, or 0. Unread items below it are delivered before the repeatedly
+        # failed items that an earlier consumer left.
+        self._retry_turn = int.from_bytes(turn or b"")
         self._turn_unstored = False  # `_retry_turn` has changed since its last successful write.
         self._next = entries.last_seq(self.store, prefix) + 1
         if prefix == ITEMS:  # Do not reuse a sequence number that a deduplication key refers to.

@@ -70,10 +70,12 @@ class ReadyItems:
         # until the item is delivered, so that peeking does not change the delivery order.
         self._ranks: dict[int, int] = {}
         self._next_retry_rank = _FIRST_RETRY_RANK
-        # drain() skips the retries that become due while it runs. Their ranks start at this value.
+        # The rank that the next retry would have received when the current drain() began. Retries
+        # with this rank or a higher one became due during that call, so it skips them.
         self._pass_end = 0
-        # The current drain() delivers the failing items first if the consumer has already read up
-        # to this sequence number, because they are then overdue. If it is 0, they go last (I4).
+        # The current drain() delivers the unread items below this sequence number, then the items
+        # that keep failing, and then the other unread items. If it is 0, the failing items go last
+        # (I4).
         self._pass_turn = 0
         self._next_pass_turn = inherited_turn
         self.shared_turn = inherited_turn
@@ -134,9 +136,11 @@ class ReadyItems:
         self._next_retry_rank += 1
 
     def rank_inherited(self, seq: int, attempts: int, due_ns: int) -> None:
-        """Order a retry inherited from an earlier consumer after the ordinary items (I3).
+        """Order a retry that an earlier consumer left after the ordinary items.
 
-        `due_ns` is 0 if the retry had no delay. Call this before adding the item.
+        Retries with a delay are sorted by their due time, `due_ns`. Retries without one have a
+        `due_ns` of 0, and form a separate group that is sorted by `attempts` (I3). Call this before
+        adding the item.
         """
         group = 0 if (due_ns == 0) == self._undelayed_first else _SECOND_GROUP_RANK
         self._ranks[seq] = group + (due_ns or attempts)
@@ -154,7 +158,7 @@ class ReadyItems:
         return len(self._sorted) - self._find((_DEFERRED_RANK, 0))
 
     def end_deferral(self) -> None:
-        """Move the deferred items from the end of the order to just before failing items."""
+        """Let the items that rank_deferred() placed last go before the items that keep failing."""
         for _ in range(self.count_deferred()):
             seq = self._sorted.pop()[1]
             self._ranks[seq] = 1
@@ -178,11 +182,14 @@ class ReadyItems:
         self._others_end = max(self._others_end, end)
 
     def pop(self, read: Callable[[int], int | None], end: int) -> int | None:
-        """Remove and return the next seq to deliver that is not deferred, or return None.
+        """Remove and return the next seq to deliver, or return None if there is none.
+
+        Items that rank_deferred() has placed last are never returned.
 
         Args:
-            read: Advances the read position, and returns the next ready seq below its argument.
-            end: The end of the readable sequence numbers.
+            read: Advances the consumer's read position, and returns the seq of the next unread item
+                that is not delayed. It returns None if there is no such seq below its argument.
+            end: The first sequence number whose put has not finished.
         """
         if not self or self._sorted[self._head][0] == _DEFERRED_RANK:
             return read(end)
@@ -199,7 +206,11 @@ class ReadyItems:
             self._next_pass_turn = read_seq + OTHERS_PER_FAILURE
 
     def end_pass(self) -> None:
-        """If the last item from drain() failed, make the failing items go last again (I4)."""
+        """Finish a call of drain(). If its last item failed, cancel the priority of failing items.
+
+        Items that keep failing normally get priority in the next drain() once enough other items
+        have overtaken them. This method restarts that count, so that they go last again (I4).
+        """
         if self._pass_failed:
             self._next_pass_turn = self.shared_turn = 0
 
@@ -213,16 +224,19 @@ class ReadyItems:
             self._pass_turn = 0
 
     def note_failure(self, seq: int) -> None:
-        """Record whether the failed item `seq` is the last one that drain() delivered (I4)."""
+        """If the failed item `seq` is the one that drain() delivered last, note its failure.
+
+        end_pass() then makes the items that keep failing go last in the next drain() (I4).
+        """
         self._pass_failed |= seq == self._pass_seq
 
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:
         """Remove and return the next sequence number that drain() should deliver, or None.
 
         A pass is one call of drain(), and `seqs` is the range of sequence numbers that it has not
-        visited yet. Items that must let others go first, such as failing items, come at the end
-        of the pass unless they are overdue (I4). The pass skips deferred items, and failing items
-        that became ready after it began.
+        visited yet. Items that keep failing come at the end of the pass, unless OTHERS_PER_FAILURE
+        items have already overtaken them (I4). The pass skips the items that rank_deferred() has
+        placed last, and failing items that became ready after it began.
         """
         index = self._find((0, seqs.start))
         if index < len(self._sorted) and self._sorted[index] < (0, seqs.stop):

@@ -178,9 +178,10 @@ class Role(SettleMixin[T], Generic[T]):
         """Put the next ready item in flight and return it, or return None.
 
         If `deliver` is false, no attempt is counted and the caller must make the item ready again.
-        The same applies to an item that is larger than `max_bytes`, or that should not follow the
-        item `previous` in a batch. Such an item's `_delivery` is None.
-        `seqs`, if given, is the range that a single pass over the queue has yet to visit.
+        The same applies to an item that is larger than `max_bytes`, or that must not share a batch
+        with `previous`, the batch's last item so far. In these cases, the returned item's
+        `_delivery` is None.
+        During drain(), `seqs` is the range of sequence numbers that drain() has yet to visit.
         """
         with self._reserve_lock:
             while True:
@@ -213,10 +214,12 @@ class Role(SettleMixin[T], Generic[T]):
                     return item
 
     def _ends_batch(self, previous: StoreItem[T], seq: int) -> bool:
-        """Return whether a batch should end between the items `previous` and `seq`.
+        """Return whether reserve_many() should end its batch after `previous`, without item `seq`.
 
-        Batches of retries end at varying positions, so that a bad item cannot make the same batch
-        fail forever. native/ack/fairness.c explains the probabilities. The caller holds the lock.
+        A batch of repeatedly failed items ends at a pseudorandom position, so that one bad item
+        cannot make the same batch fail forever. The probability of ending here is 1/2 if `previous`
+        has had few attempts. Otherwise it is about 1 divided by the number of ready retries, so
+        that most batches are still full. The caller holds the lock.
         """
         queue, count = self.queue, self.queue._counts.get(seq, 0)
         if count < attempts.SEPARATE_FROM or not self._returned.has_rank(seq):
@@ -448,7 +451,8 @@ class Role(SettleMixin[T], Generic[T]):
                 expiry = next(leases, math.inf)
             delay = max(0.0, min(self.queue._delays.next_due(), expiry) - time.monotonic())
             if self._returned or (paused and self._read_seq < self.queue._written):
-                # Items are ready but withheld so that a suspect can be retried alone.
+                # Items are ready, but must wait while an item that may have caused a crash is
+                # retried alone. That can end at any time, so make the caller check again soon.
                 return min(delay, _ISOLATION_POLL_S)
             return delay if delay < math.inf else None
 
@@ -475,8 +479,8 @@ class Role(SettleMixin[T], Generic[T]):
     def _begin(self, item: StoreItem[T], delivery: Delivery) -> StoreItem[T]:
         """Count a delivery in memory, and return the item.
 
-        This also clears the state left from scheduling this retry: the item loses its demoted rank,
-        and close() will erase its due time from the store.
+        If the item is a retry, also undo its scheduling. It is no longer ordered behind other
+        items, and close() will erase its due time from the store.
         """
         queue = self.queue
         with self._lock:
@@ -580,7 +584,10 @@ class Role(SettleMixin[T], Generic[T]):
         return discarded
 
     def _read_for_keys(self, seqs: list[int]) -> Iterator[StoreItem[T]]:
-        """Yield the given items, or nothing if deduplication is disabled."""
+        """Load and yield the items `seqs`, so that their deduplication keys can be released.
+
+        Yield nothing if deduplication is disabled.
+        """
         queue = self.queue
         for seq in () if queue._dedup.window is None else seqs:
             if (value := queue.store.get(key_of(queue._prefix, seq))) is not None:
@@ -636,7 +643,9 @@ class Role(SettleMixin[T], Generic[T]):
             queue._oldest = min([*self._in_flight, *self._returned, *queue._delays, unread])
             queue._items.notify_all()
             for seq, delivery in self._in_flight.items():
-                if delivery.committing:  # Rewriting the item could undo its deletion.
+                # Another thread may be deleting this item. Do not store its due time, because
+                # writing the item again would bring it back.
+                if delivery.committing:
                     self._unstored_due.pop(seq, None)
                 if not delivery.attempts or delivery.committing:
                     continue

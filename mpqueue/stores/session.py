@@ -165,7 +165,10 @@ class Database:
         return self._session.handles
 
     def witness(self) -> Witness | None:
-        """Return the witness file, after reopening the database if necessary. See `handles()`."""
+        """Return the witness file, which records how many of the database's commits are durable.
+
+        Reopen the database first if this process has forked or daemonized.
+        """
         self.handles()
         return self._session.witness
 
@@ -217,7 +220,10 @@ class Database:
 
 
 def witness_of(store: object) -> Witness | None:
-    """Return the witness file of a store, or None for a custom or in-memory store."""
+    """Return the witness file, in which a store counts its commits to detect their loss.
+
+    Return None for a custom or in-memory store, which has no such file.
+    """
     database = getattr(store, "_database", None)
     return database.witness() if isinstance(database, Database) else None
 

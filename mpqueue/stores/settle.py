@@ -118,10 +118,10 @@ class SettleMixin(InFlight[T], Generic[T]):
         return ops
 
     def _index_if_moved(self, item: StoreItem[T]) -> None:
-        """Map the seq stored with the item's deduplication key to its current seq, if they differ.
+        """If a move has given an item a new seq, record which old seq it replaces.
 
-        This lets a duplicate put find an item that was moved to the tail. The caller holds the
-        lock.
+        The item's deduplication key still refers to the old seq. A put with the same key uses
+        `_moved_to` to find the item under its new seq. The caller holds the lock.
         """
         dedup = self.queue._dedup
         if item._extension and len(dedup) and (key := item._metadata().get(layout.EXT_KEY)):
@@ -134,7 +134,9 @@ class SettleMixin(InFlight[T], Generic[T]):
         """Drop the in-memory state of deleted items and wake producers that wait for space."""
         try:
             self._drop_state(seqs, acked)
-        except MemoryError:  # The deletion cannot be undone, so this step has to be completed.
+        # The items are already deleted from the store, so try again to make the state in memory
+        # match it.
+        except MemoryError:
             self._drop_state(seqs, acked)
 
     def _drop_state(self, seqs: Sequence[int], acked: bool) -> None:
@@ -408,7 +410,7 @@ class SettleMixin(InFlight[T], Generic[T]):
     def _redrive(
         self, items: tuple[StoreItem[T], ...], queue: stores.StoreQueue[Any], timeout: float | None
     ) -> int:
-        """Redrive the first of `items` to `queue`, and return the number moved, which is 1."""
+        """Move the dead letter `items[0]` back to `queue`. Return 1, the number of items moved."""
         metadata = items[0]._metadata()
         was_parked = metadata.get(layout.EXT_REASON) == PARKED.encode()
         count = extension.integer(metadata, layout.EXT_ATTEMPTS)

@@ -150,12 +150,15 @@ class Witness:
             uuid, commits, puts, _, depth, dead_depth = self._record
             if durable:
                 commits, puts, _ = self._totals
-            # Copy `dead_puts` even if it is not durable (an exception to I1). Like the depths, it
-            # only caps the estimate of lost items, and cannot signal a loss by itself.
+            # Copy `dead_puts` to the record even if its commit is not durable, unlike the other
+            # totals (I1). That cannot cause a false alarm, because this count only limits the
+            # estimate of lost items after a loss has been detected.
             self._record = _Record(
                 uuid, commits, puts, self._totals[2], depth + growth, dead_depth + dead_growth
             )
-            if durable or growth + dead_growth < 0:  # Acked items must not be reported as lost.
+            # Also write the file when items are removed. Otherwise its depth would still include
+            # acked items, which could later be reported as lost.
+            if durable or growth + dead_growth < 0:
                 self._write(self._record)
 
     def close(self) -> None:
@@ -169,7 +172,11 @@ class Witness:
                 self._file.close()
 
     def _resume(self, store: Store) -> _Record:
-        """Return the record with which to continue after the process has daemonized."""
+        """Build the in-memory witness record after daemonizing has reopened the database.
+
+        The totals come from the witness file if it is valid for this queue. The numbers of items
+        and dead letters are counted in the store.
+        """
         depth, dead = (sum(1 for _ in scan(store, prefix)) for prefix in (ITEMS, DEAD_LETTERS))
         record, uuid = self._read(), _uuid(store)
         if not self._load_totals(store) or record.uuid != uuid:

@@ -48,7 +48,7 @@ class Checkpoint(NamedTuple):
     enqueued_at: float = 0.0  # Only earlier versions set this field.
     appending: bool = True  # Whether an unfinished write may have left bytes after `size`.
     lines: int = 0  # The number of lines or entries before `size`, or 0 if it is unknown.
-    head: int = 0  # A hash of the start of the first line.
+    head: int = 0  # A hash of at most the first 64 bytes of the first line.
     # The epoch and sequence number after which writing resumes if the data file is emptied. For the
     # file sink, they precede the file's first item. For `mpqueue logd`, they identify the last item
     # that had been written when the file was last emptied. If it is emptied again, logd rewrites
@@ -62,8 +62,8 @@ class Checkpoint(NamedTuple):
     # The Unix time in microseconds at which the data file last reached its size limit. After a
     # rotation to a dated name, this is the time in that name.
     rotated: int = 0
-    # A random number that is replaced whenever the files may have been restored from a backup. See
-    # `line_audit`.
+    # A random number that is replaced whenever the files may have been restored from a backup. A
+    # change makes the sink check that the files still contain every item that was sent.
     stamp: int = 0
     # The highest sequence number known to have been written, minus `seq`. It is normally 0. If
     # items up to 10 were written and `seq` was then set back to 7 to rewrite lost lines, it is 3.

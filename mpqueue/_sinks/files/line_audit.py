@@ -46,13 +46,13 @@ class FileVanished(Exception):
 
 
 class Audit:
-    """Detects missing entries (the lines of items) before the output's last entry.
+    """Detects items that are missing from the output files although a later item is present.
 
     Attributes:
         checking: Whether `forward --check` is running. If the output file has disappeared, the
             writer then raises `FileVanished`. Normally it assumes a rotation and overwrites the
             checkpoint, which is the only evidence of the missing file.
-        first: The sequence number of the first entry that the current file must hold.
+        first: The sequence number of the first item that the current file must hold.
         mtime: The modification time of the file when it was last written or scanned.
         stamp: A random number that changes at each sign of a restore from a backup. Initially 0.
     """

@@ -108,7 +108,7 @@ class Contents(NamedTuple):
     size: int
     lines: int
     ending: bytes  # The last CHUNK bytes.
-    last: Position | None  # The position of the last entry.
+    last: Position | None  # The epoch and sequence number of the file's last item.
 
 
 class Delta(NamedTuple):
@@ -120,8 +120,8 @@ class Delta(NamedTuple):
     size: int  # The net number of bytes that the file has lost.
     ending: bytes  # The last CHUNK bytes of the file.
     copytruncate: bool = False  # Whether the file is a copy of one that was then emptied.
-    # If the file was emptied, the entries up to this position are not rewritten, because they were
-    # already rewritten once.
+    # If the file was emptied, the items up to this epoch and sequence number are not written to it
+    # again, because they were already rewritten after an earlier loss.
     repeated: Position = (0, 0)
     same_tail: bool = False  # Whether the file still ends with the last committed bytes.
 

@@ -64,9 +64,10 @@ class CopySearch(NamedTuple):
     flush: Callable[[int], None]  # Makes a copy durable before the writer relies on it.
 
     def find(self, file: Descriptor | None) -> Fate | Contents:
-        """Return what became of the lines, or the contents of an incomplete rotated copy.
+        """Find out where the lines that were written to the open `file` are now.
 
-        `file` is the file to which they were written.
+        If they are in a rotated copy that lacks the last lines, return a summary of that copy.
+        Otherwise, return a `Fate`.
         """
         has_start, has_all = self._examine(file)
         if has_all and is_current(self.path, file):
@@ -78,12 +79,16 @@ class CopySearch(NamedTuple):
         return self._search_directory(emptied=is_current(self.path, file)) or Fate.NOT_FOUND
 
     def has_complete_copy(self) -> bool:
-        """Return whether a rotated file has the first line and the tail."""
+        """Return whether a rotated file has the output's first line and last 64 written bytes."""
         rotated = line_files.names_of(self.path)[1:]
         return any(line_files.read(name, self._is_complete) for name in rotated)
 
     def _examine(self, file: Descriptor | None) -> tuple[bool, bool]:
-        """Return whether `file` exists and has the first line, and whether it also has the tail."""
+        """Return whether `file` has the expected first line, and also the expected last bytes.
+
+        The first result is false if the file is closed or deleted. The second is true only if the
+        file also has the last 64 bytes that were written, at their original offset.
+        """
         if file is None or file.closed or not os.fstat(file.fileno()).st_nlink:
             return False, False
         if not self.head.matches(read_head(file.fileno())):

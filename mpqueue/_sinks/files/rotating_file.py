@@ -131,7 +131,7 @@ class RotatingFile:
         self._position_of, self._on_missing, self._warn = position_of, on_missing, on_warning
         self._boot = f"{checksum(boot_id()):x}"
         self._position: Position = (0, 0)
-        # Where writing resumes if the file loses all its entries. See Checkpoint.start_epoch.
+        # The (epoch, seq) after which items are written again if the file is emptied.
         self._start: Position = (0, 0)
         self._rewind, self._locate, self._recognize = rewind, locate, recognize
         self._choose_position = resume
@@ -140,7 +140,7 @@ class RotatingFile:
         self._end = (0, 0)  # The file's size and the hash of its last 64 bytes, as last saved.
         self._resuming = False  # Whether the file may end with part of an interrupted batch.
         self._turn = 0
-        self._undecided = False  # Lines are missing, and the operator has yet to pass --acked.
+        self._undecided = False  # Lines are lost, and the operator must choose resend or skip.
         self._file: descriptors.Descriptor | None = None
         self._inode = self._generation = self._size = 0
         self._tail = b""
@@ -152,7 +152,7 @@ class RotatingFile:
         self._checkpoints = CheckpointFile(self.path, self._mode)
         try:
             self._checkpoints.lock()
-            # Flush a killed writer's last checkpoint before the other slot is overwritten (I4).
+            # Make a killed writer's last checkpoint durable before overwriting the older one (I4).
             self._flush_with_name(self._checkpoints.file.fileno())
             self._recover()
         except BaseException:
@@ -473,7 +473,7 @@ class RotatingFile:
             self._rewind_to_last_entry(self._fd, size, is_copy)
 
     def _check_changes(self) -> None:
-        """Look for lost items. Arrange to rewrite them, or ask the operator to pass --acked."""
+        """Look for lost items. Arrange to rewrite them, or ask the operator whether to do so."""
         self._check_rotated_copy()
         if self._has_gap():
             self._decide(gap=True)
@@ -526,8 +526,8 @@ class RotatingFile:
     def _handle_missing_copy(self, *, known_loss: bool) -> None:
         """Decide whether lines that are in no file were erased or were rotated to another place.
 
-        `rotated_copies` lists the outcomes. `known_loss` is true if the file was deleted, or
-        if an earlier check found a loss that still requires --acked.
+        Erased lines are rewritten, or the operator is asked whether to rewrite them. `known_loss`
+        is true if the file was deleted, or if the operator has yet to decide on an earlier loss.
         """
         if (before := self.position) is None:
             return
@@ -651,7 +651,7 @@ class RotatingFile:
         return last is not None
 
     def _count_lines(self, fd: int, size: int, same_inode: bool, rewind: Rewind) -> bool:
-        """Count the lines and handle a loss. Return False if the file has just been emptied."""
+        """Count lines and arrange to rewrite lost ones. Return False if the file was emptied."""
         intact = same_inode and self._lines and bytes_before(fd, self._size) == self._tail
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
         for at in range(start, size, line_files.CHUNK):
@@ -687,7 +687,7 @@ class RotatingFile:
             self._audit.load(self._checkpoints.file.fileno(), saved)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
         if self._choose_position is not None:
-            # If there is no checkpoint, build one now to detect a change to F during the next call.
+            # If there is no checkpoint, build one now, to detect changes during the call below.
             saved = saved or describe(self.path, self._queue)
             self._position = self._choose_position(queue, position)
         elif queue == self._queue:
@@ -708,7 +708,7 @@ class RotatingFile:
             if not self._resuming:
                 self._open()
         finally:
-            if changed:  # Warn last. If stderr is this file, a warning would affect the checks.
+            if changed:  # Warn only after _open() has checked the file, which may be stderr.
                 self._warn(f"{changed}: the file was changed by another program or by a power cut")
         if saved is None and self._position_of is not None:
             last = line_files.last_position(self._fd, self._size, self._position_of)

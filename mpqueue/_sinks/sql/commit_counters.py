@@ -70,9 +70,10 @@ _PRIVILEGES = ("SELECT", "INSERT", "UPDATE", "DELETE")
 # The owner of each counter that a transaction is using, by counter ID. Other processes need not be
 # excluded, because a queue has only one consumer.
 _owners: dict[str, object] = {}
-# The IDs of the counters whose last copy could not be written. A counter without a current copy
-# normally starts a new row (I8). These counters do not, because every transaction would otherwise
-# add a row for as long as the file is unwritable.
+# The IDs of the counters whose latest value could not be copied to the file in the queue directory.
+# A counter without an up-to-date copy normally continues in a new table row (I8). These counters
+# keep their row, because every transaction would otherwise add a row for as long as the file is
+# unwritable.
 _uncopied: set[str] = set()
 # The database address and the name of each unusable counter table that was reported in a warning.
 _reported: set[tuple[str, str]] = set()
@@ -88,7 +89,9 @@ class _Counter(NamedTuple):
     # back. A row and its copy are compared by this time, because two databases that have diverged
     # can reach the same value of `items` through different commits.
     time: int = 0
-    branch: str = ""  # The suffix that follows the counter ID in the row's `id` column (I8).
+    # A counter can have several rows (I8). This random suffix follows the counter ID in the `id`
+    # column, and tells them apart.
+    branch: str = ""
     epoch: int = 0  # The queue's epoch at the commit, or 0 if the value was read from a row.
 
     def advanced(self, items: int) -> _Counter:
@@ -96,7 +99,8 @@ class _Counter(NamedTuple):
         return _Counter(self.items + items, now, self.branch, self.epoch) if items else self
 
 
-# The rows by counter ID and branch. The rows of each counter are ordered by time.
+# The rows of the counter table, by counter ID and then by `_Counter.branch`. The rows of each
+# counter are ordered by time.
 _Rows = dict[str, dict[str, _Counter]]
 
 
@@ -135,8 +139,9 @@ class CommitCounters:
     def __init__(self, database: Database, inbox_table: str, queue: Queue[Any]) -> None:
         self._database, self._queue = database, queue
         self._inbox_table, self._table = inbox_table, counter_table(inbox_table)
-        # The rows and the file of copies are identified by the queue's UUID. A queue that was
-        # restored from a backup has a new UUID (I7).
+        # The queue's UUID identifies its rows in the counter table, and the file to which they are
+        # copied. A queue that was restored from a backup has a new UUID, so it also checks the
+        # counters of its previous UUIDs (I7).
         self._key = queue.uuid
         self._keys, self._epoch = [self._key], -1
         with contextlib.suppress(MpqueueError, OSError):  # The queue itself reports these errors.
@@ -159,20 +164,22 @@ class CommitCounters:
         return Path(self._queue.path)
 
     def _find_names(self, key: str) -> list[str]:
-        """Return the names of the files of copies for one of the queue's UUIDs."""
+        """Return the names of the files with copies of the counters for the queue UUID `key`."""
         with self._disabling_if_refused():
-            # If rows exist, take the file names from them (I4). They name several files only if the
-            # first connections reached the database through different addresses.
+            # Each counter ID starts with the name of its file, so use the existing rows to find the
+            # files even if the database has moved (I4). There are several files only if the first
+            # connections reached the database through different addresses.
             if names := {counter_id.partition("/")[0] for counter_id in self._read_rows(key)}:
                 return sorted(names)
         address = os.fsencode(f"{key} {self._database.address()} {self._inbox_table}")
         return [f"inbox-{xxh64(address):016x}"]
 
     def check(self) -> None:
-        """Raise DatabaseRolledBack if any counter is older than its copy.
+        """Raise DatabaseRolledBack if a counter row is older than its copy in the queue directory.
 
         Confirming a loss requires a new transaction. If the connection cannot begin one now, this
-        method returns without raising. A later call can still detect the loss (I2).
+        method returns without raising. A later call can still detect the loss, because a row that
+        is older than its copy is never advanced (I2).
         """
         # Read the copies before the rows. In the opposite order, another thread could commit in
         # between, and its row would appear to be older than its copy.
@@ -244,7 +251,11 @@ class CommitCounters:
             del _owners[counter_id]
 
     def _replace_missing_copy(self, counter_id: str, row: _Counter) -> None:
-        """Copy a row to the file (I9), unless a transaction is using the counter."""
+        """Save a counter's row to the file in the queue directory, if the file has no copy of it.
+
+        The operator accepts a loss by deleting that file, and the new copy lets later losses be
+        detected (I9). Do nothing if a transaction is using the counter.
+        """
         name, owner = counter_id.partition("/")[0], object()
         if name in self._names and _owners.setdefault(counter_id, owner) is owner:
             try:
@@ -269,7 +280,10 @@ class CommitCounters:
             _uncopied.discard(counter_id)
 
     def sync(self, name: str = "") -> None:
-        """Make a file of copies durable. The default is the file that transactions write."""
+        """Sync the file `name`, which holds copies of the counters, and the queue directory.
+
+        The default is the file that this inbox's transactions update.
+        """
         with self._tolerating_errors():
             with descriptors.closing(open_file(self._directory / (name or self._names[0]))) as file:
                 os.fdatasync(file)
@@ -345,7 +359,12 @@ class CommitCounters:
     def _begin_branch(
         self, counter_id: str, last: _Counter, items: int, copies: dict[str, _Counter]
     ) -> _Counter:
-        """Like `_advance()`, but insert the new value as a new row and keep the old row (I8)."""
+        """Add `items` to the counter value `last`, insert the result as a new row, and return it.
+
+        The counter's old row is kept, so that a queue restored from a backup can still detect that
+        the row has lost commits (I8). Raise DatabaseRolledBack if the old row is already older than
+        its value in `copies`.
+        """
         if counter_id in copies:
             last = self._advance(counter_id, last, 0, copies)
         new = last.advanced(items)._replace(branch=f"@{os.urandom(8).hex()}", epoch=self._epoch)
@@ -365,7 +384,9 @@ class CommitCounters:
             return counter
         if error := self._find_loss(copies, rows := self._read_rows()):
             raise error
-        row = rows.get(counter_id, {}).get(last.branch, last)  # The copy was out of date (I1).
+        # No commit was lost, so `last` was merely out of date, as after a crash before the copy was
+        # written (I1). Continue from the row.
+        row = rows.get(counter_id, {}).get(last.branch, last)
         counter = row.advanced(items)._replace(epoch=last.epoch)
         self._database.run(f"DELETE FROM {self._table} WHERE queue = ? AND id = ?", key)
         self._database.run(self._insert, [*key, counter.items, counter.time])
@@ -385,9 +406,10 @@ class CommitCounters:
         return bool(items)
 
     def _read_rows(self, key: str = "") -> _Rows:
-        """Return the newest row of each branch. Placeholders are ignored.
+        """Read the queue's rows from the counter table, keeping the newest row for each `id` value.
 
-        `key` restricts the result to one of the queue's UUIDs.
+        Rows with 0 items are ignored, because they are temporary placeholders from `_replace()`.
+        `key` restricts the result to one of the queue's current and previous UUIDs.
         """
         if not self._table_exists():
             return {}
@@ -405,7 +427,10 @@ class CommitCounters:
         return found
 
     def _read_copies(self) -> tuple[dict[str, _Counter], set[str]]:
-        """Return the copies by counter ID, and the names of the files that could not be read."""
+        """Read the counter values that were copied to files in the queue directory.
+
+        Return the values by counter ID, and the names of the files that could not be read.
+        """
         copies, size = {}, sector_record.SIZE
         unreadable = set(self._names)
         for name in self._names:

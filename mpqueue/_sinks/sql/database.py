@@ -134,7 +134,10 @@ class Database(Protocol):
         """
 
     def relay_step(self, table: str) -> contextlib.AbstractContextManager[bool]:
-        """Try to exclude other relays of an outbox for one batch, and yield True on success."""
+        """Keep other relays from reading the outbox `table` during the `with` block.
+
+        The block moves one batch of rows. It receives False if another relay has the lock.
+        """
 
     def settings(self) -> tuple[dict[str, str], str]:
         """Return the durability settings, and why they can lose a commit ("" if they cannot)."""
@@ -501,7 +504,8 @@ class Sqlite:
     def relay_step(self, table: str) -> contextlib.AbstractContextManager[bool]:
         """Implement `Database.relay_step`."""
         if (lock := self._relay_lock) and not (lock.closed or lock.lost):
-            lock.fileno()  # A forked child takes over the lock here.
+            # Call fileno() for its side effect: in a forked child, it takes over the parent's lock.
+            lock.fileno()
         return contextlib.nullcontext(True)
 
     def settings(self) -> tuple[dict[str, str], str]:
@@ -729,7 +733,7 @@ class Postgres:
 
     @contextlib.contextmanager
     def relay_step(self, table: str) -> Iterator[bool]:
-        """Exclude other outbox relays for one batch, and yield True on success.
+        """Lock the outbox for one batch of a relay. Yield False if another relay has the lock.
 
         A direct connection already holds the lock. Behind a pooler such as PgBouncer, begin a
         transaction and try to take the lock for its duration.

@@ -144,7 +144,7 @@ class _Session(psycopg.Connection[Any]):
 
 
 def connect(url: str, timeout_s: float, **settings: Any) -> Any:
-    """Open a session in which psycopg prepares no statements. See `postgres.prepared`."""
+    """Open a session in which psycopg prepares no statements, because a pooler could lose them."""
     timeout = math.ceil(timeout_s)
     return _Session.connect(
         url, autocommit=True, prepare_threshold=None, connect_timeout=timeout, **settings

@@ -50,7 +50,7 @@ class Receipt(NamedTuple):
     timeline: int = 0
     """The server's timeline, at most 65,535, or 0 if it is unknown."""
     partitions: int = 0
-    """A summary of the table's files. See `postgres.partitions`."""
+    """A 96-bit digest of the table's partitions, which reveals if one is added or replaced."""
 
     def pack(self) -> int:
         """Return the receipt as one integer."""

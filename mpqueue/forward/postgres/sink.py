@@ -9,7 +9,7 @@ Both are updated in one transaction. Readers can delete records without affectin
 The offset is updated only if it has the expected value. If an abandoned connection commits late,
 the next write fails and the forwarder reads the offset again.
 
-Every transaction checks that the tables keep their rows. See `postgres.requirements`.
+Every transaction checks that no trigger or table setting can lose rows (`postgres.requirements`).
 
 Creating mpq_message resets every offset in the same transaction, because the offsets describe the
 rows of a table that was dropped.
@@ -310,7 +310,8 @@ class PostgresTables(BaseSink):
         self._require_replicated()
 
     def _note_notice(self, notice: errors.Diagnostic) -> None:
-        self._watchdog.limit_request(self._session.requested_at)  # A notice is not progress.
+        # Keep notices from extending the timeout of a request that is already overdue.
+        self._watchdog.limit_request(self._session.requested_at)
         # A commit succeeds with only a warning if its wait for a standby is canceled.
         warning = notice.severity_nonlocalized == "WARNING"
         self._unreplicated |= warning and notice.source_function == "SyncRepWaitForLSN"
@@ -661,7 +662,7 @@ class PostgresTables(BaseSink):
             )
 
     def _send(self, offset: Offset, batch: Sequence[Record], verify: bytes) -> int:
-        """Move the sink offset, copy the records, and return the number of rows inserted.
+        """In one transaction, update mpq_source and copy the records. Return the inserted count.
 
         The statement `verify` runs last, and rolls everything back if it fails.
         """
@@ -695,7 +696,7 @@ class PostgresTables(BaseSink):
 
     @contextmanager
     def _errors(self, hidden: str = "") -> Iterator[None]:
-        """Translate PostgreSQL errors into sink errors, without the option values in `hidden`."""
+        """Translate PostgreSQL errors into sink errors. Redact the option values in `hidden`."""
         try:
             yield
         except errors.UndefinedTable as error:

@@ -156,8 +156,11 @@ class Primary:
         self._listed = [(each.hostname or "localhost", each.port or port) for each in listed]
         self.reached = False  # Whether a primary has ever answered.
         self.replicas = 0  # The number of replicas that the sentinels or the cluster list.
-        self._shard = _Shard(("", 0), 0, [])  # The report that the last connect() followed.
-        self._unchecked: list[tuple[Address, int]] = []  # Requests to listed nodes that failed.
+        # The cluster node's report from which the last connect() took the primary's address.
+        self._shard = _Shard(("", 0), 0, [])
+        # The (address, slot) of each node in the URL that has not answered yet. It is unknown
+        # whether those nodes belong to the same cluster.
+        self._unchecked: list[tuple[Address, int]] = []
         self._elected: Address = ("", 0)  # The primary that the sentinels named at connect().
         self.timeout_s: float = self._settings["socket_timeout"]  # The URL can set its own timeout.
         self._sentinels = Peers(self._ask_sentinel, self.timeout_s)
@@ -187,7 +190,8 @@ class Primary:
     @contextmanager
     def writing(connection: Any, seconds: float) -> Iterator[None]:
         """Change an open connection's timeout, and discard its unsent data if the block fails."""
-        if (sock := connection._sock) is None:  # The client offers no way to set socket options.
+        # Use the private attribute `_sock`, because the client offers no way to set socket options.
+        if (sock := connection._sock) is None:
             yield
             return
         sock.settimeout(seconds)
@@ -371,7 +375,7 @@ class Primary:
     def _check_one_cluster(
         self, results: dict[tuple[Address, int], _Shard | Exception], *accepted: _Shard
     ) -> list[_Shard]:
-        """Return the reports of the listed nodes, or raise if they describe different clusters."""
+        """Return the reports of the URL's nodes, or raise if they describe different clusters."""
         answers = {at: each for (at, _), each in results.items() if isinstance(each, _Shard)}
         listed = [(at, each) for at, each in answers.items() if at in self._listed]
         connected = [(each.primary, each) for each in accepted]
@@ -432,7 +436,10 @@ def _owns(fields: list[str], slot: int) -> bool:
 
 
 def _with_members(shard: _Shard, nodes: str, slot: int) -> _Shard:
-    """Add the result of CLUSTER NODES, which also lists the replicas that are marked as failed."""
+    """Return `shard` with the node IDs and replica count from `nodes`, a CLUSTER NODES reply.
+
+    Unlike the list of slots, that reply includes the replicas that are marked as failed.
+    """
     lines = [line.split() for line in nodes.splitlines() if line]
     owners = {fields[0] for fields in lines if _owns(fields, slot)}
     replicas = max(shard.replicas, sum(fields[3] in owners for fields in lines))

@@ -125,7 +125,8 @@ class Receipt(NamedTuple):
         """Return a lower bound on the sent entries that were never added to the current stream.
 
         `self` and `now` are the earlier and the current counters. The result is positive if, for
-        example, the stream was replaced by an incomplete copy. See `Source` for `count_presumed`.
+        example, the stream was replaced by an incomplete copy. `count_presumed` returns a lower
+        bound on the items in the ranges that the ledger lists as only probably sent.
         """
         if not now.added and not (now.seq and self.is_counted):
             return 0

@@ -29,7 +29,8 @@ def compare(
 ) -> Comparison:
     """Compare a result of XINFO STREAM with the receipt and history that were saved before it.
 
-    `known` is the result of `before.baseline_for()`.
+    `before` is the saved receipt. `known` is the same receipt, or an empty one if `before` turned
+    out to describe another stream.
     """
     now = counters(stream)
     if known != before:  # The saved counters describe another stream, and so does the history.

@@ -7,9 +7,9 @@ The script first checks that the stream ends at the expected id. Behind a proxy,
 stay open during a failover to a server that has lost entries. Without the check, the next write
 would move the last id past those entries, and their loss would go unnoticed.
 
-The script records the batch's last id in its second key. See `redis.foreign`. It does so last,
-because Redis rejects the batch if another client has added an entry and deleted it again. The key
-must not then claim that entry's id.
+The script records the batch's last id in its second key, so that the sink can tell its own entries
+from those of other clients. It does so last, because Redis rejects the batch if another client has
+added an entry and deleted it again. The key must not then claim that entry's id.
 """
 
 ADD = """

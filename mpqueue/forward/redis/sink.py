@@ -300,7 +300,7 @@ class RedisStream(BaseSink):
         return last
 
     def _check_entries(self, stream: dict[str, Any]) -> None:
-        """Save the stream's counters, or raise SinkRefused if they suggest lost entries."""
+        """Copy the stream's counters to the receipt. Raise SinkRefused if they suggest a loss."""
         before, now, self._stored_until = self._receipt, counters(stream), {}
         known = before.baseline_for(now, self._sent)
         self._check_all_added(stream, known)
@@ -365,7 +365,7 @@ class RedisStream(BaseSink):
     def _save_groups(
         self, stream: dict[str, Any], since: Comparison, groups: Any, denied: str
     ) -> None:
-        """Record each group's acks and its deficit (see `_deficit()`) for the next check.
+        """Remember which entries each group has acked and how many it missed, for the next check.
 
         If the Redis user may not run the command `denied`, also record which removals remain
         unchecked.
@@ -620,8 +620,8 @@ class RedisStream(BaseSink):
         earlier = saved.get(group["name"].hex(), 0)
         if term != self._term:
             return most
-        # If no entries were removed, this check did not look for losses. Keep the saved deficit
-        # from growing, because a later check detects a loss by comparing with the saved value.
+        # If no entries were removed, this check did not look for losses. Do not raise the saved
+        # number of missed entries, because a later check detects a loss by its growth.
         if not changed:
             return min(most, earlier)
         # A group that was already past every removed entry cannot have missed any more.
@@ -642,11 +642,12 @@ class RedisStream(BaseSink):
         return self._stored_until[entry_id]
 
     def _skipped(self, stream: dict[str, Any], group: dict[str, Any]) -> Missed:
-        """Return the entries that a group has missed since the last check, using `_deficit()`.
+        """Return the range and number of entries that a group has missed since the last check.
 
-        This finds removed entries even if the group has since read later ones, unless the server
-        counts removed entries as read, as Redis 8 does. The result is empty after a restart or
-        failover, because either can lower the group's count of read entries.
+        The number is the growth of the group's total of missed entries (`_deficit()`). This finds
+        removed entries even if the group has since read later ones, unless the server counts
+        removed entries as read, as Redis 8 does. The result is empty after a restart or failover,
+        because either can lower the group's count of read entries.
         """
         term, deficits = self._deficits[self._key]
         growth = self._deficit(stream, group)[0] - deficits.get(group["name"].hex(), 0)

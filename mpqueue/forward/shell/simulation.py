@@ -231,7 +231,11 @@ class _Shell:
 
 
 def _split(states: set[_State], ok: bool) -> tuple[set[_State], set[_State]]:
-    """Return the states that skip a branch, and those that enter it because they match `ok`."""
+    """Divide `states` into those that skip a conditional branch and those that enter it.
+
+    A state enters the branch if its `ok` field equals `ok`, and no `exit`, `return`, `break` or
+    `continue` is in progress.
+    """
     entering = {each for each in states if each.ok == ok and not each.jump}
     return states - entering, entering
 

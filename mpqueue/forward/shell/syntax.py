@@ -180,7 +180,11 @@ def _unquote(word: str) -> str:
 
 
 def _replace_here_document(document: re.Match[str]) -> str:
-    """Return the rest of the document's first line, after the substitutions that it runs."""
+    """Return the text that replaces a here-document before the command is parsed.
+
+    That text consists of the `$(...)` substitutions that the document's body runs, followed by the
+    rest of the line on which the `<<` operator appears.
+    """
     quote, _, rest, body = document.groups()
     return " ".join([*([] if quote else re.findall(rf"\${_PARENTHESES}", body)), rest])
 
