@@ -178,6 +178,14 @@ class Evidence:
                 "but the forwarder refused the stream earlier and cannot check the other replicas. "
                 f"{repair}Then pass --acked skip; resending would not repair a replica"
             )
+        if self.displaced and len(self.running) > 1:
+            # A resend would leave the leader's numbering wrong, and duplicate the messages on the
+            # replicas that still have them.
+            repair += (
+                "Only the leader may lack the messages, so first run nats stream cluster step-down "
+                f"{stream}. If the new leader has them, wait three minutes, restart the former one "
+                "with an empty disk, and pass --acked skip. "
+            )
         missing = f"lacks all items up to item {self.confirmed[1]}"
         if self.corrupt:
             missing = "may lack messages"

@@ -21,12 +21,22 @@ Conditional publishing cannot replace atomic batches, as tests with NATS 2.15.3 
 
 The rejection of a batch does not identify the record at fault. The publisher then sends the first
 record as an ordinary message, and doubles the batch size after each success.
+
+Large atomic batches from several publishers can make a replica of NATS 2.15 discard confirmed
+messages. The leader cuts the messages that await replication into Raft entries of 256 KiB. If one
+entry ends a batch and begins another, and neither batch fits in it, a snapshot can be placed just
+before that entry. A replica that loads the snapshot counts the end of the first batch as rejected,
+skips that many later messages, and renumbers the rest. This takes two full entries, so it cannot
+happen while less than 512 KiB awaits replication. If the stream has several subjects, the
+publisher therefore assumes one publisher per subject, and limits each atomic batch to its share of
+that amount. It sends the next batch only after the previous one is stored.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import math
 import re
 import secrets
 from collections.abc import Mapping, Sequence
@@ -43,8 +53,10 @@ from mpqueue.forward.sink import RecordRefused, SinkUnavailable
 
 _ATOMIC_VERSION = (2, 15)  # The oldest version whose atomic batches were tested.
 _ATOMIC_MAX = 1000  # The server's default limit. Clients cannot read the configured one.
+_SHARED_BYTES = 448 << 10  # The total size of the atomic batches that all queues may send at once.
+_SHARE_MIN = 16 << 10  # A stream can have many idle subjects, which must not make a share useless.
 _BATCH_TOO_LARGE = 10199
-# A write that sends records one at a time returns after this fraction of its timeout.
+# A write that sends its records in several parts returns after this fraction of its timeout.
 _SERIAL_SHARE = 0.1
 # The client writes to its socket only when the event loop runs. Yielding to the loop after this
 # many messages lets the server process them while the rest of the batch is encoded.
@@ -86,7 +98,8 @@ class Publisher:
     def __init__(self, client: Any, stream: str, subject: str, messages: Messages) -> None:
         self._client, self._stream, self._subject = client, stream, subject
         self._messages = messages
-        self._clustered = self._atomic = self._one_at_a_time = False
+        self._clustered = self._atomic = False
+        self._part_bytes = math.inf  # The size limit of an atomic batch, or 0 if there can be none.
         self._size = self._size_max = _ATOMIC_MAX  # The batch size, and how far it may grow.
         # Whether the cluster may have rejected the next record earlier, and still remember its id.
         self._may_be_rejected = True
@@ -103,12 +116,16 @@ class Publisher:
         await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
 
     def configure(
-        self, settings: Mapping[str, Any], version: tuple[int, ...], clustered: bool
+        self, settings: Mapping[str, Any], version: tuple[int, ...], clustered: bool, subjects: int
     ) -> str | None:
-        """Choose how to publish. Return a warning if records must be sent one at a time."""
+        """Choose how to publish. Return a warning if records must be sent one at a time.
+
+        `subjects` is the number of subjects in use in the stream, including this queue's.
+        """
         self._clustered, self._atomic = clustered, clustered and version >= _ATOMIC_VERSION
         reason = retention.find_batch_obstacle(settings, self._subject) if self._atomic else None
-        self._one_at_a_time = bool(reason)
+        share = max(_SHARED_BYTES // subjects, _SHARE_MIN) if subjects > 1 else math.inf
+        self._part_bytes = 0 if reason else share
         return reason and (
             "forwarding is slow, because items must be sent one at a time to stay in order: "
             f"{reason}"
@@ -134,39 +151,51 @@ class Publisher:
         RecordRefused if the first record is too large, and SinkUnavailable for other failures.
         """
         self._may_be_rejected = False
-        if self._one_at_a_time:
-            acks = await self._send_serially(batch, after, timeout_s)
-        elif not self._atomic or len(batch) == 1:
-            acks = await self._send_ordinary(batch, after, timeout_s)
-        elif not (acks := await self._send_atomic(batch, after)):
-            self._size = 1
-            acks = await self._send_ordinary(batch[:1], after, timeout_s)
+        send = self._send_in_parts if self._atomic else self._send_ordinary
+        acks = await send(batch, after, timeout_s)
         self._size = min(2 * self._size, self._size_max)
         return acks
 
-    async def _send_serially(
+    async def _send_in_parts(
         self, batch: Sequence[Record], after: list[str], timeout_s: float
     ) -> list[Any]:
-        """Send each record after the previous one is stored, and stop well before the timeout."""
+        """Send each part after the previous one is stored, and stop well before the timeout."""
         acks: list[Any] = []
         deadline = monotonic() + _SERIAL_SHARE * timeout_s
-        for number in range(len(batch)):
-            try:
-                acks += await self._send_ordinary(batch[: number + 1], after, timeout_s, number)
-            except RecordRefused:
-                if not acks:
-                    raise
-                break  # Return the acks so far. The next write retries the failed record.
-            if self._may_be_rejected or monotonic() >= deadline:
+        while (start := len(acks)) < len(batch):
+            end = self._end_of_part(batch, start)
+            if end - start > 1:
+                acks += await self._send_atomic(batch[:end], after, start)
+            if len(acks) == start:
+                try:
+                    acks += await self._send_ordinary(batch[: start + 1], after, timeout_s, start)
+                except RecordRefused:
+                    if not acks:
+                        raise
+            # Return the acks so far if the part has failed. The next write sends the rest.
+            if len(acks) < end or self._may_be_rejected or monotonic() >= deadline:
                 break
         return acks
 
-    async def _send_atomic(self, batch: Sequence[Record], after: list[str]) -> list[Any]:
-        """Return a response for each record, or an empty list if the batch was rejected."""
-        batch_id, count = secrets.token_hex(8), len(batch)
+    def _end_of_part(self, batch: Sequence[Record], start: int) -> int:
+        """Return the index after the part that begins at `start`. A part is never empty."""
+        if self._part_bytes == math.inf:
+            return len(batch)
+        size = 0
+        for number in range(start, len(batch)):
+            size += retention.message_size(batch[number])
+            if size > self._part_bytes:
+                return max(number, start + 1)
+        return len(batch)
+
+    async def _send_atomic(
+        self, batch: Sequence[Record], after: list[str], start: int
+    ) -> list[Any]:
+        """Return a response for each record from `start` on, or none if they were rejected."""
+        batch_id, count = secrets.token_hex(8), len(batch) - start
         inbox = self._expect(1)
-        for number, record in enumerate(batch):
-            fields, reply = self._headers(batch, number, after, 0), ""
+        for number, record in enumerate(batch[start:]):
+            fields, reply = self._headers(batch, start + number, after, 0), ""
             fields |= {"Nats-Batch-Id": batch_id, "Nats-Batch-Sequence": str(number + 1)}
             # Request a response only for the last message, which commits the batch. The commit
             # fails if any earlier message has failed.
@@ -180,6 +209,7 @@ class Publisher:
         if error := ack.get("error"):
             if error.get("err_code") == _BATCH_TOO_LARGE:
                 self._size_max = count // 2
+            self._size = 1
             return []
         if (ack.get("batch"), ack.get("count")) != (batch_id, count):
             raise SinkUnavailable(

@@ -300,7 +300,8 @@ class NatsSubject(BaseSink):
             if risk := retention.find_weakness(settings, self._subject, version, self._clustered):
                 raise self._refusal(f"{risk}, or pass --allow-weak")
             self._running.check_answered()
-        if warning := self._publisher.configure(settings, version, self._clustered):
+        subjects = raw["state"].get("num_subjects", 0) + (self._last == NO_OFFSET)
+        if warning := self._publisher.configure(settings, version, self._clustered, subjects):
             self._warn_once(warning)
         weak = self._options.allow_weak and not self._in_doubt
         self._trusts_removals = weak and self._readers_remove

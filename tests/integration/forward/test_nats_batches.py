@@ -219,6 +219,42 @@ def test_batches_stay_below_the_limit_of_the_server(
     assert [size for size in network.commits if size > BATCH_MAX] == [39]
 
 
+def use_other_subjects(nats: Nats, number: int) -> None:
+    create_stream(nats, allow_atomic=True)
+    for subject in range(number):
+        nats.call(lambda js, subject=subject: js.publish(f"mpq.other.{subject}", b""))
+
+
+@pytest.mark.parametrize(("others", "commits"), [(0, [9]), (3, [5, 4]), (6, [3, 3, 3])])
+def test_atomic_batches_are_smaller_if_more_queues_use_the_stream(
+    nats: Nats,
+    network: Network,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    others: int,
+    commits: list[int],
+) -> None:
+    """Large batches from several queues can make a replica discard confirmed messages."""
+    q, items = open_queue(), [item * 20_000 for item in ITEMS]
+    use_other_subjects(nats, others)
+    q.put_many(items)
+    forward_once(nats.url, *NO_RETRY)
+    assert bodies(nats, q) == items
+    assert network.commits == commits
+
+
+@pytest.mark.parametrize("dropped", [3, 4, 5])
+def test_a_later_part_of_a_write_does_not_overtake_a_dropped_message(
+    nats: Nats, network: Network, open_queue: OpenQueue, forward_once: ForwardOnce, dropped: int
+) -> None:
+    q, items = open_queue(), [item * 20_000 for item in ITEMS]
+    use_other_subjects(nats, 6)
+    q.put_many(items)
+    network.drop = items[dropped]
+    forward_once(nats.url)
+    assert (bodies(nats, q), network.drop) == (items, b"")
+
+
 def test_an_ordinary_response_does_not_confirm_a_batch(
     nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:

@@ -104,6 +104,17 @@ def test_resending_the_newest_message_does_not_hide_an_older_omission(
     assert "ends at message 6, but had confirmed message 8" in forward_once(replica.url, code=7)
 
 
+def test_the_error_recommends_another_leader_if_the_current_one_omitted_a_message(
+    replica: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put_many(FIVE)
+    with mock.patch("mpqueue.forward.nats.servers.Servers.ids", list("abc")):
+        forward_once(replica.url, "--create")
+        omit(replica, 3)
+        for _ in range(2):
+            assert "nats stream cluster step-down mpq" in forward_once(replica.url, code=7)
+
+
 def test_renumbering_needs_no_choice_if_the_subject_is_complete(
     replica: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
