@@ -184,7 +184,8 @@ class Evidence:
             repair += (
                 "Only the leader may lack the messages, so first run nats stream cluster step-down "
                 f"{stream}. If the new leader has them, wait three minutes, restart the former one "
-                "with an empty disk, and pass --acked skip. "
+                "with an empty disk, recreate each durable consumer so that it reads the messages "
+                "that it may have skipped, and pass --acked skip. "
             )
         missing = f"lacks all items up to item {self.confirmed[1]}"
         if self.corrupt:

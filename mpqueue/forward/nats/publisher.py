@@ -22,14 +22,7 @@ Conditional publishing cannot replace atomic batches, as tests with NATS 2.15.3 
 The rejection of a batch does not identify the record at fault. The publisher then sends the first
 record as an ordinary message, and doubles the batch size after each success.
 
-Large atomic batches from several publishers can make a replica of NATS 2.15 discard confirmed
-messages. The leader cuts the messages that await replication into Raft entries of 256 KiB. If one
-entry ends a batch and begins another, and neither batch fits in it, a snapshot can be placed just
-before that entry. A replica that loads the snapshot counts the end of the first batch as rejected,
-skips that many later messages, and renumbers the rest. This takes two full entries, so it cannot
-happen while less than 512 KiB awaits replication. If the stream has several subjects, the
-publisher therefore assumes one publisher per subject, and limits each atomic batch to its share of
-that amount. It sends the next batch only after the previous one is stored.
+A write is divided into several atomic batches if it exceeds the limit that `batch_size` sets.
 """
 
 from __future__ import annotations
@@ -45,6 +38,7 @@ from typing import Any
 
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import retention
+from mpqueue.forward.nats.batch_size import BatchSize
 from mpqueue.forward.nats.errors import NO_RESPONDER, count_accepted
 from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, Messages
 from mpqueue.forward.nats.receipt import Receipt, hash_offset
@@ -53,8 +47,6 @@ from mpqueue.forward.sink import RecordRefused, SinkUnavailable
 
 _ATOMIC_VERSION = (2, 15)  # The oldest version whose atomic batches were tested.
 _ATOMIC_MAX = 1000  # The server's default limit. Clients cannot read the configured one.
-_SHARED_BYTES = 448 << 10  # The total size of the atomic batches that all queues may send at once.
-_SHARE_MIN = 16 << 10  # A stream can have many idle subjects, which must not make a share useless.
 _BATCH_TOO_LARGE = 10199
 # A write that sends its records in several parts returns after this fraction of its timeout.
 _SERIAL_SHARE = 0.1
@@ -116,20 +108,22 @@ class Publisher:
         await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
 
     def configure(
-        self, settings: Mapping[str, Any], version: tuple[int, ...], clustered: bool, subjects: int
+        self,
+        settings: Mapping[str, Any],
+        version: tuple[int, ...],
+        clustered: bool,
+        size: BatchSize,
     ) -> str | None:
-        """Choose how to publish. Return a warning if records must be sent one at a time.
-
-        `subjects` is the number of subjects in use in the stream, including this queue's.
-        """
+        """Choose how to publish. Return a warning if the stream makes publishing slow."""
         self._clustered, self._atomic = clustered, clustered and version >= _ATOMIC_VERSION
         reason = retention.find_batch_obstacle(settings, self._subject) if self._atomic else None
-        share = max(_SHARED_BYTES // subjects, _SHARE_MIN) if subjects > 1 else math.inf
-        self._part_bytes = 0 if reason else share
-        return reason and (
-            "forwarding is slow, because items must be sent one at a time to stay in order: "
-            f"{reason}"
-        )
+        self._part_bytes = 0 if reason else size.limit
+        if reason:
+            return (
+                "forwarding is slow, because items must be sent one at a time to stay in order: "
+                f"{reason}"
+            )
+        return size.warning if self._atomic else None
 
     def limit(self, batch: Sequence[Record], offered: Offset) -> Sequence[Record]:
         """Return the leading records that can be sent together.

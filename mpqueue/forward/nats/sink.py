@@ -29,6 +29,7 @@ from nats.js import errors as js_errors
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
+from mpqueue.forward.nats.batch_size import BatchSize
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, end_of_chain
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
@@ -98,6 +99,7 @@ class NatsSubject(BaseSink):
         self._leader = ""  # The name and election time of the stream's leader on this connection.
         self._running: Servers
         self._limits: dict[str, int] = {}
+        self._size = BatchSize()
         self._removed = 0  # The stream's total of removed messages, modulo REMOVED_MODULUS.
         self._stored = 0  # The number of messages in the subject when `_removed` was read.
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
@@ -300,8 +302,8 @@ class NatsSubject(BaseSink):
             if risk := retention.find_weakness(settings, self._subject, version, self._clustered):
                 raise self._refusal(f"{risk}, or pass --allow-weak")
             self._running.check_answered()
-        subjects = raw["state"].get("num_subjects", 0) + (self._last == NO_OFFSET)
-        if warning := self._publisher.configure(settings, version, self._clustered, subjects):
+        self._size.update(raw["state"].get("num_subjects", 0), has_written=self._has_written)
+        if warning := self._publisher.configure(settings, version, self._clustered, self._size):
             self._warn_once(warning)
         weak = self._options.allow_weak and not self._in_doubt
         self._trusts_removals = weak and self._readers_remove
@@ -337,6 +339,7 @@ class NatsSubject(BaseSink):
         """
         created, first = self._created, self._state.first_seq
         readable = self._has_written or await self._messages.get(seq=seq)
+        self._has_written = True
         await self._check_settings()
         if created != self._created:
             raise SinkChanged(f"the stream {self._stream} was recreated during a batch")
@@ -344,7 +347,6 @@ class NatsSubject(BaseSink):
         if seq < first or (not readable and seq in stored and len(stored) == self._state.messages):
             text = f"the stream {self._stream} confirmed message {seq} but cannot read it"
             raise self._refusal(f"{text}; {RESTART}")
-        self._has_written = True
 
     async def _request(self, operation: str, consumer: str = "", **arguments: Any) -> Any:
         """Return a raw JetStream response. Older clients omit creation times when they parse it."""
@@ -786,9 +788,8 @@ class NatsSubject(BaseSink):
         work = self._publisher.send(batch, after, self.write_timeout)
         acks = await unless_stalled(self._client, work, self.write_timeout)
         await self._check_nothing_discarded(min(ack["seq"] for ack in acks))
-        before = self._baselines[self._subject]
         fresh = sum(not ack.get("duplicate") for ack in acks)
-        self._baselines[self._subject] = before.after_send(fresh)
+        self._baselines[self._subject] = self._baselines[self._subject].after_send(fresh)
         self._last = self._confirmed = batch[len(acks) - 1].offset
         *earlier, seq = (ack["seq"] for ack in acks)
         earlier.append(Receipt.unpack(self.receipt).seq)

@@ -243,6 +243,36 @@ def test_atomic_batches_are_smaller_if_more_queues_use_the_stream(
     assert network.commits == commits
 
 
+def test_atomic_batches_stay_small_after_readers_have_removed_the_other_queues_messages(
+    nats: Nats, network: Network, open_queue: OpenQueue
+) -> None:
+    q, items = open_queue(), [item * 20_000 for item in ITEMS]
+    use_other_subjects(nats, 6)
+    forwarder = Forwarder(q, open_sink(nats.url))
+    forwarder.run(once=True)
+    nats.call(lambda js: js.purge_stream("mpq"))
+    q.put_many(items)
+    forwarder.run(once=True)
+    assert network.commits == [3, 3, 3]
+
+
+def test_only_the_first_write_to_an_empty_stream_assumes_another_queue(
+    nats: Nats, network: Network, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    use_other_subjects(nats, 0)
+    open_queue().put_many([bytes(100_000)] * 10, atomic=False)
+    forward_once(nats.url, "--batch", 5, *NO_RETRY)
+    assert network.commits == [2, 2, 4]
+
+
+@pytest.mark.parametrize("others", [27, 28])
+def test_a_stream_with_too_many_subjects_causes_a_warning(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, others: int
+) -> None:
+    use_other_subjects(nats, others)
+    assert ("more than 28 subjects" in forward_once(nats.url, *NO_RETRY)) == (others == 28)
+
+
 @pytest.mark.parametrize("dropped", [3, 4, 5])
 def test_a_later_part_of_a_write_does_not_overtake_a_dropped_message(
     nats: Nats, network: Network, open_queue: OpenQueue, forward_once: ForwardOnce, dropped: int
