@@ -40,7 +40,7 @@ from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import Queue
 from mpqueue._model import extension, layout
 from mpqueue._native import BatchLoop, body_of, interrupts
-from mpqueue._sinks.sql import database
+from mpqueue._sinks.sql import adapters, database
 from mpqueue._sinks.sql.commit_counters import (
     CommitCounters,
     counter_table,
@@ -256,7 +256,7 @@ class Inbox:
     ) -> None:
         if not keep > 0:
             raise ValueError(f"keep must be greater than 0 seconds, not {keep}")
-        self._database = database.wrap(connection)
+        self._database = adapters.wrap(connection)
         self._connection_id = id(connection)
         self._consumer = consumer
         self._keep = as_seconds(keep)

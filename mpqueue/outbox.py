@@ -27,8 +27,8 @@ from mpqueue._checks import uncommitted
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._core.stall import Stall
 from mpqueue._model import extension
+from mpqueue._sinks.sql import adapters, sqlite_triggers
 from mpqueue._sinks.sql import database as _database
-from mpqueue._sinks.sql import sqlite_triggers
 from mpqueue._sinks.sql.database import Connection, TransactionError, WeakDurability
 from mpqueue._sinks.sql.outbox_checks import (
     HIDDEN,
@@ -90,7 +90,7 @@ class Outbox:
     def __init__(
         self, connection: Connection, *, table: str = _TABLE, allow_weak: bool = False
     ) -> None:
-        self._database = _database.wrap(connection)
+        self._database = adapters.wrap(connection)
         self._connection_id = id(connection)
         self._name = table
         self._database.table(table)
@@ -432,7 +432,7 @@ class Relay:
             )
         if queue.options.codec.endswith("+aes"):
             raise ValueError(f"{queue.path}: cannot relay plaintext rows into an encrypted queue")
-        self._database = _database.wrap(connection)
+        self._database = adapters.wrap(connection)
         self._queue = queue
         self._validate = registry.validator(queue.options.codec)
         self._batch = batch

@@ -11,7 +11,7 @@ from django import db
 from django.db.transaction import TransactionManagementError
 from django.utils import timezone, translation
 
-from mpqueue._sinks.sql.database import has_written
+from mpqueue._sinks.sql.sqlite import has_written
 
 _IDLE, _IN_TRANSACTION, _IN_ERROR = 0, 2, 3  # These are transaction states of libpq.
 # The Django connections that have borrowed from a connection pool, each with its thread.

@@ -22,8 +22,8 @@ from uuid import UUID
 from psycopg import errors
 
 from mpqueue._model.offset import Offset
-from mpqueue._sinks.sql.database import Postgres
 from mpqueue._sinks.sql.database import text as as_text
+from mpqueue._sinks.sql.postgres import Postgres
 from mpqueue.forward.postgres.copy import COLUMNS, EPOCH_S, check_types
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused

@@ -52,8 +52,9 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from mpqueue._model.ledger import Position, offset_of
 from mpqueue._model.offset import Offset
-from mpqueue._sinks.sql.database import Postgres, WeakDurability
+from mpqueue._sinks.sql.database import WeakDurability
 from mpqueue._sinks.sql.database import text as as_text
+from mpqueue._sinks.sql.postgres import Postgres
 from mpqueue.forward.postgres import readback, requirements, rows
 from mpqueue.forward.postgres.copy import COLUMNS, Copy
 from mpqueue.forward.postgres.corruption import CORRUPT, is_corruption, read_newest_row

@@ -21,7 +21,7 @@ import mpqueue
 from brokers import Postgres, Redis
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
-from mpqueue._sinks.sql import database
+from mpqueue._sinks.sql.postgres import Postgres as Adapter
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, Record, SinkRefused, SinkUnavailable, Source, open_sink
 from mpqueue.forward.reconcile import Reconciler
@@ -312,7 +312,7 @@ def schema(
 def test_two_forwarders_can_create_the_postgres_tables_at_once(
     schema: Schema, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def begin_together(self: database.Postgres) -> Any:
+    def begin_together(self: Adapter) -> Any:
         barrier.wait(60)  # Both forwarders have found that the table is missing.
         return transaction(self)
 
@@ -322,8 +322,8 @@ def test_two_forwarders_can_create_the_postgres_tables_at_once(
 
     _, url, client = schema
     client.execute("DROP TABLE mpq_source")
-    barrier, transaction = threading.Barrier(2), database.Postgres.transaction
-    monkeypatch.setattr(database.Postgres, "transaction", begin_together)
+    barrier, transaction = threading.Barrier(2), Adapter.transaction
+    monkeypatch.setattr(Adapter, "transaction", begin_together)
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(connect, "ab"))
     assert sorted(client.execute("SELECT name FROM mpq_source")) == [("a",), ("b",)]

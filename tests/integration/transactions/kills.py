@@ -25,10 +25,11 @@ from typing import Any
 
 import mpqueue
 from mpqueue import inbox, outbox, pipeline
-from mpqueue._sinks.sql import database as _database
+from mpqueue._sinks.sql import database, postgres, sqlite
 
 inbox._PRUNE_EVERY = 1
-WATCHED = {module.__file__ for module in (_database, inbox, outbox, pipeline)} | {__file__}
+_MODULES = database, postgres, sqlite, inbox, outbox, pipeline
+WATCHED = {module.__file__ for module in _MODULES} | {__file__}
 IO_CALLS = {
     *("execute", "executemany", "commit"),
     *("put", "_claim", "flush", "_flush_puts", "ack", "checkpoint"),

@@ -22,7 +22,8 @@ import mpqueue
 from conftest import OpenQueue
 from databases import Backend, require_sqlite
 from mpqueue._core import stall
-from mpqueue._sinks.sql import database
+from mpqueue._sinks.sql.postgres import Postgres
+from mpqueue._sinks.sql.sqlite import Sqlite
 from mpqueue.inbox import Inbox
 from mpqueue.outbox import Outbox, Relay, TransactionError
 
@@ -147,7 +148,7 @@ def test_rows_that_were_put_but_not_deleted_are_deduplicated(
     box.add(b"1")
     box.add(b"2")
     writer.commit()
-    kind = database.Sqlite if backend.kind == "sqlite" else database.Postgres
+    kind = Sqlite if backend.kind == "sqlite" else Postgres
 
     def fail(*_: object) -> None:
         raise ConnectionError
@@ -680,7 +681,7 @@ def test_rows_with_the_same_key_are_all_relayed(sqlite: Backend, q: mpqueue.Queu
 
 
 def test_ctrl_c_during_begin_releases_the_write_lock(sqlite: Backend) -> None:
-    class Interrupted(database.Sqlite):
+    class Interrupted(Sqlite):
         def run(self, sql: str, arguments: Any = ()) -> int:
             changed = super().run(sql, arguments)
             if sql.startswith("BEGIN"):

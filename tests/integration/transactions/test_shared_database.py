@@ -21,6 +21,7 @@ from conftest import OpenQueue, RunPython
 from databases import Backend
 from mpqueue import MpqueueError, Queue, destroy
 from mpqueue._sinks.sql import database
+from mpqueue._sinks.sql.postgres import Postgres
 from mpqueue._util import state_file
 from mpqueue.cli.commands.relay import _connection
 from mpqueue.cli.support.exit_codes import Terminated
@@ -316,7 +317,7 @@ def test_a_lock_timeout_does_not_hide_ctrl_c(
 def test_a_table_that_was_created_concurrently_is_not_locked(
     postgres: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, isolation: str
 ) -> None:
-    def run_then_create(self: database.Postgres, sql: str, *arguments: Any) -> int:
+    def run_then_create(self: Postgres, sql: str, *arguments: Any) -> int:
         if "advisory" in sql:
             monkeypatch.undo()
             self.run("SELECT 1")  # A statement takes its snapshot before it waits for a lock.
@@ -324,12 +325,12 @@ def test_a_table_that_was_created_concurrently_is_not_locked(
             postgres.admin.execute("DELETE FROM mpqueue_inbox")  # This transaction stays open.
         return run(self, sql, *arguments)
 
-    run, late, q = database.Postgres.run, postgres.connect(), open_queue()
+    run, late, q = Postgres.run, postgres.connect(), open_queue()
     late.execute(f"SET lock_timeout = 100; SET default_transaction_isolation = '{isolation}'")
     late.commit()
     q.put(b"job")
     with q.consumer() as consumer:
-        monkeypatch.setattr(database.Postgres, "run", run_then_create)
+        monkeypatch.setattr(Postgres, "run", run_then_create)
         with Inbox(late, consumer) as inbox, inbox.once(next(consumer.drain())) as fresh:
             assert fresh
 

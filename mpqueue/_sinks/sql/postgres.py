@@ -1,0 +1,274 @@
+"""The `Database` adapter for psycopg 3 connections.
+
+No statement is prepared, because a connection pooler may run the next one in another session.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from mpqueue._sinks.sql.database import (
+    NAME,
+    OWN_NAME_MAX,
+    SAVEPOINT,
+    TransactionError,
+    WeakDurability,
+    ended_inside,
+    index_name,
+    no_transaction,
+    quoted,
+    text,
+)
+
+if TYPE_CHECKING:
+    import psycopg
+
+_NAME_IN_SCHEMA = re.compile(rf"({NAME.pattern}\.)?{NAME.pattern}", re.ASCII)
+_RELAY_LOCK = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
+_TAG_SETTING = "default_transaction_read_only"
+# For each PostgreSQL connection, an object that identifies its last transaction with an outbox row.
+_tagged: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
+
+
+class Postgres:
+    """The adapter for psycopg 3, with or without autocommit."""
+
+    kind = "postgres"
+    lock_wait_ms = 0
+
+    def __init__(self, connection: psycopg.Connection[Any]) -> None:
+        import psycopg
+
+        self._connection = connection
+        self._psycopg = psycopg
+        self._pooled = False
+        # True if relay_step() has begun a transaction. transaction() then commits that one instead
+        # of beginning its own.
+        self._in_step = False
+
+    def require_idle(self) -> None:
+        """Implement `Database.require_idle`."""
+        info, status = self._connection.info, self._psycopg.pq
+        if info.pipeline_status != status.PipelineStatus.OFF:
+            raise TransactionError("the connection is in pipeline mode; exit the pipeline first")
+        # If the connection is lost, the next statement raises the appropriate error.
+        if info.transaction_status != status.TransactionStatus.IDLE and not self._connection.closed:
+            raise TransactionError(
+                "the connection is already in a transaction (without autocommit, even a SELECT "
+                "begins one); commit it or roll it back first"
+            )
+
+    def _cursor(self) -> psycopg.Cursor[tuple[Any, ...]]:
+        return self._psycopg.Cursor(self._connection, row_factory=self._psycopg.rows.tuple_row)
+
+    def _limit_lock_waits(self) -> None:
+        """Apply `lock_wait_ms` to the current transaction, unless its limit is already shorter."""
+        if limit := self.lock_wait_ms:
+            self.run(
+                f"SELECT set_config('lock_timeout', '{limit}ms', true) WHERE "
+                f"current_setting('lock_timeout')::interval NOT BETWEEN '1ms' AND '{limit}ms'"
+            )
+
+    @contextlib.contextmanager
+    def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
+        """Implement `Database.transaction`."""
+        if not self._in_step:
+            self.require_idle()
+        try:
+            if self._connection.autocommit and not self._in_step:
+                self.run("BEGIN")
+            self._limit_lock_waits()
+            self.run(f"SAVEPOINT {SAVEPOINT}")
+            yield
+            errors = self._psycopg.errors
+            try:
+                self.run(f"RELEASE SAVEPOINT {SAVEPOINT}")
+            except (errors.InvalidSavepointSpecification, errors.NoActiveSqlTransaction) as error:
+                raise ended_inside() from error
+            before_commit()
+            self._connection.commit()
+        except BaseException:
+            with contextlib.suppress(self._psycopg.Error):
+                self._connection.rollback()
+            raise
+
+    def require_transaction(self) -> None:
+        """Implement `Database.require_transaction`."""
+        idle = self._psycopg.pq.TransactionStatus.IDLE
+        if self._connection.autocommit and self._connection.info.transaction_status == idle:
+            raise no_transaction()
+
+    def track_insert(self, table: str) -> Callable[[], bool]:
+        """Tag the transaction, so that its end can be detected without a query.
+
+        By the time of the check, a pool may have lent the connection to another thread, and a query
+        would run in that thread's transaction. The tag is a SET LOCAL of _TAG_SETTING, which does
+        not affect the running transaction. The setting reverts when the transaction ends, and
+        PostgreSQL 14 and later report that change to the client.
+        """
+        with self._connection.lock:
+            untagged = self._connection.info.parameter_status(_TAG_SETTING) == "off"
+            pipelined = bool(self._connection.info.pipeline_status)
+        status = self._psycopg.pq.TransactionStatus
+        if untagged:
+            _tagged[self._connection] = object()
+            if pipelined:  # The transaction status is unknown while results are pending.
+                self._cursor().execute("SELECT 1", prepare=False).fetchall()
+            explicit = self._connection.info.transaction_status == status.INTRANS
+            self.run(f"SET LOCAL {_TAG_SETTING} = on")
+            # In pipeline mode, the server reports the setting only after a Sync message, which
+            # opening a nested pipeline sends. Do this only after an explicit BEGIN. Without one,
+            # the Sync would commit the transaction, so the transaction is left untracked.
+            if pipelined and explicit:
+                with self._connection.pipeline():
+                    pass
+        reference, transaction = weakref.ref(self._connection), _tagged.get(self._connection)
+
+        def is_open() -> bool:
+            connection = reference()
+            if not (transaction and connection and connection.lock.acquire(blocking=False)):
+                return False
+            try:
+                return (
+                    _tagged[connection] is transaction
+                    and connection.info.transaction_status in (status.INTRANS, status.ACTIVE)
+                    and connection.info.parameter_status(_TAG_SETTING) == "on"
+                )
+            finally:
+                connection.lock.release()
+
+        return is_open
+
+    def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
+        """Implement `Database.run`."""
+        with self._cursor() as cursor:
+            return cursor.execute(_formatted(sql), arguments, prepare=False).rowcount
+
+    def run_many(self, sql: str, arguments: Iterable[Sequence[object]]) -> None:
+        """Implement `Database.run_many`."""
+        # Use ClientCursor, because the default cursor's executemany() creates a prepared statement.
+        # That fails behind a connection pooler, which may run later statements in another session.
+        with self._psycopg.ClientCursor(self._connection) as cursor:
+            cursor.executemany(_formatted(sql), arguments)
+
+    def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
+        """Implement `Database.read`."""
+        idle = self._connection.info.transaction_status == self._psycopg.pq.TransactionStatus.IDLE
+        try:
+            if idle and self.lock_wait_ms:
+                if self._connection.autocommit:
+                    self.run("BEGIN")
+                self._limit_lock_waits()
+            with self._cursor() as cursor:
+                return cursor.execute(_formatted(sql), arguments, prepare=False).fetchall()
+        finally:
+            if idle:
+                with contextlib.suppress(self._psycopg.Error):
+                    self._connection.rollback()
+
+    def table(self, name: str, max_length: int = OWN_NAME_MAX) -> str:
+        """Quote a table name. A name without a schema is resolved through the search_path."""
+        allowed = "letters, digits and _, optionally preceded by a schema and a dot"
+        return quoted(name, _NAME_IN_SCHEMA, max_length, allowed)
+
+    def index(self, table: str, columns: str) -> str:
+        """Implement `Database.index`."""
+        name = index_name(table, columns)
+        return f"CREATE INDEX IF NOT EXISTS {name} ON {self.table(table)} ({columns})"
+
+    def create(self, table: str, *statements: str) -> str:
+        """Create the table only if it is missing, since the user may lack the CREATE privilege."""
+        query = (
+            "SELECT (SELECT max(relpersistence::text) FROM pg_class WHERE oid = ANY (c.oid || "
+            "ARRAY(SELECT relid::oid FROM pg_partition_tree(c.oid)))), "
+            "format('%s.%I', relnamespace::regnamespace, relname) "
+            "FROM pg_class AS c WHERE oid = to_regclass(?)"
+        )
+        if not (found := self.read(query, [self.table(table)])):
+            with self.transaction():
+                # Take a lock, because concurrent CREATE ... IF NOT EXISTS statements can fail.
+                self.run("SELECT pg_advisory_xact_lock(hashtext(?))", ["mpqueue " + table])
+                # Check again, because CREATE INDEX blocks writers even if the index exists. Opening
+                # pg_class refreshes the cache that to_regclass() uses, at any isolation level.
+                missing = "SELECT to_regclass(?) IS NULL FROM pg_class LIMIT 1"
+                if self.read(missing, [self.table(table)])[0][0]:
+                    for statement in statements:
+                        self.run(statement)
+            found = self.read(query, [self.table(table)])
+        persistence, name = map(text, found[0])
+        if persistence != "p":
+            raise WeakDurability(
+                f"{table} or one of its partitions is UNLOGGED or TEMPORARY, so a crash would "
+                "empty it; use a regular table"
+            )
+        return name
+
+    def try_relay_lock(self, table: str) -> Callable[[], object] | None:
+        """Take an advisory lock for the session or, behind a pooler, only check that it is free.
+
+        A pooler's session outlives the relay and serves other clients, so it must not keep a lock.
+        """
+        # Detect a connection pooler, which gives its clients a process ID that differs from the
+        # server's.
+        pid = self.read("SELECT pg_backend_pid()")[0][0]
+        self._pooled = pid != self._connection.info.backend_pid
+        name = [self.table(table)]
+        if self._pooled:
+            free = self.read(f"SELECT pg_try_advisory_xact_lock{_RELAY_LOCK}", name)[0][0]
+            return (lambda: None) if free else None
+        if not self.read(f"SELECT pg_try_advisory_lock{_RELAY_LOCK}", name)[0][0]:
+            return None
+
+        def release() -> None:
+            with contextlib.suppress(self._psycopg.Error):  # A lost session holds no locks.
+                self.read(f"SELECT pg_advisory_unlock{_RELAY_LOCK}", name)
+
+        return release
+
+    @contextlib.contextmanager
+    def relay_step(self, table: str) -> Iterator[bool]:
+        """Lock the outbox for one batch of a relay. Yield False if another relay has the lock.
+
+        A direct connection already holds the lock. Behind a pooler such as PgBouncer, begin a
+        transaction and try to take the lock for its duration.
+        """
+        if not self._pooled:
+            yield True
+            return
+        try:
+            self._in_step = True
+            if self._connection.autocommit:
+                self.run("BEGIN")
+            # Let later queries see all commits made before the lock was taken. Otherwise they could
+            # return rows that another relay has already put and deleted.
+            self.run("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            self._limit_lock_waits()
+            yield self.read(f"SELECT pg_try_advisory_xact_lock{_RELAY_LOCK}", [table])[0][0]
+        finally:
+            self._in_step = False
+            with contextlib.suppress(self._psycopg.Error):
+                self._connection.rollback()
+
+    def settings(self) -> tuple[dict[str, str], str]:
+        """Implement `Database.settings`."""
+        names = ("synchronous_commit", "fsync", "full_page_writes")
+        query = ", ".join(f"current_setting('{name}')" for name in names)
+        found = dict(zip(names, map(text, self.read(f"SELECT {query}")[0]), strict=True))
+        weak = [name for name in names if found[name] == "off"]
+        if weak:
+            problem = "is off; enable it" if len(weak) == 1 else "are off; enable them"
+            return found, f"{' and '.join(weak)} {problem} with SET or in postgresql.conf"
+        return found, ""
+
+    def address(self) -> str:
+        """Return "user@host:port/database". A pooler may route each user to a different server."""
+        info = self._connection.info
+        return f"{info.user}@{info.host}:{info.port}/{info.dbname}"
+
+
+def _formatted(sql: str) -> str:
+    return sql.replace("%", "%%").replace("?", "%s")

@@ -1,0 +1,342 @@
+"""The `Database` adapter for sqlite3 connections."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import sqlite3
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from mpqueue._sinks.sql import sqlite_locks
+from mpqueue._sinks.sql.database import (
+    NAME,
+    OWN_NAME_MAX,
+    SAVEPOINT,
+    TransactionError,
+    ended_inside,
+    identifier,
+    index_name,
+    no_transaction,
+    quoted,
+    text,
+)
+from mpqueue._util import descriptors
+
+_SYNCHRONOUS = ("off", "normal", "full", "extra")
+
+
+def _fetch_all(cursor: sqlite3.Cursor, sql: str, arguments: Sequence[object]) -> list[Any]:
+    """Return the rows of a query. Text that is not valid UTF-8 is decoded with surrogate escapes.
+
+    SQLite does not validate text. For example, `||` turns two blobs into text.
+    """
+    try:
+        return cursor.execute(sql, arguments).fetchall()
+    except sqlite3.OperationalError as error:
+        if not str(error).startswith("Could not decode to UTF-8"):
+            raise
+    connection, factory = cursor.connection, cursor.connection.text_factory
+    try:
+        connection.text_factory = lambda data: data.decode(errors="surrogateescape")
+        return cursor.execute(sql, arguments).fetchall()
+    finally:
+        connection.text_factory = factory
+
+
+def _weak_reference(connection: sqlite3.Connection) -> Callable[[], sqlite3.Connection | None]:
+    """Refer to a connection without keeping it, and therefore its write lock, alive.
+
+    A connection does not support weak references, but its statement cache does. The cache is an
+    lru_cache that wraps the connection and has the same lifetime.
+    """
+    caches = weakref.WeakSet(
+        part
+        for part in gc.get_referents(connection)
+        if getattr(part, "__wrapped__", None) is connection
+    )
+    return lambda: next((cache.__wrapped__ for cache in caches), None)
+
+
+def has_written(connection: sqlite3.Connection) -> bool:
+    """Return whether the open transaction has written to any attached database.
+
+    Python's sqlite3 does not expose sqlite3_txn_state(). As a substitute, start a backup of
+    each database and abort it after one step. That step reports SQLITE_BUSY if the database has
+    a write transaction.
+    """
+
+    def stop(status: int, _remaining: int, _total: int) -> None:
+        raise StopIteration(status)
+
+    for row in sqlite3.Cursor(connection).execute("PRAGMA database_list").fetchall():
+        name = text(row[1])
+        try:
+            with contextlib.closing(sqlite3.connect(":memory:")) as target:
+                connection.backup(target, pages=1, progress=stop, name=name)
+        except StopIteration as step:
+            if step.value == sqlite3.SQLITE_BUSY:
+                # SQLITE_BUSY can also mean that another connection holds a lock. In that case,
+                # this query raises an error.
+                sqlite3.Cursor(connection).execute(
+                    f"PRAGMA {identifier(name)}.schema_version"
+                ).close()
+                return True
+    return False
+
+
+def _is_uncommitted(
+    connection: sqlite3.Connection, file: str, table: str, row_id: int, key: object
+) -> bool:
+    """Return whether an outbox row is visible to this connection, but not to a new one.
+
+    If the row is gone, check the preceding row instead. A rollback to a savepoint can remove the
+    row but keep earlier rows of the same transaction, which are still uncommitted.
+    """
+    query = f"SELECT max(id) FROM {table} WHERE id <= ? AND (id < ? OR hex(key) = ?)"
+    arguments = row_id, row_id, text(key)
+    try:
+        if not connection.in_transaction:
+            return False
+        uri = f"{Path(file).as_uri()}?mode=ro"
+        with contextlib.closing(sqlite3.connect(uri, timeout=0, uri=True)) as other:
+            [(committed,)] = other.execute(query, arguments)
+            # If the row is not committed, require a write transaction too. The relay may have
+            # deleted the row, and a read-only transaction could still see it in an old snapshot.
+            if committed == row_id or not has_written(connection):
+                return False
+        [(visible,)] = sqlite3.Cursor(connection).execute(query, arguments)
+        return (visible or 0) > (committed or 0)
+    except sqlite3.Error:  # The connection is closed, or the database is locked exclusively.
+        return False
+
+
+class Sqlite:
+    """The adapter for sqlite3, with any `isolation_level` or `autocommit` setting.
+
+    With autocommit=False a transaction is always open. It counts as idle until it has written.
+    """
+
+    kind = "sqlite"
+    lock_wait_ms = 0
+    _relay_lock: descriptors.Descriptor | None = None
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
+        self._inside = False
+        self._opened: tuple[str, os.stat_result] | None = None
+        with contextlib.suppress(OSError):  # An in-memory database has no file.
+            file = self._file()
+            self._opened = os.path.realpath(file), os.stat(file)
+
+    def _require_same_file(self) -> None:
+        """Raise an error if new connections would no longer open this connection's file.
+
+        SQLite checks this only before a write, and never in WAL mode.
+        """
+        if self._opened is None:
+            return
+        path, status = self._opened
+        try:
+            if os.path.samestat(os.stat(path), status):
+                return
+        except FileNotFoundError:
+            pass
+        except OSError:  # For example, the process has dropped its privileges.
+            return
+        raise sqlite3.OperationalError(
+            f"the database file {path} was replaced, moved or deleted while it was open; restart "
+            "the program or open a new connection"
+        )
+
+    @property
+    def _always_open(self) -> bool:
+        """Whether sqlite3 begins a transaction after each commit (autocommit=False, 3.12+)."""
+        return getattr(self._connection, "autocommit", None) is False
+
+    def _begin(self) -> None:
+        """Take the write lock, after the other threads that are already waiting for it."""
+        path = self._opened[0] if self._opened else ""
+        try:
+            if self._always_open and self._connection.in_transaction:
+                self.run("COMMIT")  # The open transaction has not written anything.
+            sqlite_locks.retry(
+                self._connection, lambda: self.run("BEGIN IMMEDIATE"), self.lock_wait_ms, path
+            )
+        finally:
+            if self._always_open and not self._connection.in_transaction:
+                self.run("BEGIN")
+
+    @contextlib.contextmanager
+    def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
+        """Run a transaction. BEGIN IMMEDIATE takes the write lock first to avoid deadlocks."""
+        self.require_idle()
+        try:
+            self._inside = True
+            self._begin()
+            self.run(f"SAVEPOINT {SAVEPOINT}")
+            yield
+            try:
+                self.run(f"RELEASE {SAVEPOINT}")
+            except sqlite3.OperationalError as error:
+                if "no such savepoint" not in str(error):
+                    raise
+                raise ended_inside() from error
+            before_commit()
+            self._require_same_file()
+            commit = self._connection.commit if self._always_open else lambda: self.run("COMMIT")
+            # With a rollback journal, a commit blocks new readers and waits for the current ones to
+            # finish. Let it wait longer than other statements. If it timed out, new readers would
+            # start, and the next attempt would have to wait for them in turn.
+            sqlite_locks.retry(self._connection, commit, 5 * self.lock_wait_ms)
+        except BaseException:
+            with contextlib.suppress(sqlite3.Error):
+                if self._always_open:
+                    self._connection.rollback()
+                elif self._connection.in_transaction:
+                    self.run("ROLLBACK")
+            raise
+        finally:
+            self._inside = False
+
+    def require_idle(self) -> None:
+        """Implement `Database.require_idle`."""
+        self._require_same_file()
+        if has_written(self._connection) if self._always_open else self._connection.in_transaction:
+            raise TransactionError(
+                "the connection is already in a transaction; commit it or roll it back first"
+            )
+
+    def require_transaction(self) -> None:
+        """Implement `Database.require_transaction`."""
+        self._require_same_file()
+        connection = self._connection
+        begins = connection.isolation_level is not None
+        if getattr(connection, "autocommit", None) is True:
+            begins = False
+        if not (connection.in_transaction or begins or self._always_open):
+            raise no_transaction()
+
+    def track_insert(self, table: str) -> Callable[[], bool]:
+        """Return a function that tells whether the outbox row just inserted is uncommitted.
+
+        SQLite has no transaction IDs, so the function checks whether a second connection sees the
+        row.
+        """
+        query = f"SELECT id, hex(key) FROM {table} WHERE id = last_insert_rowid()"
+        rows = sqlite3.Cursor(self._connection).execute(query).fetchall()
+        reference, opened = _weak_reference(self._connection), self._opened
+        return lambda: bool(
+            rows
+            and opened
+            and (alive := reference())
+            and _is_uncommitted(alive, opened[0], table, *rows[0])
+        )
+
+    def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
+        """Implement `Database.run`."""
+        with contextlib.closing(sqlite3.Cursor(self._connection)) as cursor:
+            return cursor.execute(sql, arguments).rowcount
+
+    def run_many(self, sql: str, arguments: Iterable[Sequence[object]]) -> None:
+        """Implement `Database.run_many`."""
+        with contextlib.closing(sqlite3.Cursor(self._connection)) as cursor:
+            cursor.executemany(sql, arguments)
+
+    def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
+        """Implement `Database.read`."""
+        try:
+            return self._query(sql, arguments)
+        finally:
+            if self._always_open and not self._inside and not has_written(self._connection):
+                # End the read transaction, so that the next query sees newer commits.
+                self._connection.commit()
+
+    def _query(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
+        """Like `read`, but never end the application's transaction."""
+        with contextlib.closing(sqlite3.Cursor(self._connection)) as cursor:
+            return sqlite_locks.retry(
+                self._connection, lambda: _fetch_all(cursor, sql, arguments), self.lock_wait_ms
+            )
+
+    def table(self, name: str, max_length: int = OWN_NAME_MAX) -> str:
+        """Return the quoted name of a table in the main database.
+
+        Attached databases are not supported, because a commit to several files may not be atomic.
+        """
+        return "main." + quoted(name, NAME, max_length, "letters, digits and _")
+
+    def index(self, table: str, columns: str) -> str:
+        """Implement `Database.index`."""
+        name = index_name(table, columns)
+        return f'CREATE INDEX IF NOT EXISTS main.{name} ON "{table}" ({columns})'
+
+    def create(self, table: str, *statements: str) -> str:
+        """Implement `Database.create`."""
+        query = "SELECT 1 FROM main.sqlite_master WHERE type = 'table' AND name = ?"
+        if not self.read(query, [table]):
+            with self.transaction():
+                for statement in statements:
+                    self.run(statement)
+        return self.table(table)
+
+    def address(self) -> str:
+        """Implement `Database.address`."""
+        return self._file()
+
+    def _file(self) -> str:
+        return next(
+            text(row[2]) for row in self._query("PRAGMA database_list") if text(row[1]) == "main"
+        )
+
+    def try_relay_lock(self, table: str) -> Callable[[], object] | None:
+        """Take the relay lock on a separate file next to the database.
+
+        Closing any descriptor of the database file itself would release SQLite's own locks.
+        """
+        file = self._file()
+        if not file:
+            return lambda: None  # An in-memory database is private to its connection.
+        descriptor = descriptors.open_like(f"{file}-{table}-relay", file)
+        if not descriptor.lock():
+            descriptor.close()
+            return None
+        self._relay_lock = descriptor
+        return descriptor.close
+
+    def relay_step(self, table: str) -> contextlib.AbstractContextManager[bool]:
+        """Implement `Database.relay_step`."""
+        if (lock := self._relay_lock) and not (lock.closed or lock.lost):
+            # Call fileno() for its side effect: in a forked child, it takes over the parent's lock.
+            lock.fileno()
+        return contextlib.nullcontext(True)
+
+    def settings(self) -> tuple[dict[str, str], str]:
+        """Implement `Database.settings`."""
+        journal = text(self._query("PRAGMA main.journal_mode")[0][0])
+        level = int(self._query("PRAGMA main.synchronous")[0][0])
+        found = {
+            "file": self._file(),
+            "journal_mode": journal,
+            "synchronous": _SYNCHRONOUS[level] if level < len(_SYNCHRONOUS) else str(level),
+        }
+        if not found["file"]:
+            return found, "the database has no file; use a database on disk"
+        if journal in ("memory", "off"):
+            return found, (
+                f"journal_mode is {journal}, so even a process crash during a commit can corrupt "
+                "the database; run PRAGMA journal_mode=WAL"
+            )
+        # In DELETE mode, a transaction commits by deleting its journal file. Only the level EXTRA
+        # (3) makes that deletion durable. The other modes need FULL (2).
+        least = 3 if journal == "delete" else 2
+        if level < least:
+            return found, (
+                f"synchronous is {found['synchronous']} with journal_mode {journal}; run PRAGMA "
+                "journal_mode=WAL and PRAGMA synchronous=FULL"
+                + (", or PRAGMA synchronous=EXTRA" if journal == "delete" else "")
+            )
+        return found, ""
