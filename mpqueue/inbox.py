@@ -34,12 +34,13 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, Self, TypeVar
 
 from mpqueue._checks import uncommitted, unwinding
+from mpqueue._checks.inbox_blocks import USE_THE_LIST, WatchedItems, discards_result
 from mpqueue._checks.yield_check import refuse_yield
 from mpqueue._core import retries
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import Queue
 from mpqueue._model import extension, layout
-from mpqueue._native import BatchLoop, body_of, interrupts
+from mpqueue._native import body_of, interrupts
 from mpqueue._sinks.sql import adapters, database
 from mpqueue._sinks.sql.commit_counters import (
     CommitCounters,
@@ -52,6 +53,7 @@ from mpqueue._sinks.sql.database import (
     TransactionError,
     WeakDurability,
 )
+from mpqueue._sinks.sql.sqlite import Sqlite
 from mpqueue._sinks.sql.unlogged_tables import UnloggedTables
 from mpqueue._util import log
 from mpqueue._util.durations import as_seconds
@@ -99,25 +101,6 @@ class _Acked(NamedTuple):
     key: str
     explicit: bool  # The key comes from a `once-id` header.
     unique: bool  # The queue cannot contain another item with the same item ID.
-
-
-class _WatchedList(list[T]):
-    """The list that `once_many()` yields. It records whether a loop over it stopped early.
-
-    `reached` is the number of elements that the longest loop received. For example, it is 2 if the
-    only loop stopped at the second of five items. `once_many()` then rolls the transaction back.
-    """
-
-    reached = 0
-    _left_at = 0  # If `break` or `return` ended the last loop, the number of elements it received.
-
-    def __iter__(self) -> Iterator[T]:
-        return BatchLoop(self, self._visit())
-
-    def _visit(self) -> Iterator[T]:
-        for number, element in enumerate(super().__iter__(), 1):
-            self.reached = max(self.reached, number)
-            yield element
 
 
 def _require_unsettled(batch: list[Item[Any]]) -> None:
@@ -220,7 +203,8 @@ class Inbox:
             or a duplicate is queued or is a dead letter. Other rows can be removed sooner.
         allow_weak: Accept database settings under which a power cut can undo a commit. The
             effect of an acked item can then be lost, and no rollback is detected under these
-            settings. Also accept transactions that write only unlogged PostgreSQL tables.
+            settings. Also accept transactions that write only unlogged PostgreSQL tables, or that
+            write any attached SQLite database.
 
     Raises:
         DatabaseRolledBack: The database has lost commits of this queue's items. The message states
@@ -305,7 +289,8 @@ class Inbox:
 
         Yields:
             True if the block must apply the item's effect. False if an earlier delivery or a
-            duplicate has already committed the effect, or a part of it. The block runs either way.
+            duplicate has already committed the effect, or a part of it. The block runs either way,
+            but if the `with` statement has no `as` clause, a duplicate's changes are rolled back.
             If the item comes from `pipeline.put()` or an outbox and its content differs from that
             of the duplicate, it is dead-lettered instead of acked.
 
@@ -324,11 +309,12 @@ class Inbox:
             UnsettledItem: The block tried to ack the item, or left a put unfinished, such as one in
                 an uncommitted `Batch`. The transaction was rolled back.
             ValueError: The item belongs to another consumer.
-            WeakDurability: The database's settings are no longer durable, or the block wrote only
-                unlogged PostgreSQL tables. The transaction was rolled back, and the item was
-                nacked.
+            WeakDurability: The database's settings are no longer durable, the block wrote only
+                unlogged PostgreSQL tables, or it wrote an attached SQLite database that cannot be
+                committed atomically. The transaction was rolled back, and the item was nacked.
         """
-        with self.once_many([item]) as fresh:
+        is_told = not discards_result(sys._getframe(2))
+        with self.once_many([item]) as fresh, self._undoing(not (fresh or is_told)):
             yield bool(fresh)
 
     @contextlib.contextmanager
@@ -346,8 +332,9 @@ class Inbox:
             ConsumerGone: See `once()`.
             DatabaseRolledBack: See `once()`.
             TransactionError: See `once()`.
-            UnsettledItem: The block left a loop over the items early, or left a put unfinished.
-                Nothing was committed.
+            UnsettledItem: The block never used the yielded list, left a loop over it early, or left
+                a put unfinished. Or the `with` statement has no `as` clause, and only some of the
+                items are new. Nothing was committed.
             WeakDurability: See `once()`.
         """
         # Leave out the items that _dead_letter_conflict() has dead-lettered during this delivery.
@@ -358,6 +345,7 @@ class Inbox:
                     f"item {item.id} belongs to another consumer; create one Inbox per consumer"
                 )
         fresh: dict[str, Item[T]] = {}
+        is_told = not discards_result(sys._getframe(2))  # Whether the block receives the list.
         try:
             refuse_yield(1)
             _require_unsettled(batch)
@@ -366,12 +354,17 @@ class Inbox:
             with self._transaction(batch, fresh):
                 self._insert_rows(batch, fresh)
                 self._require_reserved(batch)  # A lease may have expired during an insert.
+                if not is_told and 0 < len(fresh) < len(batch):
+                    raise UnsettledItem(
+                        "some of the items are duplicates, which this block would apply again, so "
+                        f"it did not run and the items stay queued; {USE_THE_LIST}"
+                    )
                 for item in batch:
                     item._blocks += 1
                 before, interrupted = uncommitted.puts_started(), interrupts()
                 on_entry = id(sys.exception())
-                with self._refusing_copies(fresh):
-                    yield (pending := _WatchedList(fresh.values()))
+                with self._refusing_copies(fresh), self._undoing(not (fresh or is_told)):
+                    yield (pending := WatchedItems(fresh.values()))
                 if (error := unwinding.hidden_by_close(on_entry)) is not None:
                     raise error
                 if interrupts() > interrupted:
@@ -383,13 +376,8 @@ class Inbox:
                         "queued; catch the exception outside the block"
                     )
                 uncommitted.refuse_uncommitted(before, exempt=_in_block)
-                if pending._left_at or 0 < pending.reached < len(pending):
-                    last = pending._left_at or pending.reached
-                    raise UnsettledItem(
-                        f"the loop over once_many() ended at item {last} of "
-                        f"{len(pending)}, so the transaction was rolled back and the items stay "
-                        "queued; finish the loop before leaving the block"
-                    )
+                if is_told:
+                    pending._require_processed()
         except BaseException as failure:
             if isinstance(failure, DatabaseRolledBack):  # The items are not at fault.
                 for item in batch:
@@ -457,6 +445,19 @@ class Inbox:
             if self._unlogged and batch:
                 self._unlogged.begin()
             yield
+
+    @contextlib.contextmanager
+    def _undoing(self, undo: bool) -> Iterator[None]:
+        """If `undo` is true, roll back the block's changes but not the inbox's own.
+
+        This is for a block that processes a duplicate but cannot know it, because its `with`
+        statement has no `as` clause.
+        """
+        if undo:
+            self._database.run("SAVEPOINT mpqueue_duplicate")
+        yield
+        if undo:
+            self._database.end_savepoint("ROLLBACK TO SAVEPOINT mpqueue_duplicate")
 
     @contextlib.contextmanager
     def _refusing_copies(self, identities: Container[str]) -> Iterator[None]:
@@ -561,6 +562,8 @@ class Inbox:
             )
         if fresh and not self._allow_weak:  # The settings can change at any time.
             database.require_durable(self._database, allow_weak=False)
+            if isinstance(self._database, Sqlite):
+                self._database.require_atomic()
         if self._unlogged and fresh:
             self._unlogged.check()
         self._require_reserved(batch)

@@ -71,6 +71,13 @@ class Database(Protocol):
             TransactionError: A transaction is already open, or the block ended the new one.
         """
 
+    def end_savepoint(self, sql: str) -> None:
+        """Execute a RELEASE or ROLLBACK TO statement.
+
+        Raises:
+            TransactionError: The savepoint is gone, because the application ended the transaction.
+        """
+
     def require_idle(self) -> None:
         """Raise TransactionError if the user has a transaction open.
 

@@ -84,17 +84,21 @@ class Postgres:
             self._limit_lock_waits()
             self.run(f"SAVEPOINT {SAVEPOINT}")
             yield
-            errors = self._psycopg.errors
-            try:
-                self.run(f"RELEASE SAVEPOINT {SAVEPOINT}")
-            except (errors.InvalidSavepointSpecification, errors.NoActiveSqlTransaction) as error:
-                raise ended_inside() from error
+            self.end_savepoint(f"RELEASE SAVEPOINT {SAVEPOINT}")
             before_commit()
             self._connection.commit()
         except BaseException:
             with contextlib.suppress(self._psycopg.Error):
                 self._connection.rollback()
             raise
+
+    def end_savepoint(self, sql: str) -> None:
+        """Implement `Database.end_savepoint`."""
+        errors = self._psycopg.errors
+        try:
+            self.run(sql)
+        except (errors.InvalidSavepointSpecification, errors.NoActiveSqlTransaction) as error:
+            raise ended_inside() from error
 
     def require_transaction(self) -> None:
         """Implement `Database.require_transaction`."""

@@ -17,6 +17,7 @@ from mpqueue._sinks.sql.database import (
     OWN_NAME_MAX,
     SAVEPOINT,
     TransactionError,
+    WeakDurability,
     ended_inside,
     identifier,
     index_name,
@@ -62,29 +63,32 @@ def _weak_reference(connection: sqlite3.Connection) -> Callable[[], sqlite3.Conn
 
 
 def has_written(connection: sqlite3.Connection) -> bool:
-    """Return whether the open transaction has written to any attached database.
+    """Return whether the open transaction has written to the main or an attached database."""
+    rows = sqlite3.Cursor(connection).execute("PRAGMA database_list").fetchall()
+    return any(_is_writing(connection, text(row[1])) for row in rows)
 
-    Python's sqlite3 does not expose sqlite3_txn_state(). As a substitute, start a backup of
-    each database and abort it after one step. That step reports SQLITE_BUSY if the database has
-    a write transaction.
+
+def _is_writing(connection: sqlite3.Connection, schema: str) -> bool:
+    """Return whether the connection has a write transaction in the database `schema`.
+
+    Python's sqlite3 does not expose sqlite3_txn_state(). As a substitute, start a backup of the
+    database and abort it after one step. That step reports SQLITE_BUSY if the database has a write
+    transaction.
     """
 
     def stop(status: int, _remaining: int, _total: int) -> None:
         raise StopIteration(status)
 
-    for row in sqlite3.Cursor(connection).execute("PRAGMA database_list").fetchall():
-        name = text(row[1])
-        try:
-            with contextlib.closing(sqlite3.connect(":memory:")) as target:
-                connection.backup(target, pages=1, progress=stop, name=name)
-        except StopIteration as step:
-            if step.value == sqlite3.SQLITE_BUSY:
-                # SQLITE_BUSY can also mean that another connection holds a lock. In that case,
-                # this query raises an error.
-                sqlite3.Cursor(connection).execute(
-                    f"PRAGMA {identifier(name)}.schema_version"
-                ).close()
-                return True
+    try:
+        with contextlib.closing(sqlite3.connect(":memory:")) as target:
+            connection.backup(target, pages=1, progress=stop, name=schema)
+    except StopIteration as step:
+        if step.value == sqlite3.SQLITE_BUSY:
+            # SQLITE_BUSY can also mean that another connection holds a lock. In that case, this
+            # query raises an error.
+            query = f"PRAGMA {identifier(schema)}.schema_version"
+            sqlite3.Cursor(connection).execute(query).close()
+            return True
     return False
 
 
@@ -163,8 +167,14 @@ class Sqlite:
         try:
             if self._always_open and self._connection.in_transaction:
                 self.run("COMMIT")  # The open transaction has not written anything.
+            statement = "BEGIN IMMEDIATE"
+            if self._unsafe_attachments():
+                # BEGIN IMMEDIATE would lock every database, so require_atomic() could not tell
+                # which were written. This pragma locks only the main one, and changes no data.
+                self.run("BEGIN")
+                statement = "PRAGMA main.incremental_vacuum(1)"
             sqlite_locks.retry(
-                self._connection, lambda: self.run("BEGIN IMMEDIATE"), self.lock_wait_ms, path
+                self._connection, lambda: self.run(statement), self.lock_wait_ms, path
             )
         finally:
             if self._always_open and not self._connection.in_transaction:
@@ -172,19 +182,14 @@ class Sqlite:
 
     @contextlib.contextmanager
     def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
-        """Run a transaction. BEGIN IMMEDIATE takes the write lock first to avoid deadlocks."""
+        """Run a transaction. It takes the write lock first to avoid deadlocks."""
         self.require_idle()
         try:
             self._inside = True
             self._begin()
             self.run(f"SAVEPOINT {SAVEPOINT}")
             yield
-            try:
-                self.run(f"RELEASE {SAVEPOINT}")
-            except sqlite3.OperationalError as error:
-                if "no such savepoint" not in str(error):
-                    raise
-                raise ended_inside() from error
+            self.end_savepoint(f"RELEASE {SAVEPOINT}")
             before_commit()
             self._require_same_file()
             commit = self._connection.commit if self._always_open else lambda: self.run("COMMIT")
@@ -201,6 +206,42 @@ class Sqlite:
             raise
         finally:
             self._inside = False
+
+    def end_savepoint(self, sql: str) -> None:
+        """Implement `Database.end_savepoint`."""
+        try:
+            self.run(sql)
+        except sqlite3.OperationalError as error:
+            if "no such savepoint" not in str(error):
+                raise
+            raise ended_inside() from error
+
+    def _unsafe_attachments(self) -> list[str]:
+        """Return the attached databases that cannot commit atomically with the main database.
+
+        An atomic commit of several files requires a durable rollback journal for each. See
+        https://sqlite.org/lang_attach.html.
+        """
+        attached = [text(row[1]) for row in self._query("PRAGMA database_list")[1:] if row[2]]
+
+        def is_safe(schema: str) -> bool:
+            settings, weakness = self._settings_of(schema)
+            return not weakness and settings["journal_mode"] != "wal"
+
+        return [name for name in attached if not (is_safe("main") and is_safe(name))]
+
+    def require_atomic(self) -> None:
+        """Raise WeakDurability if only a part of the open transaction might be committed."""
+        for name in self._unsafe_attachments():
+            if _is_writing(self._connection, name):
+                raise WeakDurability(
+                    f"the transaction was rolled back, because it writes the attached database "
+                    f"{name!r}, and a crash or a full disk could commit the inbox's row without "
+                    "that change. Move the table into the main database, run PRAGMA "
+                    "journal_mode=DELETE and PRAGMA synchronous=EXTRA for both databases, or pass "
+                    "allow_weak=True to accept the risk",
+                    self._settings_of(name)[0],
+                )
 
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""
@@ -287,9 +328,9 @@ class Sqlite:
         """Implement `Database.address`."""
         return self._file()
 
-    def _file(self) -> str:
+    def _file(self, schema: str = "main") -> str:
         return next(
-            text(row[2]) for row in self._query("PRAGMA database_list") if text(row[1]) == "main"
+            text(row[2]) for row in self._query("PRAGMA database_list") if text(row[1]) == schema
         )
 
     def try_relay_lock(self, table: str) -> Callable[[], object] | None:
@@ -316,10 +357,13 @@ class Sqlite:
 
     def settings(self) -> tuple[dict[str, str], str]:
         """Implement `Database.settings`."""
-        journal = text(self._query("PRAGMA main.journal_mode")[0][0])
-        level = int(self._query("PRAGMA main.synchronous")[0][0])
+        return self._settings_of("main")
+
+    def _settings_of(self, schema: str) -> tuple[dict[str, str], str]:
+        journal = text(self._query(f"PRAGMA {identifier(schema)}.journal_mode")[0][0])
+        level = int(self._query(f"PRAGMA {identifier(schema)}.synchronous")[0][0])
         found = {
-            "file": self._file(),
+            "file": self._file(schema),
             "journal_mode": journal,
             "synchronous": _SYNCHRONOUS[level] if level < len(_SYNCHRONOUS) else str(level),
         }

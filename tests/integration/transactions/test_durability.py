@@ -18,6 +18,7 @@ import mpqueue
 from conftest import OpenQueue
 from databases import Backend
 from instruments import exhaustive
+from mpqueue._sinks.sql.sqlite import Sqlite
 from mpqueue.inbox import Inbox, WeakDurability
 from mpqueue.outbox import Outbox, Relay
 
@@ -241,3 +242,46 @@ def test_a_write_to_an_unlogged_table_is_refused_if_it_cannot_be_checked(
             privilege = "SELECT" if target == "pg_locks" else "EXECUTE"
             connection.execute(f"RESET ROLE; GRANT {privilege} ON {target} TO PUBLIC")
     assert len(q) == 1
+
+
+def _attach(tmp_path: Path, main: str, attached: str, level: str = "extra") -> sqlite3.Connection:
+    connection = sqlite3.connect(tmp_path / "main.db")
+    connection.execute("ATTACH ? AS other", [str(tmp_path / "other.db")])
+    connection.executescript(
+        f"PRAGMA main.journal_mode={main}; PRAGMA main.synchronous=extra;"
+        f"PRAGMA other.journal_mode={attached}; PRAGMA other.synchronous={level};"
+        "CREATE TABLE other.effects (n)"
+    )
+    return connection
+
+
+@pytest.mark.parametrize(
+    ("main", "attached", "level", "atomic"),
+    [
+        ("wal", "wal", "extra", False),
+        ("wal", "delete", "extra", False),
+        ("delete", "wal", "extra", False),
+        ("delete", "delete", "off", False),
+        ("delete", "delete", "extra", True),
+    ],
+)
+def test_an_attached_database_may_be_written_only_if_the_commit_is_atomic(
+    tmp_path: Path, q: mpqueue.Queue, main: str, attached: str, level: str, atomic: bool
+) -> None:
+    connection = _attach(tmp_path, main, attached, level)
+    q.put_many([b"read", b"write"])
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        with inbox.once(c.reserve()):
+            connection.execute("SELECT * FROM other.effects").fetchall()
+        refusal = pytest.raises(WeakDurability, match="attached database 'other'")
+        with nullcontext() if atomic else refusal, inbox.once(c.reserve()):
+            connection.execute("INSERT INTO other.effects VALUES (1)")
+    rows = connection.execute("SELECT * FROM other.effects").fetchall()
+    assert (rows, len(q)) == (([(1,)], 0) if atomic else ([], 1))
+
+
+def test_a_transaction_with_an_attached_database_begins_with_the_write_lock(tmp_path: Path) -> None:
+    other = sqlite3.connect(tmp_path / "main.db", timeout=0)
+    database = Sqlite(_attach(tmp_path, "wal", "wal"))
+    with database.transaction(), pytest.raises(sqlite3.OperationalError, match="locked"):
+        other.execute("BEGIN IMMEDIATE")

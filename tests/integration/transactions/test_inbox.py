@@ -68,6 +68,62 @@ def _check_deduplication(backend: Backend, q: mpqueue.Queue, connection: Any) ->
     assert len(q) == 0
 
 
+def test_a_block_without_an_as_clause_does_not_apply_a_duplicate(
+    backend: Backend, q: mpqueue.Queue
+) -> None:
+    connection = backend.connect()
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        _put_twice(q)
+        for item in c.drain():
+            with inbox.once(item):
+                _effect(connection, item)
+        _put_twice(q)
+        with inbox.once_many(items := c.reserve_many(3)):
+            _effect(connection, items[0])
+    assert (backend.effects(), inbox.repeats, len(q)) == ([1, 2], 4, 0)
+
+
+def test_a_block_that_is_told_of_a_duplicate_can_record_it(
+    backend: Backend, q: mpqueue.Queue
+) -> None:
+    connection = backend.connect()
+    _put_twice(q)
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        for item in c.drain():
+            with inbox.once(item) as fresh:
+                if not fresh:
+                    _effect(connection, item)
+    assert backend.effects() == [1]
+
+
+def test_a_block_that_ignores_the_new_items_is_refused(
+    sqlite: Backend, q: mpqueue.Queue
+) -> None:
+    connection = sqlite.connect()
+    _put_twice(q)
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        items = c.reserve_many(3)
+        with pytest.raises(mpqueue.UnsettledItem, match="duplicates"), inbox.once_many(items):
+            _effect(connection, items[0])
+        items = c.reserve_many(3)
+        with pytest.raises(mpqueue.UnsettledItem, match="never used"), inbox.once_many(items) as _:
+            _effect(connection, items[0])
+    assert (sqlite.effects(), len(q)) == ([], 3)
+
+
+@pytest.mark.parametrize(
+    "use",
+    ["len(new)", "new[:]", "None in new", "reversed(new)", "new + []", "new.copy()", "new.pop()"],
+)
+def test_a_block_may_use_the_new_items_without_a_loop(
+    sqlite: Backend, q: mpqueue.Queue, use: str
+) -> None:
+    _put_twice(q)
+    with q.consumer() as c, Inbox(sqlite.connect(), c).once_many(c.reserve_many(3)) as new:
+        eval(use, {"new": new})
+    assert len(q) == 0
+
+
 @pytest.mark.parametrize("mode", SQLITE_MODES, ids=str)
 def test_inbox_works_in_every_sqlite3_transaction_mode(
     sqlite: Backend, q: mpqueue.Queue, mode: dict[str, Any]
