@@ -7,7 +7,7 @@ only totals.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
@@ -248,13 +248,19 @@ def describe_gap(after: Offset) -> str:
     return f"after item {after[1]}" if any(after) else "at the first item"
 
 
-def describe_unverified(seen: Evidence, stream: str, has_gaps: bool) -> str:
-    """Return a warning if removed messages can be neither verified nor resent."""
+def list_warnings(seen: Evidence, stream: str, has_gaps: bool) -> Iterator[str]:
+    """Yield a warning for each sign of a loss that the forwarder cannot repair by resending."""
+    if seen.displaced and len(seen.running) > 1:
+        yield (
+            f"the leader of the stream {stream} may have diverged from the other replicas, because "
+            f"{seen.displaced}. If so, readers may have skipped messages. Unless you have restored "
+            f"or recreated the stream, run nats stream cluster step-down {stream} and compare the "
+            "new leader's messages. If they differ, restart the former leader with an empty disk"
+        )
     verdict, reason = classify(seen)
     resends_all = has_gaps and (seen.drained or not any(seen.confirmed))
-    if verdict is not Verdict.UNVERIFIED or resends_all:
-        return ""
-    return (
-        f"cannot verify that the messages removed from the stream {stream} were processed, "
-        f"because {reason}; they will not be resent"
-    )
+    if verdict is Verdict.UNVERIFIED and not resends_all:
+        yield (
+            f"cannot verify that the messages removed from the stream {stream} were processed, "
+            f"because {reason}; they will not be resent"
+        )

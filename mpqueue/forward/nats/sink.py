@@ -35,7 +35,7 @@ from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
 from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, sink_error
-from mpqueue.forward.nats.evidence import Evidence, describe_gap, describe_unverified
+from mpqueue.forward.nats.evidence import Evidence, describe_gap, list_warnings
 from mpqueue.forward.nats.gaps import AT_START, Gap, GapSearch, read_anchor
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
@@ -417,7 +417,7 @@ class NatsSubject(BaseSink):
         anchor = await read_anchor(self._messages, last, found, before.anchor, self._offset_read)
         if await self._read_marker() != marker_time:
             raise SinkUnavailable(f"the stream {self._stream} was changed during a check")
-        if warning := describe_unverified(seen, self._stream, has_gaps=bool(gaps)):
+        for warning in list_warnings(seen, self._stream, has_gaps=bool(gaps)):
             self._warn_once(warning)
         reached = max(seen.confirmed, found or NO_OFFSET, self._repair_until)
         item = max(reached, self._messages.own_offset(last) or NO_OFFSET)[1]

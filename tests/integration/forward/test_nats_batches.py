@@ -80,10 +80,11 @@ class Network:
         staged.append((body, {k: v for k, v in headers.items() if "Batch" not in k}))
         if "Nats-Batch-Commit" not in headers:
             return None
+        size_max = self.settings.get("max_msg_size", -1)
         failures = {
             10174: not self.settings.get("allow_atomic"),
             10199: count > BATCH_MAX,
-            10176: count != sum(len(b) < self.settings.get("max_msg_size", 1e9) for b, _ in staged),
+            10176: count != sum(size_max < 0 or len(b) < size_max for b, _ in staged),
             10201: any(fields["Nats-Msg-Id"] in self._ids for _, fields in staged),
         }
         for code in filter(failures.get, failures):

@@ -115,6 +115,18 @@ def test_the_error_recommends_another_leader_if_the_current_one_omitted_a_messag
             assert "nats stream cluster step-down mpq" in forward_once(replica.url, code=7)
 
 
+@pytest.mark.parametrize("omitted", [1, 6], ids=["another queue's", "the newest"])
+def test_a_diverged_leader_is_reported_even_if_the_subject_has_no_gap(
+    replica: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, omitted: int
+) -> None:
+    create_stream(replica, 1)
+    open_queue().put_many(FIVE)
+    with mock.patch("mpqueue.forward.nats.servers.Servers.ids", list("abc")):
+        assert "diverged" not in forward_once(replica.url)
+        omit(replica, omitted)
+        assert "may have diverged" in forward_once(replica.url)
+
+
 def test_renumbering_needs_no_choice_if_the_subject_is_complete(
     replica: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:

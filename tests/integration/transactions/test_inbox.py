@@ -96,9 +96,7 @@ def test_a_block_that_is_told_of_a_duplicate_can_record_it(
     assert backend.effects() == [1]
 
 
-def test_a_block_that_ignores_the_new_items_is_refused(
-    sqlite: Backend, q: mpqueue.Queue
-) -> None:
+def test_a_block_that_ignores_the_new_items_is_refused(sqlite: Backend, q: mpqueue.Queue) -> None:
     connection = sqlite.connect()
     _put_twice(q)
     with q.consumer() as c, Inbox(connection, c) as inbox:
