@@ -119,13 +119,11 @@ class Database:
         session = _Session(lock)
         try:
             found = os.pread(lock.fileno(), len(session.id) + 1, 0)
-            # Accept a lock file that contains only NUL bytes, because a power cut can replace its
-            # contents with zeros.
-            blank = found in (b"", bytes(len(session.id)))
-            if not blank and not found.startswith(_ID_PREFIX):
+            if not _is_own_lock(found, len(session.id)):
                 raise NotAQueue(
-                    f"{self._lock_path}: the store needs this name for its lock file; move the "
-                    "existing file away"
+                    f"{self._lock_path}: the store needs this name for its lock file, but the "
+                    "existing file is corrupt or belongs to another program; move it away and open "
+                    "the store again. A lock file holds no items"
                 )
             if (old := _SESSIONS.get(self._lock_path)) and old.handles and old.stale:
                 _leak(old.handles)
@@ -241,6 +239,17 @@ def _release(lock_path: str, session: _Session) -> None:
             session.lock.close()
     elif _SESSIONS.get(lock_path) is session:
         del _SESSIONS[lock_path]
+
+
+def _is_own_lock(found: bytes, size: int) -> bool:
+    """Return whether `found` is the content of a lock file, which may therefore be overwritten.
+
+    A power cut can replace the content with zeros. One corrupt byte in the prefix is tolerated too,
+    because the other bytes and the size still rule out a file of another program.
+    """
+    if found in (b"", bytes(size)) or found.startswith(_ID_PREFIX):
+        return True
+    return len(found) == size and sum(a != b for a, b in zip(found, _ID_PREFIX, strict=False)) == 1
 
 
 def _lock_file(
