@@ -20,7 +20,7 @@ from typing import Any
 from mpqueue import stores
 from mpqueue._model import extension, layout
 from mpqueue.stores.base import Op
-from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of, scan
+from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, checked_size, key_of, scan
 
 SEPARATE_FROM = 3  # Items that fail together get different delays after this many attempts.
 # This bit is set in a stored attempt count if a failure of the latest attempt cannot be blamed on
@@ -34,7 +34,9 @@ def load(queue: stores.StoreQueue[Any]) -> tuple[dict[int, int], set[int]]:
     An item is unattributed if it is not known to have caused the failure of its latest attempt.
     """
     values = scan(queue.store, ATTEMPTS) if queue._prefix == ITEMS else ()
-    words = {seq: int.from_bytes(value, "little") for seq, value in values}
+    words = {
+        seq: int.from_bytes(checked_size(queue.store, value, 4), "little") for seq, value in values
+    }
     # Delete the attempt counts of items that no longer exist, because new items may reuse their
     # sequence numbers. A count is left behind if one thread stores it while another acks the item.
     if orphans := {seq for seq in words if queue.store.get(key_of(ITEMS, seq)) is None}:

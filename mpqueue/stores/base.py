@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol, TypeAlias
 
 from mpqueue._util import descriptors
-from mpqueue.exceptions import NotAQueue
+from mpqueue.exceptions import FormatError, MpqueueError, NotAQueue
 
 Op: TypeAlias = tuple[bytes, bytes | None]
 """A key and its new value. A value of None deletes the key if it exists."""
@@ -64,12 +64,42 @@ class Store(Protocol):
                 Otherwise the commit must survive a crash of the process.
 
         Raises:
+            FormatError: The database is corrupt. Nothing was written.
             NoSpace: The store is full. Nothing was written.
             LockTimeout: Another writer has locked the store. Nothing was written.
         """
 
     def close(self) -> None:
         """Release the store's resources. This method must be idempotent."""
+
+
+def corrupt_store(path: object, problem: object) -> FormatError:
+    """Return the exception for corruption that removing individual items cannot repair."""
+    return FormatError(
+        f"{path}: the store is corrupt ({problem}); restore it from a backup, or move its files "
+        "away to start an empty queue"
+    )
+
+
+class CorruptionGuard:
+    """A reusable context manager that raises FormatError if a database library reports corruption.
+
+    Args:
+        path: The store's path, for error messages.
+        is_corruption: Returns whether an exception from the library means corruption.
+    """
+
+    def __init__(self, path: str, is_corruption: Callable[[Exception], bool]) -> None:
+        self._path, self._is_corruption = path, is_corruption
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if not isinstance(error, Exception) or isinstance(error, MpqueueError):
+            return
+        if self._is_corruption(error):
+            raise corrupt_store(self._path, error) from error
 
 
 def prepare_directory(

@@ -19,7 +19,7 @@ from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
 from mpqueue._native import xxh64
 from mpqueue.exceptions import FormatError
-from mpqueue.stores.base import Store
+from mpqueue.stores.base import Store, corrupt_store
 
 FORMAT = 2
 
@@ -116,14 +116,27 @@ def scan(store: Store, prefix: bytes, seq: int = 0) -> Iterator[tuple[int, bytes
     """
     last = key_of(prefix, last_seq(store, prefix))
     while (found := store.seek(key_of(prefix, seq))) and found[0] <= last:
-        yield seq_of(found[0]), found[1]
-        seq = seq_of(found[0]) + 1
+        # A search that returns a key below its bound would make this loop run forever.
+        if found[0] < key_of(prefix, seq):
+            raise corrupt_store(store, "its keys are out of order")
+        seq = seq_of(checked_size(store, found[0], 9))
+        yield seq, found[1]
+        seq += 1
 
 
 def last_seq(store: Store, prefix: bytes) -> int:
     """Return the highest sequence number under a key prefix, or 0 if there is none."""
     found = store.seek_back(key_of(prefix, layout.MASK64))
-    return seq_of(found[0]) if found and found[0].startswith(prefix) else 0
+    if found and found[0] > key_of(prefix, layout.MASK64):
+        raise corrupt_store(store, "its keys are out of order")
+    return seq_of(checked_size(store, found[0], 9)) if found and found[0].startswith(prefix) else 0
+
+
+def checked_size(store: Store, value: bytes, size: int) -> bytes:
+    """Return a stored key or value, or raise FormatError if its size is not `size`."""
+    if len(value) != size:
+        raise corrupt_store(store, f"a record has the impossible size of {len(value)} bytes")
+    return value
 
 
 def pack(entry: Entry) -> bytes:
@@ -233,18 +246,22 @@ def begin_epoch(store: Store) -> tuple[str, int, bool]:
     if value is not None:
         if len(value) != _META.size or not 1 <= _META.unpack(value)[0] <= FORMAT:
             raise FormatError(
-                f"{store!r}: contains other data or a queue from a newer mpqueue; nothing was "
-                "changed"
+                f"{store!r}: contains other data, a corrupt header or a queue from a newer "
+                "mpqueue; nothing was changed. Upgrade mpqueue, restore a backup or use an empty "
+                "store"
             )
         _, sealed, before, identity = _META.unpack(value)
     elif store.seek(b"") is not None:
-        raise FormatError(f"{store!r}: contains data that is not a queue; use an empty store")
+        raise FormatError(
+            f"{store!r}: contains data that is not a queue, or is corrupt; use an empty store or "
+            "restore a backup"
+        )
     epoch = max(before + 1, time.time_ns() // 1000)
     # Commit durably, which also syncs any item that a killed process left unsynced. Otherwise, a
     # repeated put could be dropped as a duplicate of that item, and a power cut could then lose the
     # only copy.
     store.commit([(META, _META.pack(FORMAT, sealed, epoch, identity))], True)
-    return identity.hex(), epoch, bool(sealed)
+    return identity.hex(), epoch, bool(sealed & 1)  # Only corruption sets the other bits.
 
 
 def pack_meta(identity: str, epoch: int, sealed: bool) -> bytes:

@@ -20,7 +20,7 @@ from mpqueue._util import descriptors
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
 from mpqueue.exceptions import FormatError, NoSpace
-from mpqueue.stores.base import Op, errno_of, prepare_directory, sync_directories
+from mpqueue.stores.base import CorruptionGuard, Op, errno_of, prepare_directory, sync_directories
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta, keys_are_intact
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate
 from mpqueue.stores.lmdb_file import is_truncated, lacks_header
@@ -30,6 +30,25 @@ _SPARE = 1 << 20  # Extra bytes for LMDB's internal pages, which matter when map
 _HEADROOM = 4 << 20
 _LOCK_SIZE = 8192  # The size of lock.mdb with the default number of readers.
 _PAGE_KINDS = ("branch_pages", "leaf_pages", "overflow_pages")
+# The binding's exceptions that only corruption can cause, given how the store uses LMDB. They are
+# matched by name, because some exist only in recent versions.
+_CORRUPTION = (
+    "BadChecksumError",
+    "BadTxnError",
+    "CorruptedError",
+    "CursorFullError",
+    "IncompatibleError",
+    "InvalidError",
+    "PageFullError",
+    "PageNotFoundError",
+    "ProblemError",
+    "VersionMismatchError",
+)
+
+
+def _is_corruption(error: Exception) -> bool:
+    # The binding raises its base class if the header has an unknown format version.
+    return type(error).__name__ in _CORRUPTION or "LMDB data format v" in str(error)
 
 
 def _used(stat: dict[str, int]) -> int:
@@ -82,7 +101,7 @@ class LmdbStore:
         map_size: The number of bytes that puts may fill. The space is not preallocated.
 
     Raises:
-        FormatError: The data file is truncated.
+        FormatError: The data file is truncated or corrupt.
         ImportError: The ``lmdb`` extra is not installed.
         NotAQueue: The directory contains other files or another database. Nothing was changed.
         NoSpace: The disk is too full to open the store.
@@ -96,6 +115,7 @@ class LmdbStore:
         self._lmdb: Any = library("lmdb", "lmdb", "LmdbStore")
         self.path = absolute(path)
         self._size = map_size
+        self._guard = CorruptionGuard(self.path, _is_corruption)
         # Some versions of the binding refuse a second write transaction instead of waiting.
         self._write_lock = threading.Lock()
         open_env = partial(self._lmdb.open, self.path, map_size=4 * map_size + _SPARE, mode=0o600)
@@ -109,7 +129,7 @@ class LmdbStore:
             sync_directories(os.path.dirname(data))
 
         lock, data = (os.path.join(self.path, name) for name in ("in-use", "data.mdb"))
-        with headroom.reporting_full_disk():
+        with headroom.reporting_full_disk(), self._guard:
             try:
                 prepare_directory(self.path, "data.mdb", r"in-use|lock\.mdb", self._why_foreign)
                 self._database = Database(self.path, lock, connect, headroom, data_file=data)
@@ -119,7 +139,9 @@ class LmdbStore:
                 raise
 
     def _why_foreign(self) -> str | None:
-        if self._headroom.exists() or not os.path.getsize(os.path.join(self.path, "data.mdb")):
+        if self._headroom.exists() or os.path.exists(f"{self.path}/mpqueue-witness"):
+            return None
+        if not os.path.getsize(os.path.join(self.path, "data.mdb")):
             return None
         # With locking, even a read-only environment writes to lock.mdb.
         with self._lmdb.open(self.path, readonly=True, lock=False) as env, env.begin() as reader:
@@ -145,8 +167,9 @@ class LmdbStore:
 
         Raises:
             Closed: The store is closed.
+            FormatError: The database is corrupt.
         """
-        with self._env.begin() as transaction:
+        with self._guard, self._env.begin() as transaction:
             value: bytes | None = transaction.get(key)
             return value
 
@@ -161,8 +184,9 @@ class LmdbStore:
 
         Raises:
             Closed: The store is closed.
+            FormatError: The database is corrupt.
         """
-        with self._env.begin() as transaction, transaction.cursor() as cursor:
+        with self._guard, self._env.begin() as transaction, transaction.cursor() as cursor:
             return cursor.item() if cursor.set_range(key) else None
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
@@ -176,8 +200,9 @@ class LmdbStore:
 
         Raises:
             Closed: The store is closed.
+            FormatError: The database is corrupt.
         """
-        with self._env.begin() as transaction, transaction.cursor() as cursor:
+        with self._guard, self._env.begin() as transaction, transaction.cursor() as cursor:
             found = cursor.set_range(key)
             if not found or cursor.key() != key:
                 found = cursor.prev() if found else cursor.last()
@@ -191,18 +216,20 @@ class LmdbStore:
             durable: Ignored, because every commit is durable.
 
         Raises:
+            FormatError: The database is corrupt. Nothing was written.
             NoSpace: The store has reached `map_size`, or the disk is full. Nothing was written.
             lmdb.Error: The commit failed for another reason.
         """
         self._database.check_present()
-        self._headroom.commit(self, ops, partial(self._write, ops), self._reusable)
+        with self._guard:
+            self._headroom.commit(self, ops, partial(self._write, ops), self._reusable)
 
     def _reusable(self) -> int:
         stat = self._env.stat()
         return int(stat["psize"] * self._env.info()["last_pgno"]) - _used(stat)
 
     def _index_is_intact(self) -> bool:
-        with self._env.begin() as transaction, transaction.cursor() as cursor:
+        with self._guard, self._env.begin() as transaction, transaction.cursor() as cursor:
             return keys_are_intact(cursor.iternext(values=False), transaction.stat()["entries"])
 
     def _is_full(self) -> bool:

@@ -31,6 +31,7 @@ from mpqueue._util.plural import count
 from mpqueue.exceptions import (
     Closed,
     FlushFailed,
+    FormatError,
     Full,
     LockTimeout,
     NoSpace,
@@ -51,7 +52,7 @@ from mpqueue.stores.stats import Counters
 
 T = TypeVar("T", default=bytes)
 
-NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved)
+NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved, FormatError)
 # On a full queue, a small put waits behind an older, larger one. It stops waiting for that put if
 # no space is freed for this many seconds. This is less than PUT_WARN_SECONDS, so the small put
 # proceeds before it would log a warning.

@@ -35,7 +35,7 @@ from mpqueue.codecs.keys import KeyState
 from mpqueue.exceptions import Closed, ConsumerBusy, OptionsMismatch, QueueInUse
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
-from mpqueue.stores.base import Store
+from mpqueue.stores.base import Store, corrupt_store
 from mpqueue.stores.consumer import StoreConsumer
 from mpqueue.stores.dead import StoreDeadLetters
 from mpqueue.stores.dedup import DedupWindow
@@ -73,7 +73,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
 
     Raises:
         Corrupt: Corrupt items were found and removed. Open the queue again to use the others.
-        FormatError: The store contains other data or a queue in a newer format.
+        FormatError: The store is corrupt, or contains other data or a queue in a newer format.
         KeyMismatch: An encryption key is wrong or missing.
         OptionsMismatch: The queue was created with a different codec.
         QueueInUse: Another StoreQueue is using the store.
@@ -159,7 +159,10 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             raise OptionsMismatch(f"{self.path}: the items are encrypted; pass an Aes codec")
         if isinstance(found, Aes) and not encrypted and self._next > 1:
             raise OptionsMismatch(f"{self.path}: the items are not encrypted; do not use Aes")
-        stored = (self.store.get(entries.CODEC) or b"").decode()
+        try:
+            stored = (self.store.get(entries.CODEC) or b"").decode()
+        except UnicodeDecodeError as error:
+            raise corrupt_store(self.store, "the codec's name is not valid UTF-8") from error
         if found is None and stored not in ("", "bytes"):
             # If the recorded codec cannot be loaded, the check below reports the mismatch.
             with contextlib.suppress(OptionsMismatch):
@@ -205,6 +208,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         and the encrypted secret that protects deduplication keys.
         """
         value = self.store.get(CIPHERS) or b""
+        if len(value) % _CIPHER.size:
+            raise corrupt_store(self.store, "the list of encryption keys is incomplete")
         mask = self.store.get(entries.DEDUP_MASK) or bytes(32)
         return self.uuid, "", tuple(_CIPHER.iter_unpack(value)), mask
 
@@ -245,7 +250,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._next = entries.last_seq(self.store, prefix) + 1
         if prefix == ITEMS:  # Do not reuse a sequence number that a deduplication key refers to.
             self._next = max(self._next, entries.last_seq(self.store, KEYS) + 1)
-        elif (stored := int.from_bytes(self.store.get(entries.NEXT_DEAD) or b"\1")) >= self._next:
+        elif (stored := self._stored_next_dead()) >= self._next:
             self._next = stored
         else:  # An older version added dead letters without recording the next number.
             with contextlib.suppress(*NOT_WRITTEN):
@@ -261,6 +266,10 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
                 self._corrupt[entries.key_of(prefix, seq)] = value
             elif due := entries.due_of(value):
                 self._delays.add_stored(seq, due)
+
+    def _stored_next_dead(self) -> int:
+        value = self.store.get(entries.NEXT_DEAD)
+        return 1 if value is None else int.from_bytes(entries.checked_size(self.store, value, 8))
 
     # ---- consuming
 

@@ -17,19 +17,27 @@ from typing import Any
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
 from mpqueue.exceptions import QueueRemoved
-from mpqueue.stores.base import Op, prepare_directory, sync_directories
+from mpqueue.stores.base import CorruptionGuard, Op, prepare_directory, sync_directories
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta
 from mpqueue.stores.headroom import Headroom, disk_full
 from mpqueue.stores.session import Database
 
 _LEFTOVERS = r"LOCK|LOG(\.old\.\d+)?|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
 _DATA_FILES = r"CURRENT|IDENTITY|MANIFEST-\d+|\d+\.(log|sst|ldb|blob)"
+# The store's options are fixed, so RocksDB rejects them only if its OPTIONS file is corrupt. A
+# manifest is also missing if its name in the file CURRENT is corrupt.
+_CORRUPTION = r"Corruption:|NotFound:|Invalid argument:|IO error: No such file.*/MANIFEST-"
 _WRITE_BUFFER = 4 << 20
 # RocksDB stops accepting writes once it has run out of space, so a commit is refused unless there
 # is enough space for a new log, a table file and a manifest.
 _WORKING_SPACE = 4 * _WRITE_BUFFER
 _COMPACTION_MAX = 2 << 30  # RocksDB keeps an automatic compaction below about this size.
 _RUNNING_JOBS = ("rocksdb.num-running-compactions", "rocksdb.num-running-flushes")
+
+
+def _is_corruption(error: Exception) -> bool:
+    # rocksdict raises a plain Exception with the text of RocksDB's status.
+    return re.match(_CORRUPTION, str(error)) is not None
 
 
 def _why_no_queue(rocks: Any, path: str) -> str | None:
@@ -59,6 +67,7 @@ class RocksdbStore:
         path: The database directory. It is created with mode 0700 if necessary.
 
     Raises:
+        FormatError: The database is corrupt.
         ImportError: The ``rocksdb`` extra is not installed.
         NotAQueue: The directory contains other files or another database. Nothing was changed.
         NoSpace: The disk is too full to open the store.
@@ -69,6 +78,7 @@ class RocksdbStore:
         self._rocks: Any = library("rocksdict", "rocksdb", "RocksdbStore")
         # All symbolic links must lead to the same lock file.
         self.path = os.path.realpath(absolute(path))
+        self._guard = CorruptionGuard(self.path, _is_corruption)
         rocks, directory = self._rocks, self.path
         options = rocks.Options(raw_mode=True)
         options.set_write_buffer_size(_WRITE_BUFFER)
@@ -92,7 +102,7 @@ class RocksdbStore:
             sync_directories(directory)
 
         self._has_garbage = True  # Keys may have been deleted since the last compaction.
-        with headroom.reporting_full_disk():
+        with headroom.reporting_full_disk(), self._guard:
             prepare_directory(self.path, "CURRENT", _LEFTOVERS, self._why_foreign)
             # RocksDB cannot be reopened after the process daemonizes. Its background threads do
             # not survive a fork, and would use the old descriptor numbers while it closes.
@@ -104,7 +114,7 @@ class RocksdbStore:
         self._log = 0  # The number of the newest write-ahead log that has been seen.
 
     def _why_foreign(self) -> str | None:
-        if self._headroom.exists():
+        if self._headroom.exists() or os.path.exists(f"{self.path}/mpqueue-witness"):
             return None
         with contextlib.suppress(FileNotFoundError):
             config = Path(self.path, "rocksdict-config.json").read_bytes()
@@ -137,8 +147,10 @@ class RocksdbStore:
 
         Raises:
             Closed: The store is closed.
+            FormatError: The database is corrupt.
         """
-        value: bytes | None = self._db.get(key)
+        with self._guard:
+            value: bytes | None = self._db.get(key)
         return value
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
@@ -152,10 +164,12 @@ class RocksdbStore:
 
         Raises:
             Closed: The store is closed.
+            FormatError: The database is corrupt.
         """
-        cursor = self._db.iter()
-        cursor.seek(key)
-        return _pair_at(cursor)
+        with self._guard:
+            cursor = self._db.iter()
+            cursor.seek(key)
+            return _pair_at(cursor)
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
         """Find the highest key that is less than or equal to `key`, in byte order.
@@ -168,10 +182,12 @@ class RocksdbStore:
 
         Raises:
             Closed: The store is closed.
+            FormatError: The database is corrupt.
         """
-        cursor = self._db.iter()
-        cursor.seek_for_prev(key)
-        return _pair_at(cursor)
+        with self._guard:
+            cursor = self._db.iter()
+            cursor.seek_for_prev(key)
+            return _pair_at(cursor)
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
         """Apply a sequence of writes atomically.
@@ -181,12 +197,14 @@ class RocksdbStore:
             durable: Whether this and all earlier commits must be on disk on return.
 
         Raises:
+            FormatError: The database is corrupt. Nothing was written.
             NoSpace: The disk is full. Nothing was written.
             Exception: RocksDB reported an error, which is propagated unchanged.
         """
         self._database.check_present()
         self._check_log()
-        self._headroom.commit(self, ops, partial(self._write, ops, durable), self._compact)
+        with self._guard:
+            self._headroom.commit(self, ops, partial(self._write, ops, durable), self._compact)
 
     def _check_log(self) -> None:
         """Raise QueueRemoved if the write-ahead log was deleted, for example by a cleanup job.
@@ -227,7 +245,8 @@ class RocksdbStore:
         return 0
 
     def _is_full(self) -> bool:
-        return self._headroom.is_full(self._compact, _WORKING_SPACE)
+        with self._guard:
+            return self._headroom.is_full(self._compact, _WORKING_SPACE)
 
     def _write(self, ops: Sequence[Op], durable: bool) -> None:
         needed = _WORKING_SPACE + 2 * sum(len(value) for _, value in ops if value is not None)
@@ -251,7 +270,8 @@ class RocksdbStore:
 
     def close(self) -> None:
         """Close the database and release its lock. This method is idempotent."""
-        self._database.close()
+        with self._guard:
+            self._database.close()
 
     def __repr__(self) -> str:
         return f"<RocksdbStore {self.path!r}>"

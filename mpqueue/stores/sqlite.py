@@ -19,8 +19,8 @@ from mpqueue._native import process_key
 from mpqueue._util import descriptors, linux
 from mpqueue._util.paths import absolute, file_type
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue, QueueRemoved
-from mpqueue.stores.base import Op
-from mpqueue.stores.entry import keys_are_intact
+from mpqueue.stores.base import CorruptionGuard, Op, corrupt_store
+from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, keys_are_intact
 from mpqueue.stores.headroom import Headroom, disk_full, preallocate
 from mpqueue.stores.session import Database
 
@@ -48,6 +48,8 @@ class _Connection:
             check_same_thread=False,
             cached_statements=_CACHED_STATEMENTS,
         )
+        # Corruption can turn a blob into text, which must not be decoded or mistaken for a blob.
+        self._connection.text_factory = bytearray
         self.execute = self._connection.execute
         self.rollback = self._connection.rollback
         self.lock = threading.Lock()
@@ -89,12 +91,25 @@ class _WalGuard:
                     "nothing was written. Close the store and open it again",
                 )
 
+    def has_unknown_version(self) -> bool:
+        """Return whether the header's write version makes SQLite treat the file as read-only."""
+        # Use the existing descriptor, because closing a new one would drop SQLite's locks.
+        return bool(self._files) and os.pread(self._files[0].fileno(), 1, 18) > b"\2"
+
     def close(self) -> None:
         for file in self._files:
             if self._process == process_key() and not (file.closed or file.lost):
                 # Unlock explicitly, because a forked child may share the descriptor.
                 linux.set_lock(file.fileno(), fcntl.F_UNLCK, 0, 0)
             file.close()
+
+
+def _is_corruption(error: Exception) -> bool:
+    # The store's statements are fixed, so SQLITE_ERROR means that the schema or header is corrupt.
+    # Python raises UnicodeDecodeError if SQLite's message quotes a corrupt part of the schema.
+    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    codes = sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR
+    return code in codes or isinstance(error, UnicodeDecodeError)
 
 
 def _refuse_foreign(path: str) -> None:
@@ -106,14 +121,17 @@ def _refuse_foreign(path: str) -> None:
     if kind == stat.S_IFREG and os.path.getsize(path) != 1:
         try:
             with contextlib.closing(sqlite3.connect(path)) as connection:
+                connection.text_factory = bytes
                 schema = connection.execute("SELECT sql FROM sqlite_master").fetchall()
         except sqlite3.DatabaseError as error:
             if error.sqlite_errorcode != sqlite3.SQLITE_NOTADB:
                 raise
         else:
-            if not schema or (f"CREATE TABLE {_TABLE}",) in schema:
+            if not schema or (f"CREATE TABLE {_TABLE}".encode(),) in schema:
                 return
             problem = "the database has other tables and no queue"
+    if kind == stat.S_IFREG and os.path.exists(f"{path}-mpqueue-witness"):  # It was once a store.
+        raise corrupt_store(path, problem)
     raise NotAQueue(f"{path}: {problem}; nothing was changed. Give the store a file of its own")
 
 
@@ -150,6 +168,7 @@ class SqliteStore:
         path: The database file. It is created with mode 0600 if necessary.
 
     Raises:
+        FormatError: The database is corrupt.
         NotAQueue: The path is not a database, or is one that a store did not create.
         NoSpace: The disk is too full to open the store.
         QueueInUse: The store is already open.
@@ -160,8 +179,9 @@ class SqliteStore:
         # All symbolic links must lead to the same lock file.
         self.path = os.path.realpath(absolute(path))
         lock_path = f"{self.path}-lock"
+        self._guard = CorruptionGuard(self.path, _is_corruption)
         self._headroom = Headroom(self.path, f"{self.path}-mpqueue-headroom", _HEADROOM)
-        with self._headroom.reporting_full_disk():
+        with self._headroom.reporting_full_disk(), self._guard:
             # Check the file first, so that no lock file is created next to an unrelated file.
             if not os.path.exists(lock_path):
                 _refuse_foreign(self.path)
@@ -185,6 +205,7 @@ class SqliteStore:
 
         Raises:
             Closed: The store is closed.
+            FormatError: The database is corrupt.
         """
         row = self._read(f"{_SELECT} = ?", key)
         return None if row is None else row[1]
@@ -200,6 +221,7 @@ class SqliteStore:
 
         Raises:
             Closed: The store is closed.
+            FormatError: The database is corrupt.
         """
         return self._read(f"{_SELECT} >= ? ORDER BY key LIMIT 1", key)
 
@@ -214,14 +236,25 @@ class SqliteStore:
 
         Raises:
             Closed: The store is closed.
+            FormatError: The database is corrupt.
         """
         return self._read(f"{_SELECT} <= ? ORDER BY key DESC LIMIT 1", key)
 
     def _read(self, query: str, key: bytes) -> tuple[bytes, bytes] | None:
-        reader = self._database.handles()[1]
-        with reader.lock:
-            rows: list[tuple[bytes, bytes]] = reader.execute(query, (key,)).fetchall()
-        return rows[0] if rows else None
+        with self._guard:
+            reader = self._database.handles()[1]
+            with reader.lock:
+                rows = reader.execute(query, (key,)).fetchall()
+        if not rows:
+            return None
+        found, value = rows[0]
+        if not isinstance(found, bytes):
+            raise corrupt_store(self.path, "a key is not a blob")
+        if isinstance(value, bytes | bytearray):
+            return found, bytes(value)
+        if not found.startswith((ITEMS, DEAD_LETTERS)):
+            raise corrupt_store(self.path, f"the value of the key {found.hex()} is not a blob")
+        return found, b""  # The item fails its checksum, and the other items remain available.
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
         """Apply a sequence of writes atomically.
@@ -231,13 +264,15 @@ class SqliteStore:
             durable: Whether this and all earlier commits must be on disk on return.
 
         Raises:
+            FormatError: The database is corrupt. Nothing was written.
             NoSpace: The disk is full. Nothing was written.
             LockTimeout: Another connection has locked the database. Nothing was written.
             sqlite3.Error: The commit failed for another reason.
         """
         self._database.check_present()
         self._database.handles()[2].check_present()
-        self._headroom.commit(self, ops, partial(self._write, ops, durable), self._reusable)
+        with self._guard:
+            self._headroom.commit(self, ops, partial(self._write, ops, durable), self._reusable)
 
     def _write(self, ops: Sequence[Op], durable: bool) -> None:
         try:
@@ -262,15 +297,16 @@ class SqliteStore:
             with reader.lock, contextlib.closing(reader.execute(query)) as rows:
                 return keys_are_intact(key for (key,) in rows)
         except sqlite3.DatabaseError as error:
-            if getattr(error, "sqlite_errorcode", 0) & 0xFF != sqlite3.SQLITE_CORRUPT:
+            if not _is_corruption(error):
                 raise
             return False
 
     def _is_full(self) -> bool:
-        return self._headroom.is_full(self._reusable)
+        with self._guard:
+            return self._headroom.is_full(self._reusable)
 
     def _transact(self, ops: Sequence[Op], durable: bool) -> None:
-        writer = self._writer
+        writer, _, wal_guard = self._database.handles()
         with writer.lock:
             if durable != writer.durable:
                 writer.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
@@ -291,6 +327,8 @@ class SqliteStore:
                     raise LockTimeout(errno.ETIMEDOUT, f"{self.path}: {text}") from error
                 if code == sqlite3.SQLITE_FULL:
                     raise disk_full(self.path) from error
+                if code == sqlite3.SQLITE_READONLY and wal_guard.has_unknown_version():
+                    raise corrupt_store(self.path, "its header has an unknown version") from error
                 raise
 
     def close(self) -> None:
