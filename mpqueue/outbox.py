@@ -292,9 +292,7 @@ class Outbox:
         exists = f'EXISTS (SELECT 1 FROM "{table}" WHERE ({live}) = ({copy}))'
         deleted = body("delete", row=f'"{table}"')
         candidate = f'"{prefix}_candidate"'
-        conditions, uses_candidate = sqlite_triggers.conflicts(
-            self._database, table, columns, candidate
-        )
+        conditions, fill = sqlite_triggers.conflicts(self._database, table, columns, candidate)
         conflicts = " UNION ".join(
             f'SELECT {live} FROM "{table}" WHERE {condition}'
             for condition in [f"({live}) = ({new})", *conditions]
@@ -347,13 +345,11 @@ class Outbox:
         ]
         statements.append(f"CREATE TABLE main.{saved} ({', '.join(saved_key)}, mpqueue_body)")
         before = {"insert": save, "update": f"{save} AND ({live}) != ({old})"}
-        if uses_candidate:
+        if fill:
             definitions = sqlite_triggers.column_definitions(self._database, table, columns)
             statements.append(f"CREATE TABLE main.{candidate} ({definitions})")
-            values = ", ".join(f"NEW.{_database.identifier(name)}" for name in columns)
             before = {
-                event: f"INSERT INTO {candidate} VALUES ({values}); {sql}; DELETE FROM {candidate}"
-                for event, sql in before.items()
+                event: f"{fill}; {sql}; DELETE FROM {candidate}" for event, sql in before.items()
             }
         for name, event, action in (
             ("preinsert", "BEFORE INSERT", before["insert"]),

@@ -14,6 +14,11 @@ _SQL_TOKEN = re.compile(
     r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('.*?'|".*?"|`.*?`|\[.*?]|[\w$\x80-\U0010ffff]+|.)""", re.DOTALL
 )
 _SORT_ORDER = re.compile(r"\b(ASC|DESC)\s*$", re.IGNORECASE)
+# Matches a quoted or bare name, other than the keywords that have a value.
+_NAME = re.compile(
+    r"""["`[].*|(?!(NULL|TRUE|FALSE|CURRENT_(DATE|TIME|TIMESTAMP))$|[0-9])[\w$\x80-\U0010ffff]+""",
+    re.IGNORECASE | re.DOTALL,
+)
 
 
 def row_key(database: Database, table: str, columns: list[str]) -> list[str]:
@@ -55,14 +60,15 @@ def column_definitions(database: Database, table: str, columns: list[str]) -> st
 
 def conflicts(
     database: Database, table: str, columns: list[str], candidate: str
-) -> tuple[list[str], bool]:
+) -> tuple[list[str], str]:
     """Return SQLite conditions that find the rows with which a trigger's NEW row conflicts.
 
-    There is one condition for each unique index. The second result is true if a condition reads the
-    scratch table named `candidate`. The trigger must then first copy NEW into that table.
+    There is one condition for each unique index. If the conditions read the scratch table named
+    `candidate`, the second result is a statement that copies NEW into that table, which the trigger
+    must run first. Otherwise, it is empty.
     """
-    new = ", ".join(f"NEW.{name} AS {name}" for name in map(_database.identifier, columns))
-    indexes = (
+    new = {name: f"NEW.{_database.identifier(name)}" for name in columns}
+    query = (
         "SELECT name, sql, partial AND -2 IN "  # -2 denotes an expression.
         "(SELECT cid FROM pragma_index_xinfo(list.name, 'main')) "
         "FROM pragma_index_list(?, 'main') AS list "
@@ -73,30 +79,95 @@ def conflicts(
         """SELECT '(' || group_concat(printf('"%w" COLLATE "%w"', name, coll)) || ')' """
         "FROM pragma_index_xinfo(?, 'main') WHERE key"
     )
-    conditions = []
-    found = database.read(indexes, [table])
-    for name, sql, guarded in found:
+    indexes = []
+    for name, sql, guarded in database.read(query, [table]):
         # Only the SQL text has the expressions and the WHERE clause of an index.
         source = _database.text(sql or database.read(constraint, [_database.text(name)])[0][0])
-        terms, depth, tokens = [""], 0, (token or " " for token in _SQL_TOKEN.findall(source))
-        for token in tokens:
-            if depth == 1 and token == ")":
-                break
-            if depth == 1 and token == ",":
-                terms.append("")
-            elif depth:
-                terms[-1] += token
-            depth += (token == "(") - (token == ")")
-        terms = [_without_sort_order(database, table, term) for term in terms]
-        where = "".join(token for token in tokens if token.upper() != "WHERE").strip() or "1"
+        terms, rest = _split_list(source)
+        where = "".join(token for token in rest if token.upper() != "WHERE").strip() or "1"
+        indexes.append(([_without_sort_order(database, table, x) for x in terms], where, guarded))
+    indexed = " ".join(part for terms, where, _ in indexes for part in (*terms, where))
+    defaults = _null_replacements(database, table, indexed)
+    conditions = []
+    for terms, where, guarded in indexes:
         # `guarded` is true for a partial index on an expression. The expression may raise an error
         # for rows that the index excludes, so evaluate it only if NEW satisfies the WHERE clause.
         # Use the copy of NEW in `candidate` for that test, because NEW itself lacks the columns'
-        # type affinity and could compare differently.
-        row = f'{candidate} AS "{table}" WHERE {where}' if guarded else f"(SELECT {new})"
+        # type affinity and could compare differently. The same applies to a default value.
+        if guarded or defaults:
+            row = f'{candidate} AS "{table}" WHERE {where}'
+        else:
+            row = f"(SELECT {', '.join(f'{new[x]} AS {_database.identifier(x)}' for x in new)})"
         equal = [f"({term}) = (SELECT {term} FROM {row})" for term in terms]
         conditions.append(" AND ".join([f"({where})", *equal]))
-    return conditions, any(guarded for _, _, guarded in found)
+    if not (defaults or any(guarded for _, _, guarded in indexes)):
+        return conditions, ""
+    new |= {name: f"coalesce({new[name]}, {value})" for name, value in defaults.items()}
+    return conditions, f"INSERT INTO {candidate} VALUES ({', '.join(new.values())})"
+
+
+def _split_list(sql: str) -> tuple[list[str], list[str]]:
+    """Return the elements of the first parenthesized list in `sql`, and the tokens after it."""
+    elements, depth, tokens = [""], 0, (token or " " for token in _SQL_TOKEN.findall(sql))
+    for token in tokens:
+        if depth == 1 and token == ")":
+            break
+        if depth == 1 and token == ",":
+            elements.append("")
+        elif depth:
+            elements[-1] += token
+        depth += (token == "(") - (token == ")")
+    return elements, list(tokens)
+
+
+def _null_replacements(database: Database, table: str, indexed: str) -> dict[str, str]:
+    """Return an expression for the value that replaces NULL in each column that `indexed` uses.
+
+    REPLACE stores the default of a NOT NULL column instead of NULL, but only after the BEFORE
+    triggers have run. Those triggers must predict the value in order to find the conflicting rows.
+    If they cannot, the expression aborts the statement. That is the case if the default may call a
+    function, such as random(), or if an indexed generated column depends on it.
+    """
+    query = "SELECT sql FROM main.sqlite_master WHERE type = 'table' AND name = ? COLLATE NOCASE"
+    sql = "".join(_database.text(row[0]) for row in database.read(query, [table]))
+    query = "SELECT name, hidden, [notnull], dflt_value FROM pragma_table_xinfo(?, 'main')"
+    columns = [(_database.text(name), *rest) for name, *rest in database.read(query, [table])]
+    generated = {
+        name: definition
+        for (name, hidden, _, _), definition in zip(columns, _split_list(sql)[0], strict=False)
+        if hidden
+    }
+    derived = ""  # The definitions of the generated columns on which the indexes depend.
+    while used := [name for name in generated if _mentions(f"{indexed} {derived}", name)]:
+        derived = " ".join([derived, *map(generated.pop, used)])
+    replacements = {}
+    for name, _, not_null, default in columns:
+        if not (not_null and default and _mentions(f"{indexed} {derived}", name)):
+            continue
+        tokens = [token or " " for token in _SQL_TOKEN.findall(_database.text(default))]
+        value = "".join(tokens).strip()
+        if "(" in tokens or _mentions(derived, name):
+            value = "RAISE(ABORT, {})".format(
+                _literal(
+                    f"mpqueue: {table}.{name} is NOT NULL, and the outbox cannot tell which rows "
+                    "its default would replace; omit the column or give it a value other than NULL"
+                )
+            )
+        elif _NAME.fullmatch(value):  # SQLite reads a default that is only a name as a string.
+            quote = value[0]
+            value = _literal(value[1:-1].replace(quote * 2, quote) if quote in '"`[' else value)
+        replacements[name] = value
+    return replacements
+
+
+def _mentions(sql: str, column: str) -> bool:
+    """Return whether `sql` may refer to a column. A string or keyword can also match the name."""
+    sql, column = (re.sub("[\"'`]+", " ", text).strip().lower() for text in (sql, column))
+    return bool(re.search(rf"(?<!\w){re.escape(column)}(?!\w)", sql))
+
+
+def _literal(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
 
 
 def _without_sort_order(database: Database, table: str, term: str) -> str:

@@ -55,6 +55,59 @@ def test_replaced_rows_are_reported(tmp_path: Path, schema: str) -> None:
     assert found == "insert 1, insert 2, delete 1, insert 1, delete 2, update 2"
 
 
+DEFAULTS = [
+    "(a, b NOT NULL DEFAULT 'en', UNIQUE (a, b))",
+    "(a, b NOT NULL DEFAULT en UNIQUE)",
+    '(a, b NOT NULL DEFAULT "a""(\'" UNIQUE)',
+    "(a, b NOT NULL DEFAULT [a] UNIQUE)",
+    "(a, b NOT NULL DEFAULT true UNIQUE)",
+    "(a, b NOT NULL DEFAULT x'00' UNIQUE)",
+    "(a, b NOT NULL DEFAULT -1.5 UNIQUE)",
+    "(a, b NOT NULL DEFAULT (1 + 2 -- sum\n) UNIQUE)",
+    "(a, b NOT NULL DEFAULT (CURRENT_DATE > '2000') UNIQUE)",
+    "(a, b TEXT NOT NULL DEFAULT 1)" + INDEX + "(typeof(B))",
+    "(a, b INT NOT NULL DEFAULT '1')" + INDEX + "(a) WHERE b = 1",
+    "(a, b INT NOT NULL DEFAULT '1')" + PARTIAL + "b = 1",
+    "(a, b INT DEFAULT '1' PRIMARY KEY) WITHOUT ROWID",
+    "(a UNIQUE, b NOT NULL DEFAULT (random()))",
+    "(a, b NOT NULL ON CONFLICT REPLACE DEFAULT 1 UNIQUE ON CONFLICT REPLACE)",
+]
+
+
+@pytest.mark.parametrize("schema", DEFAULTS)
+def test_rows_that_a_default_replaces_are_reported(tmp_path: Path, schema: str) -> None:
+    clause = "" if "ON CONFLICT" in schema else "OR REPLACE"
+    with contextlib.closing(sqlite3.connect(tmp_path / "database")) as connection:
+        connection.executescript(f"PRAGMA journal_mode=WAL; CREATE TABLE t {schema}")
+        Outbox(connection).watch("t")
+        for values in "1, NULL", "1, NULL", "2, x'07'":
+            connection.execute(f"INSERT {clause} INTO t VALUES ({values})")
+        connection.execute(f"UPDATE {clause} t SET a = 1, b = NULL WHERE a = 2")
+        connection.execute("INSERT OR IGNORE INTO t VALUES (1, NULL)")
+        rows = connection.execute("SELECT body FROM mpqueue_outbox ORDER BY id")
+        found = " ".join(json.loads(body)["op"] for (body,) in rows)
+    assert found == "insert delete insert insert delete update"
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        "b NOT NULL DEFAULT (random() % 2) UNIQUE",
+        "b NOT NULL DEFAULT 1, c AS (d + 1) UNIQUE, d AS (b + 1)",
+    ],
+)
+def test_a_default_that_cannot_be_predicted_is_refused(tmp_path: Path, columns: str) -> None:
+    require_sqlite(3, 31)
+    with contextlib.closing(sqlite3.connect(tmp_path / "database")) as connection:
+        connection.executescript(f"PRAGMA journal_mode=WAL; CREATE TABLE t (a, {columns})")
+        Outbox(connection).watch("t")
+        connection.execute("REPLACE INTO t (a) VALUES (1)")
+        for sql in "REPLACE INTO t (b) VALUES (NULL)", "UPDATE OR REPLACE t SET b = NULL":
+            with pytest.raises(sqlite3.IntegrityError, match=r"t\.b is NOT NULL.*omit the column"):
+                connection.execute(sql)
+        assert connection.execute("SELECT count(*) FROM mpqueue_outbox").fetchall() == [(1,)]
+
+
 @pytest.mark.parametrize("schema", ["new (a)", "OLD (a)", "t (rowid, _rowid_, OID)"])
 def test_names_that_hide_a_changed_row_are_refused(tmp_path: Path, schema: str) -> None:
     with contextlib.closing(sqlite3.connect(tmp_path / "database")) as connection:
