@@ -92,7 +92,8 @@ class QueueListener(logging.handlers.QueueListener):
     Args:
         queue: An open queue, or a path that `start()` opens and `stop()` closes.
         *handlers: The handlers or loggers that receive the records. If one passes a record on to
-            other handlers, the record is acked only after those have written it.
+            other handlers, the record is acked only after those have written it. If all of
+            them are loggers without handlers, the records stay queued until a handler is added.
         respect_handler_level: Skip a handler for records below its level.
         max_attempts: The number of attempts before an unwritable record is dead-lettered. While the
             listener is stopping, a record may be dead-lettered sooner.
@@ -687,11 +688,8 @@ def _discards(target: Any, queue: mpqueue.Queue) -> bool:
     if type(target) in (logging.Logger, logging.RootLogger):
         if target.disabled:
             return True
-        handlers = []
-        while target:
-            handlers += target.handlers
-            target = target.propagate and target.parent
-        # A logger without handlers writes to stderr.
+        handlers = watch.handlers_of(target)
+        # A logger may get its handlers after start(). Its records stay queued until then.
         return bool(handlers) and all(_discards(each, queue) for each in handlers)
     own: object = isinstance(target, logging.handlers.QueueHandler) and target.queue
     return isinstance(own, mpqueue.Queue) and own.uuid == queue.uuid

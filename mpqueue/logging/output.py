@@ -45,6 +45,10 @@ class AsynchronousMethod(TypeError):
         )
 
 
+class LoggerHasNoHandlers(ConnectionError):
+    """The listener has only loggers, and they are disabled or have no handlers."""
+
+
 class Delivery:
     """A log record and its unacked queue item. The listener's own messages have no item."""
 
@@ -140,6 +144,7 @@ class Output:
         self._buffered: list[object] = []
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
         self._is_file = isinstance(handler, logging.FileHandler)
+        self._is_logger = isinstance(handler, logging.Logger)
         # A deleted file can be replaced only if the handler knows its path. A symbolic link such as
         # /dev/stdout may still lead to the deleted file.
         self._checks_stream = hasattr(handler, "stream") and (
@@ -245,6 +250,7 @@ class Output:
 
     def _write(self, record: Any) -> None:
         handler = self.handler
+        self._require_destination()
         if self._is_file and files.is_deleted(handler):
             files.reopen(handler)
         if self._may_have_fragment:
@@ -265,6 +271,12 @@ class Output:
             raise ConnectionError(f"{handler!r} is closed or has no destination")
         if self._checks_stream and (result or not self._filters_first):
             files.refuse_deleted_stream(handler)
+        if not self.write.calls:  # Another thread may have just removed a logger's handlers.
+            self._require_destination()
+
+    def _require_destination(self) -> None:
+        if self._is_logger and self.watch.has_only_idle_loggers():
+            raise LoggerHasNoHandlers(f"{self.handler!r} would discard the record")
 
     def _flush(self, record: Any) -> None:
         if hasattr(self.handler, "flush"):

@@ -107,6 +107,13 @@ class Watch:
                 return True
         return False
 
+    def has_only_idle_loggers(self) -> bool:
+        """Return whether the listener passes records only to loggers that cannot write them.
+
+        `logging.lastResort` does not count as a handler, because it drops records below WARNING.
+        """
+        return all(map(_is_idle_logger, self._listener.handlers))
+
     def reset(self) -> None:
         """Cancel all pending retries, and remove the detached handlers from each `Output.route`."""
         for output in self.root, *self.outputs.values():
@@ -126,6 +133,22 @@ class Watch:
     def close(self) -> None:
         """Restore the methods of the handlers that no other listener watches."""
         self._update([])
+
+
+def _is_idle_logger(target: Any) -> bool:
+    for name in ("handle", "callHandlers"):  # A subclass may write the record itself.
+        if getattr(type(target), name, None) is not getattr(logging.Logger, name):
+            return False
+    return target.disabled or not handlers_of(target)
+
+
+def handlers_of(logger: Any) -> list[logging.Handler]:
+    """Return a logger's handlers, including those of the ancestors to which it propagates."""
+    handlers = []
+    while logger:
+        handlers += logger.handlers
+        logger = logger.propagate and logger.parent
+    return handlers
 
 
 def _newest() -> object:

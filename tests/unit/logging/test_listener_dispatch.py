@@ -346,3 +346,25 @@ def test_a_plain_buffering_handler_keeps_its_records(open_queue: OpenQueue) -> N
     handler = logging.handlers.BufferingHandler(100)
     assert listen(open_queue(), handler) == (0, 0)
     assert len(handler.buffer) == 3
+
+
+@pytest.mark.parametrize("case", ["never added", "removed", "disabled"])
+def test_records_wait_for_a_logger_to_have_a_handler(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    q, target = open_queue(), logging.Logger("target")
+    written, reported = logging.handlers.BufferingHandler(10), threading.Event()
+    monkeypatch.setattr("mpqueue.logging.record.print_to_stderr", lambda _: reported.set())
+    if case != "never added":
+        target.addHandler(written)
+    with QueueListener(q, target, max_attempts=1):
+        target.removeHandler(written)
+        target.disabled = case == "disabled"
+        for level in logging.INFO, logging.ERROR:
+            QueueHandler(q).handle(logging.makeLogRecord({"msg": "kept", "levelno": level}))
+        assert reported.wait(60)
+        assert (len(q), len(q.dead)) == (2, 0)
+        target.addHandler(written)
+        target.disabled = False
+    assert [record.levelno for record in written.buffer] == [logging.INFO, logging.ERROR]
+    assert (len(q), len(q.dead)) == (0, 0)
