@@ -300,7 +300,24 @@ def test_invalid_input_mentions_earlier_items_only_if_there_are_any(
 ) -> None:
     mpqueue.Queue(spool, codec="json").close()
     done = run_cli(command, spool, "--jsonl", stdin=b'{"body": "1"}\n' * valid + invalid)
-    assert (done.returncode, b"before it were put" in done.stderr) == (2, bool(valid))
+    assert (done.returncode, b"before it were processed" in done.stderr) == (2, bool(valid))
+
+
+@pytest.mark.parametrize("header", [[], ["--header", "a=b"]])
+@pytest.mark.parametrize(
+    "last", [b"no key\n", b"c:" + bytes(200) + b"\n", b"c:\nd:\n"], ids=["key", "size", "full"]
+)
+def test_put_reports_duplicates_if_it_stops_early(
+    spool: Path, last: bytes, header: list[str]
+) -> None:
+    with mpqueue.Queue(spool, key_window=9, max_item=100, capacity=3) as q:
+        q.put(b"first", key="a")
+        options = "--key-from", ":", "--on-full", "fail", *header
+        done = run_cli("put", spool, *options, stdin=b"a:\nb:\nb:\n" + last)
+        assert done.returncode != 0
+        assert f"{count(len(q) - 1, 'item', 'were')} put before stopping".encode() in done.stderr
+    assert b"2 items were skipped" in done.stderr
+    assert b"before it were put" not in done.stderr
 
 
 @pytest.mark.extended

@@ -276,10 +276,12 @@ def run(args: argparse.Namespace) -> int:
             if writer.dropped:
                 dropped = count(writer.dropped, "item", "were")
                 output.report(f"{dropped} dropped: {args.path} was full")
-        stored = queues.put_count(queue, writer.accepted)
-        if (key_from or key) and (duplicates := writer.accepted - stored):
-            skipped = count(duplicates, "item", "were")
-            output.report(f"{skipped} skipped: {args.path} has already seen the deduplication key")
+            stored = queues.put_count(queue, writer.accepted)
+            if (key_from or key) and writer.accepted > stored:
+                skipped = count(writer.accepted - stored, "item", "were")
+                output.report(
+                    f"{skipped} skipped: {args.path} has already seen the deduplication key"
+                )
     if writer.print_error:
         output.report(
             f"{output.describe_error(writer.print_error)}; all input was processed and "

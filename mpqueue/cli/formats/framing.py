@@ -242,8 +242,11 @@ def parse_batches(
 
 
 def put_before(number: int, unit: str = "item") -> str:
-    """Return the clause that says that the items before item `number` were put, or "" if none."""
-    return f"; the {unit}s before it were put" if number > 1 else ""
+    """Return a clause about the items before item `number`, or "" if there are none.
+
+    Some of them may have been skipped or dropped, so the clause does not say that they were put.
+    """
+    return f"; the {unit}s before it were processed" if number > 1 else ""
 
 
 def _starts_full_export(data: bytes) -> bool:
