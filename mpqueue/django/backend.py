@@ -23,6 +23,7 @@ from mpqueue._core.queue import Queue
 from mpqueue._util import descriptors
 from mpqueue._util.paths import absolute
 from mpqueue.django import discovery, validation
+from mpqueue.exceptions import MpqueueError, QueueRemoved
 
 # The open queues of this process. They are kept here because Django creates a separate Backend
 # object for each thread and ASGI request. No lock guards this dict, because a fork could leave the
@@ -85,6 +86,8 @@ class Backend(BaseTaskBackend):
             ValueError: An argument has a value that JSON cannot represent, such as NaN.
             ImproperlyConfigured: The backend's settings are invalid.
             Full: The queue is full. The call does not wait for space.
+            QueueRemoved: The queue was deleted or replaced. The next call opens the path again,
+                and creates the queue if necessary.
             MpqueueError: The put failed for another reason; see `Queue.put`.
         """
         self.validate_task(task)
@@ -122,7 +125,15 @@ class Backend(BaseTaskBackend):
         if task.run_after is not None:
             message["run_after"] = task.run_after.timestamp()
             delay = max(0.0, message["run_after"] - time.time())
-        self.get_queue(task.queue_name).put_nowait(message, delay=delay)
+        queue = self.get_queue(task.queue_name)
+        try:
+            queue.put_nowait(message, delay=delay)
+        except QueueRemoved as error:
+            # Do not repeat the put, because it may have added the task to the original queue. The
+            # error must also be reported, because earlier tasks may have been lost with that queue.
+            _discard_handle((self.alias, task.queue_name), queue)
+            error.add_note("The task backend has closed the queue. The next enqueue() reopens it.")
+            raise
         # send_robust() catches exceptions from signal receivers. If one propagated, the caller
         # would believe that the task was not enqueued.
         task_enqueued.send_robust(type(self), task_result=result)
@@ -140,12 +151,12 @@ class Backend(BaseTaskBackend):
             ImproperlyConfigured: The backend's settings are invalid or do not list the queue.
         """
         key = (self.alias, name)
-        if key not in _handles:
-            queue = self._open(name)
+        if (queue := _handles.get(key)) is None:
+            opened = self._open(name)
             # If another thread has opened the same queue in the meantime, use its handle.
-            if _handles.setdefault(key, queue) is not queue:
-                queue.close()
-        return _handles[key]
+            if (queue := _handles.setdefault(key, opened)) is not opened:
+                opened.close()
+        return queue
 
     def _open(self, name: str) -> Queue[Any]:
         if error := next(validation.errors(self.alias, self._params), None):
@@ -196,6 +207,14 @@ def _create_directory(path: str) -> None:
     # Flush the parent even if the directory existed, because another process may have created it
     # without flushing yet.
     descriptors.try_sync(parent)
+
+
+def _discard_handle(key: tuple[str, str], queue: Queue[Any]) -> None:
+    """Close the handle of a removed queue, so that the next `get_queue()` opens the path again."""
+    if _handles.get(key) is queue:
+        _handles.pop(key, None)
+    with contextlib.suppress(MpqueueError, OSError):
+        queue.close()
 
 
 def _close_handles(*, setting: str, **kwargs: object) -> None:

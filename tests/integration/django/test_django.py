@@ -435,3 +435,22 @@ def test_an_annotation_can_use_a_name_that_only_type_checkers_import(site: Site)
         typed.enqueue([7])
         call_command("mpqueue_work", "--start-method=fork", jobs=1, until_empty=True)
     """) == [[7]]
+
+
+@pytest.mark.parametrize("change", ["replaced", "deleted"])
+def test_enqueue_reopens_a_removed_queue(site: Site, change: str) -> None:
+    [(error, _)] = site.python(f"""
+        import mpqueue, shutil
+        echo.enqueue("before")
+        if {change == "replaced"}:
+            mpqueue.backup("spool/default", "backup")
+            os.rename("spool/default", "old")
+            os.rename("backup", "spool/default")
+        else:
+            shutil.rmtree("spool/default")
+        attempt(lambda: echo.enqueue("failed"))
+        echo.enqueue("after")
+    """)
+    assert error == "QueueRemoved"
+    expected = ["before", "after"] if change == "replaced" else ["after"]
+    assert [args[0] for args, _ in site.work()] == expected
