@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from django.apps import apps
+from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
@@ -20,6 +21,7 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 
 from mpqueue._core.queue import Queue
+from mpqueue._core.unpickling import reopen
 from mpqueue._util import descriptors
 from mpqueue._util.paths import absolute
 from mpqueue.django import discovery, validation
@@ -180,7 +182,11 @@ class Backend(BaseTaskBackend):
             )
         _create_directory(location)
         options: dict[str, Any] = {"codec": "json", **self.options}
-        return Queue(os.path.join(location, name), **options)
+        if isinstance(options["codec"], str):
+            return Queue(os.path.join(location, name), **options)
+        queue = _Handle(os.path.join(location, name), **options)
+        queue.alias = self.alias
+        return queue
 
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
         """Return the problems in the backend's settings, for Django's system checks.
@@ -194,6 +200,24 @@ class Backend(BaseTaskBackend):
             hint = 'add "mpqueue.django" to INSTALLED_APPS'
             messages.append(checks.Warning(text, hint, id="mpqueue.W001"))
         return messages
+
+
+class _Handle(Queue[Any]):
+    """A queue that is pickled without its codec, which is taken from the settings instead.
+
+    A pool pickles the queue for its workers, but a codec that holds keys cannot be pickled.
+    """
+
+    alias: str
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        _, (_, path, options) = super().__reduce__()
+        return _reopen, (self.alias, path, {**options, "codec": None})
+
+
+def _reopen(alias: str, path: str, options: dict[str, Any]) -> Any:
+    codec = settings.TASKS[alias].get("OPTIONS", {}).get("codec", "json")
+    return reopen(Queue, path, {**options, "codec": codec})
 
 
 def _create_directory(path: str) -> None:

@@ -454,3 +454,13 @@ def test_enqueue_reopens_a_removed_queue(site: Site, change: str) -> None:
     assert error == "QueueRemoved"
     expected = ["before", "after"] if change == "replaced" else ["after"]
     assert [args[0] for args, _ in site.work()] == expected
+
+
+@pytest.mark.parametrize("option", ["", "--start-method forkserver"])
+def test_workers_take_a_codec_with_keys_from_the_settings(site: Site, option: str) -> None:
+    site.configure("""
+        from mpqueue.codecs import Aes
+        TASKS["default"]["OPTIONS"]["codec"] = Aes("json", keys={1: b"k" * 32})
+    """)
+    site.python("echo.enqueue('secret')")
+    assert site.work(option) == [[["secret"], {}]]
