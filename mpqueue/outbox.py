@@ -35,6 +35,7 @@ from mpqueue._sinks.sql.outbox_checks import (
     INCOMPLETE,
     refuse_second_table,
     require_safe_writes,
+    warn_if_missing,
 )
 from mpqueue._sinks.sql.outbox_table import create_table
 from mpqueue._sinks.sql.postgres_triggers import ADD_CHANGE, BODY, FORMAT_CHANGE
@@ -385,7 +386,7 @@ class Relay:
         connection: A dedicated sqlite3 or synchronous psycopg 3 connection that is not in a
             transaction.
         queue: The destination. If it has a codec, it must be opened with `raw=True`.
-        table: The outbox table, which is created if necessary.
+        table: The outbox table, which is created with a warning if it does not exist.
         batch: The maximum number of rows to put before deleting them.
         wait: Seconds to wait for another relay of this table to exit.
 
@@ -434,6 +435,7 @@ class Relay:
         self._batch = batch
         self._database.table(table)
         refuse_second_table(self._database, table)
+        warn_if_missing(self._database, table)
         self._table = create_table(self._database, table)
         self._name = table if self._database.kind == "sqlite" else self._table
         self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.

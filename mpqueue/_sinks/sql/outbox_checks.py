@@ -1,6 +1,7 @@
 """Catalog queries that detect whether an outbox or its relay may miss changes or rows."""
 
 from mpqueue._sinks.sql.database import Database, WeakDurability, text
+from mpqueue._util import log
 
 # Older PostgreSQL servers do not report the setting that `Postgres.track_insert()` depends on. An
 # item could then be acked before its outbox rows are committed.
@@ -92,4 +93,18 @@ def refuse_second_table(database: Database, table: str) -> None:
             f"the outbox table {table} is not on the relay's search_path, but exists in schema "
             f"{', '.join(schemas)}; name the table {schemas[0]}.{table} or add its schema to the "
             f"search_path. To create a separate outbox, name it {own}.{table}"
+        )
+
+
+def warn_if_missing(database: Database, table: str) -> None:
+    """Warn if a relay's table does not exist, because its name or database may be wrong."""
+    if database.kind == "postgres":
+        found = database.read("SELECT 1 WHERE to_regclass(?) IS NOT NULL", [database.table(table)])
+    else:
+        found = database.read("SELECT 1 FROM pragma_table_info(?, 'main')", [table])
+    if not found:
+        log.warn(
+            "outbox %s: the table does not exist, so the relay is creating it. If the application "
+            "has already created its outbox, check the relay's table name and database",
+            table,
         )

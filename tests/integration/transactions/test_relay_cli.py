@@ -49,6 +49,14 @@ def test_until_empty_relays_all_rows_and_exits(backend: Backend, q: mpqueue.Queu
         assert [item.body for item in c.drain(ack="on_read")] == [b"0", b"1", b"2"]
 
 
+def test_relay_warns_if_it_creates_its_table(backend: Backend, q: mpqueue.Queue) -> None:
+    _fill(backend, 1)
+    _, _, stderr = _relay(
+        q.path, f"--{backend.kind}", backend.place, "--until-empty", "--table", "misspelled"
+    )
+    assert "outbox misspelled: the table does not exist" in stderr
+
+
 def test_relay_runs_until_it_receives_a_signal(sqlite: Backend, q: mpqueue.Queue) -> None:
     arguments = [*CLI, q.path, "--sqlite", sqlite.place, "--interval", "1ms"]
     with subprocess.Popen(arguments, stderr=subprocess.PIPE, text=True) as process:
