@@ -65,3 +65,19 @@ def test_a_signal_during_a_put_does_not_duplicate_the_item(spool: Path, seq: int
     assert run_cli("import", target, "--skip", skip, stdin=data).returncode == 0
     with mpqueue.inspect(target) as view:
         assert [record.body for record in view.items()] == bodies
+
+
+@pytest.mark.parametrize(("acked", "refilled"), [(0, 3), (2, 3), (3, 0)])
+def test_an_import_restarts_only_if_a_purge_discarded_items(
+    spool: Path, acked: int, refilled: int
+) -> None:
+    with mpqueue.Queue(spool) as source:
+        source.put_many([b"1", b"2", b"3"])
+    data, target = run_cli("export", spool).stdout, spool.with_name("target")
+    assert run_cli("import", target, stdin=data).returncode == 0
+    with mpqueue.Queue(target) as q, q.consumer() as consumer:
+        for _ in range(acked):
+            consumer.reserve().ack()
+        q.purge()
+        stderr = run_cli("import", target, stdin=data).stderr
+        assert (len(q), b"3 already imported" in stderr) == (refilled, not refilled)
