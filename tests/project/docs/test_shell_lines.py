@@ -57,7 +57,7 @@ def _queue(path: Path, line: str) -> None:
         with q.consumer() as consumer:
             for item in consumer.drain():
                 item.dead_letter("broken")
-        q.put_many([b"1:one", b"2:two", b"3:three"], keys=["1", "2", "3"])
+        q.put_many([b"1:one", b"2:two", b"3:invoice"], keys=["1", "2", "3"])
         if SEALED.search(line):
             q.seal()
 
