@@ -72,11 +72,11 @@ def purging(queue: Queue[Any]) -> Iterator[None]:
 
 
 def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[Span]:
-    """Return ranges that describe every item at a position in (after, until] as possibly sent.
+    """Return ledger ranges that record the items in (after, until] as possibly sent.
 
-    Recovery after a reboot skips many sequence numbers, so no item has those numbers. It records
-    the skipped range in a segment's header. If that segment still exists, the result omits the
-    range.
+    The ranges exclude sequence numbers that recovery skipped after a reboot, because no item has
+    those numbers. Recovery records the skipped numbers in a segment's header, so they can be
+    excluded only while that segment exists.
     """
     spans: list[Span] = []
     everything = Span(after + 1, until, offset_of(until)[1], Kind.SUMMARY)

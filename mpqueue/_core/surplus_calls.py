@@ -115,7 +115,11 @@ def _pairs_with_get(thread: ThreadState, stack: call_stack.Stack) -> bool:
 
 @code_cache
 def _repeats(code: CodeType, offset: int, get: int | None) -> bool:
-    """Return whether the call at `offset` can run again without the call at `get` in between."""
+    """Return whether a call can run twice without a get() call in between.
+
+    `offset` is the bytecode offset of the call in `code`. `get` is the bytecode offset of the get()
+    call, or None if no get() call is known in `code`.
+    """
     flow = ControlFlow(code)
     call, gets = flow.at(offset), () if get is None else flow.copies(flow.at(get))
     # The call may be in an exception handler. Do not enter the handlers that enclose get(), because

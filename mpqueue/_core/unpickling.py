@@ -47,7 +47,8 @@ class UnopenedQueue:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # Libraries test for optional methods such as __deepcopy__.
             raise AttributeError(name)
-        # Unpickling a bound method such as `queue.put` looks up the method, which must not raise.
+        # Unpickling a bound method such as `queue.put` calls getattr() on this placeholder, and
+        # unpickling must not raise. Return a stub that raises the original error when it is called.
         if callable(getattr(self._arguments[0], name, None)):
 
             def method(*args: object, **kwargs: object) -> NoReturn:

@@ -46,8 +46,8 @@ def _check_bits(payload: int) -> int:
 def held(attempts: int) -> int:
     """Return the state word for a held item with the given number of attempts.
 
-    The due time in the word is 0, so the item can be retried at once. A due time of 0 also records
-    that the item's last failure may have been caused by another item.
+    The word's due time field is 0, which has two meanings. The item has no retry delay, and its
+    last failure is not attributed to it, because another item may have caused that failure.
     """
     return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD
 

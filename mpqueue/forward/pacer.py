@@ -25,8 +25,8 @@ _SLOW_S = 1.0  # A write that fails after this long may have reached another pro
 _ASSUMED_TIMEOUT_S = 10.0  # Used in place of the duration of a write that failed quickly.
 _STEP = 4  # The factor by which a timeout reduces the size or extends the time.
 _MIN_GROWTH = 1.01  # Each successful write raises the size limit by at least this factor.
-# The slowest link that is assumed. It limits the extended timeout for a large record, so that a
-# stalled write still fails.
+# The lowest transfer rate that a working connection is assumed to have. The timeout for a large
+# record is extended to at most its size divided by this rate, so that a stalled write still fails.
 _MIN_BYTES_PER_S = 1000
 _RECORD_OVERHEAD = 100
 

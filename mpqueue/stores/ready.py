@@ -150,7 +150,7 @@ class ReadyItems:
         self._ranks[seq] = _DEFERRED_RANK
 
     def is_deferred(self, seq: int) -> bool:
-        """Return whether rank_deferred() has placed an item behind all other ready items."""
+        """Return whether item `seq` is deferred, that is, placed last by rank_deferred()."""
         return self._ranks.get(seq) == _DEFERRED_RANK
 
     def count_deferred(self) -> int:
