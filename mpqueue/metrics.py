@@ -220,7 +220,8 @@ FAMILIES: tuple[Family, ...] = (
 """All metric families, in output order. The ``forward_*`` families have samples only for queues
 that `mpqueue forward` has consumed."""
 
-# Maps Stats fields to their names in the cursor file, whose counters are available before recovery.
+# Maps Stats fields to the names of their counters in the cursor file. read() uses those counters
+# while the queue awaits recovery.
 _SAVED_NAMES = {**NATIVE_NAMES, "full": "full_items"}
 
 

@@ -461,7 +461,7 @@ class _ReadingCache:
     def callback(
         self, field: str, part: str = ""
     ) -> Callable[[api_metrics.CallbackOptions], Iterable[api_metrics.Observation]]:
-        """Return the callback for one instrument. `part` selects an attribute of a histogram."""
+        """Return the callback for one instrument. For a histogram, `part` is "count" or "sum"."""
 
         def observations(_: api_metrics.CallbackOptions) -> Iterator[api_metrics.Observation]:
             for reading in self._readings_for(field + part):

@@ -65,7 +65,7 @@ def _sink_headers(
 ) -> Mapping[str, str]:
     """Return the headers with which to forward an item to a broker, database or file.
 
-    Programs that read from there detect duplicates by the `once-id` header alone. If the
+    Programs that read from such a sink detect duplicates by the `once-id` header alone. If the
     application copied that header from a different item, replace it with this item's ID.
 
     `moved` is true if the item was requeued or restored from a backup, and so is sent under a new
@@ -92,7 +92,8 @@ def _versions(key: str) -> set[tuple[int, int]]:
 
     `put()` warns if the set gains a second element, because an inbox will not apply that
     output. Each element is a pair (hash of the output's body, sequence number of the input
-    item). The number is 0 unless the input was requeued. Only recently used keys are remembered.
+    item). The sequence number is replaced by 0 unless the input was requeued. Only recently used
+    keys are remembered.
     """
     return set()
 
@@ -167,8 +168,8 @@ def put(
     destination = queue._files_uuid
     source = identity(item)
     if source != _stored_headers(item).get(ONCE_ID):
-        # Add the time of the put, because item IDs are reused if the queue's files are restored to
-        # an earlier state.
+        # Add the time at which the input was put, because item IDs are reused if the queue's files
+        # are restored to an earlier state.
         source += f"@{item.enqueued_at:.3f}"
     route = json.dumps([source, destination, part]).encode()
     key = hashlib.sha256(route).hexdigest()[:32]
@@ -205,12 +206,12 @@ def put(
     # Record the output last, so that the caller can repeat a put that failed.
     item._outputs.add(key)
     # An earlier delivery may have put the same `part`. If the body has changed since then, or the
-    # item was requeued, this output may be new work that an inbox will not apply. It may also
-    # be a harmless retry, so log one warning instead of raising.
+    # item was requeued, this output may be new work that an inbox will not apply. The output may
+    # also be a harmless retry, so log one warning instead of raising.
     if len(versions := _versions(key)) < 2:
         # A requeued item has a different sequence number than the one in its ID. So does an item
-        # that was redriven from the dead-letter queue. The test of `attempts` excludes that case,
-        # because a redrive resets the count.
+        # that was redriven from the dead-letter queue. The test of `attempts` excludes a redriven
+        # item, because a redrive resets the number of attempts.
         requeued = item.attempts > 1 and not item.id.endswith(f":{item.seq}")
         versions.add((_native.xxh64(plain), item.seq if requeued else 0))
         if len(versions) == 2:

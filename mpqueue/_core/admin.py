@@ -81,7 +81,7 @@ def repair(path: Path, *, dry_run: bool = False) -> Repair:
     """Verify a queue and make it usable again after corruption or a failed flush.
 
     Corrupt data is quarantined in ``corrupt/``, and each loss is counted once. A missing or corrupt
-    ``meta`` file is restored from the snapshot in the newest segment.
+    ``meta`` file is restored from the newest intact copy, which is stored in a segment's header.
 
     Args:
         path: The queue directory.

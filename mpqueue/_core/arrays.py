@@ -58,14 +58,14 @@ def reserve(
         if type(error) is ValueError:  # A subclass such as Closed is not a size mismatch.
             _nack_other_length(consumer, kind.itemsize)
         raise
-    row = numpy.empty(1, kind)  # numpy expands a nested dtype into dimensions.
+    row = numpy.empty(1, kind)  # numpy turns a shape in the dtype into extra dimensions.
     shape, strides = (len(found), *row.shape[1:]), (found._stride, *row.strides[1:])
     found._array = numpy.ndarray(shape, row.dtype, found._data, 0, strides)
     return found
 
 
 def _nack_other_length(consumer: _native.Consumer[Any], size: int) -> None:
-    """Nack the next item and raise ValueError, unless its length is `size`.
+    """Nack the next item and raise ValueError, unless its body has `size` bytes.
 
     The backoff and `max_attempts` then keep that item from blocking the ones after it.
     """

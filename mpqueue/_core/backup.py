@@ -2,12 +2,13 @@
 
 A snapshot locks the existing segments, which are the files that hold the items. From the shared
 state file `control`, it reads the acks and then the position of the last item. Finally, it locks
-the segments that were added meanwhile. The consumer can delete a locked segment, which stays
-readable through the open descriptor, but cannot reuse the file.
+the segments that were added meanwhile. A lock keeps the consumer from reusing the segment's file.
+The consumer can still delete the file, but the backup can then read it through its open descriptor.
 
 The consumer records the ack of a slow, delayed or failing item inside its segment, and may do so
-while the segment is being copied. Each such ack has a serial number. The copy ignores acks with a
-higher number than the snapshot recorded, so it still contains those items.
+while the segment is being copied. Each such ack has a serial number. The snapshot records the
+latest of these numbers, and the copy ignores acks with a higher one. An item that is acked after
+the snapshot therefore stays unacked in the copy.
 
 `control` is not copied, so the first open of the copy rebuilds it. The copy gets its own UUID,
 which is part of every new item ID, so new items never share an ID with items of the original.
@@ -138,8 +139,8 @@ def _take_snapshots(
 
     An item can move from one queue to the other meanwhile. It is put in the destination before it
     is acked in the source. This function therefore reads the acks of both queues first, and only
-    then reads where each queue ends. If a moved item is acked in one snapshot, it is thus present
-    in the other.
+    then reads where each queue ends. If one snapshot shows a moved item as acked, the other
+    snapshot therefore contains the item.
     """
     snapshot = stack.enter_context(contextlib.closing(_Snapshot(Path(queue.path))))
     _advance_watermark(queue)
@@ -188,9 +189,9 @@ class _Snapshot:
 
         Items that are acked later remain unacked in the copy.
         """
-        # Lock the segments first. Otherwise, the consumer could ack more items and delete their
-        # segment, although the acks that were read show those items as unacked. If a segment
-        # disappears before it is locked, all of its items are acked, so the copy does not need it.
+        # Lock the segments first. If the acks were read first, the consumer could then ack more
+        # items and delete their segment, which the copy would still need. If a segment disappears
+        # before it is locked, all of its items are acked, so the copy does not need it.
         self._listed, _ = layout.position_parts(read_tail(self._directory)[0])
         self._lock(number for number in list_segments(self._directory) if number < self._listed)
         control = read_control(self._directory, self._meta)
@@ -213,7 +214,8 @@ class _Snapshot:
         Later puts are not copied. Segments that the copy does not need are unlocked again.
 
         Return False if the consumer deleted, reused or freed part of a segment before it was
-        locked. The caller must then start again with read_acks(), and all locks are kept.
+        locked. In that case, no segment is unlocked, and the caller must start again with
+        read_acks().
         """
         self._end, self._claimed, _ = read_tail(self._directory)
         last, offset = layout.position_parts(self._end)
@@ -254,7 +256,7 @@ class _Snapshot:
         if control.consumer["held_items"]:
             return not is_kept(control, generation)
         # All items of this segment are acked. It is needed only if the queue uses deduplication,
-        # because their keys may not have been saved in the file `keys` yet.
+        # because the items' deduplication keys may not have been saved in the file `keys` yet.
         in_ring = generation >= control.values["oldest_generation"]
         return bool(in_ring and self._meta.options["key_window"])
 
@@ -262,14 +264,14 @@ class _Snapshot:
 
     @property
     def owner(self) -> os.stat_result:
-        """The status of the original queue's `meta` file. The copy gets its owner and mode."""
+        """The stat() result of the original `meta` file, whose owner and mode the copy gets."""
         return (self._directory / "meta").stat()
 
     def write(self, target: Path, with_forward_state: bool) -> None:
         """Write and sync all files of the copy, with `meta` last.
 
-        The files `forward` and `logd`, which record what was sent, are written only if
-        `with_forward_state` is true.
+        The files `forward` and `logd`, which record the items that were forwarded, are written only
+        if `with_forward_state` is true.
         """
         os.chmod(target, self._directory.stat().st_mode & 0o7777)
         last, offset = layout.position_parts(self._end)
@@ -372,7 +374,7 @@ class _Snapshot:
                     os.pwrite(out, mark.held(number).to_bytes(8, "little"), at)
 
     def _forwarded(self) -> bytes:
-        """Return the file that records the progress of forwarding, or its initial contents.
+        """Return the contents for the copy's `forward` file, which records what was forwarded.
 
         With this file, `mpqueue forward` resumes at the same point on the copy as on the original.
         """
@@ -418,8 +420,8 @@ class _Snapshot:
         previous = previous[-layout.MAX_PREVIOUS_UUIDS :]
         last, offset = layout.position_parts(self._end)
         values["generation_high_water"] = max(1, last + (offset >= layout.SEGMENT_FIRST))
-        # If the queue was sealed after the snapshot, leave the copy unsealed. It may lack the last
-        # items, so it must not appear to be complete.
+        # If the queue was sealed after the snapshot, leave the copy unsealed. The copy may lack the
+        # last items, and a seal would make it appear complete.
         values["sealed"] &= self._meta.sealed
         values["own_uuid"] = self._uuid
         values["intent"] = b""  # An unfinished recovery concerns only the original's files.

@@ -50,7 +50,7 @@ class Batch(Generic[T]):
         self._queue = queue
         self._timeout = timeout
         self._entries: list[_Entry] = []
-        self._committed = [0]  # The value of puts_started() at the last successful commit.
+        self._committed = [0]  # puts_started() as of the start of the last successful commit.
         self._process = process_key()
         self._committing = threading.RLock()
         self.seqs: range | list[int] | None = None
@@ -191,8 +191,9 @@ class Batch(Generic[T]):
     def __del__(self) -> None:
         # `_entries` is missing if a signal interrupted __init__().
         if lost := len(getattr(self, "_entries", ())):
-            # Replace the items with one placeholder, which frees their bodies. An enclosing `with
-            # item:` block watches this list, and refuses to ack as long as the list is not empty.
+            # Free the bodies, but leave a placeholder in the list. An enclosing `with item:` block
+            # must not ack after these items were lost, and it refuses to ack only if this list is
+            # not empty.
             self._entries[:] = [(b"", None, None)]
         self._warn_discarded(lost, "use `with q.batch()` or call commit()")
 

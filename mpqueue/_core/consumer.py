@@ -28,12 +28,12 @@ __all__ = ["Consumer", "Item"]
 class Consumer(_native.Consumer[T], IterationMixin[T]):
     """Receives and settles the items of a queue. Create one with `Queue.consumer()`.
 
-    A queue has one consumer at a time, which any number of threads may use. It holds the consumer
-    role until it is closed or its process exits. All unacked items then return to the queue for the
-    next consumer. Closing the consumer inside a `with item:` block therefore makes the block raise
-    Closed, unless the item was acked first. After a crash, every delivery in flight counts as an
-    attempt. After an orderly shutdown, the deliveries of unprocessed items do not count; see
-    `Item`.
+    A queue has one consumer at a time, which any number of threads may use. The consumer holds the
+    consumer role until it is closed or its process exits. All unacked items then return to the
+    queue for the next consumer. Closing the consumer inside a `with item:` block therefore makes
+    the block raise Closed, unless the item was acked first. After a crash, every delivery in flight
+    counts as an attempt. After an orderly shutdown, the deliveries of unprocessed items do not
+    count; see `Item`.
 
     Iteration waits for items until the queue is sealed and drained. It never acks. Use `with
     item:`, or keep the item and ack it later from any thread. Items are decoded on the first access
@@ -86,7 +86,8 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
             n: The maximum number of items.
             max_bytes: The maximum total size of the bodies in bytes. The first item may exceed it.
             linger: The number of seconds to wait for more items after the first one.
-            timeout: The number of seconds to wait for the first item, or None for no limit.
+            timeout: The number of seconds to wait in total, including `linger`. None waits
+                indefinitely for the first item.
 
         Returns:
             The reserved items. The batch is empty if the timeout expired.

@@ -52,7 +52,7 @@ T = TypeVar("T", default=bytes)
 
 DIRECTORY = "dead"
 _BATCH_SIZE = 256  # The number of dead letters that share one flush.
-_ROLE_TIMEOUT_S = 10.0  # How long a call waits for another call to finish.
+_ROLE_TIMEOUT_S = 10.0  # How long a redrive or deletion waits for another one to finish.
 PARKED = "parked"
 """The `reason` of an item that `Consumer.park()` set aside. `DeadLetters.sweep()` keeps it."""
 
@@ -175,7 +175,7 @@ class DeadLetters(Generic[T]):
         return owner._dead
 
     def _exists(self) -> bool:
-        """Return whether the dead-letter queue exists, even if it has lost its `meta` file.
+        """Return whether the dead-letter queue exists. One that has lost its `meta` file counts.
 
         Raise QueueRemoved if the main queue has had dead letters and is no longer at its path.
         """
@@ -285,7 +285,7 @@ class DeadLetters(Generic[T]):
         Args:
             select: A predicate, a collection of `DeadLetter` objects or item IDs, or None for all
                 dead letters. The selection is made before anything is moved.
-            limit: The maximum number of dead letters to move, counted from the first.
+            limit: The maximum number of dead letters to move. The oldest are moved first.
             timeout: The number of seconds after which the call no longer waits for space or for
                 another call, or None to wait for space indefinitely. By default, the call does not
                 wait for space. It never waits more than 10 seconds for another call.
@@ -442,7 +442,7 @@ class DeadLetters(Generic[T]):
     def _candidates(
         self, queue: Any, selection: _Collection, end: int
     ) -> tuple[array[int], Callable[[Item[Any]], bool]]:
-        """Return the sorted seqs that may be selected, and a predicate that confirms each item."""
+        """Return the sorted seqs that might match `selection`, and an exact test for each item."""
         keys = _keys_of(selection.members)
         seqs = {one[0] for one in keys if isinstance(one, tuple)}
         if ids := {one for one in keys if isinstance(one, str)}:
@@ -611,7 +611,7 @@ class _Pass:
         self._settle()
 
     def outcome(self) -> str:
-        """Describe the state that an error has left."""
+        """Return a summary of the work done so far, to be added to an error."""
         verb = "deleted" if self._target is None else "moved"
         copied = "; others may be in both queues" if self._target and self._selected else ""
         return f"{count(self.done, 'dead letter', 'were')} {verb}{copied}"
@@ -621,7 +621,7 @@ class _Pass:
         (self._selected if first else self._duplicates).append(item)
 
     def _settle(self) -> None:
-        """Move the collected dead letters to the main queue or, for drop(), delete them.
+        """Move the collected dead letters to the main queue, or delete them if there is no target.
 
         Duplicates are then deleted, unless a dead letter with the same ID could not be moved.
         """

@@ -1,7 +1,7 @@
 """Flush queues with the "interval" policy when a process exits without closing them.
 
-The timer thread that would flush them ends with the process. Children of `multiprocessing` leave
-through `os._exit()`, which skips `atexit`, so they need that package's own exit hook.
+The timer thread that would flush such a queue ends with the process. Children of `multiprocessing`
+leave through `os._exit()`, which skips `atexit`, so they need that package's own exit hook.
 """
 
 from __future__ import annotations

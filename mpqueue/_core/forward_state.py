@@ -103,7 +103,8 @@ def initial_contents(path: str | os.PathLike[str], queue: str) -> bytes:
     """Return the contents of `forward` for a backup of a queue that was never forwarded.
 
     The contents record the original queue's default name in a sink, so that the backup uses the
-    same name even if its directory is named differently.
+    same name even if its directory is named differently. `path` is the original queue's directory,
+    and `queue` is the UUID of its files.
     """
     return State(queue, name=name_of(path)).pack()
 
@@ -138,10 +139,10 @@ class StateFile:
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
-        synced: The older of two saved states after a power cut, or None. It is set if `progress`
-            has a newer state than `forward`, and differs only in having confirmed more records. The
-            loaded ledger matches the older state, so `ledger_recovery` starts from that state to
-            reconstruct the missing entries.
+        synced: The state from `forward`, if a power cut has left a newer state in `progress` that
+            counts more confirmed records and has the same `_SYNCED_FIELDS`. Otherwise None. The
+            loaded ledger matches the state from `forward`, so `ledger_recovery` starts from that
+            state to reconstruct the missing entries.
     """
 
     def __init__(self, queue: Queue[Any], name: str = NAME) -> None:
@@ -188,7 +189,8 @@ class StateFile:
         if state.reboot > max(dict(self.reboots.confirmed), default=0):
             # The journal lacks the newest reboot, so assume that no item was confirmed before it.
             self.set_reboots(Reboots([(state.reboot, 0)]))
-        # The checksum that earlier versions wrote also covers the receipts.
+        # Also accept the checksum that earlier versions of mpqueue wrote, which included the
+        # receipts of the bases.
         accepted = 0, self._checksum_bases(), _checksum(self.departures, self.bases)
         self.bases_lost = state.bases not in accepted
         outdated = self._size != state.size or state.running in (UNSAVED, PURGED)
@@ -198,8 +200,8 @@ class StateFile:
             # make the forwarder skip items that the sink lacks.
             self.rebase(())
         # Compute the threshold for rewriting the journal from only the ranges that a rewrite would
-        # keep. If all ranges counted, each restart would raise the threshold, and a series of short
-        # runs would never reach it.
+        # keep. If all ranges counted, the threshold would grow with the journal at each restart, so
+        # a series of short runs would never cause a rewrite.
         kept = Change(0, self.ledger.end, self.ledger.spans[-MAX_SPANS:])
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_entry(kept))
         self._unsaved = False  # Whether the file lacks a change because the disk was full.
@@ -379,7 +381,8 @@ class StateFile:
         if self.name == NAME:
             self._write_progress(header)
         elif self._unsaved and state.sent and not os.fstat(self._fileno()).st_size:
-            # On a full disk, even extending a file without writing data can fail.
+            # The header of `logd` could not be written, so extend the empty file to PLACEHOLDER to
+            # show that records were written. On a full disk, even that can fail.
             with contextlib.suppress(OSError):
                 os.ftruncate(self._fileno(), len(PLACEHOLDER))
                 os.fsync(self._fileno())
@@ -483,9 +486,9 @@ class StateFile:
     def _clear_losses(self, state: State) -> None:
         """Record that the losses in `state` have been reported.
 
-        If the process is killed between this call and its exit, no exit status reports the losses.
-        The header is therefore written last, and is not flushed. At worst, a power cut makes the
-        next run report the same losses again.
+        The exit status reports the losses, so they go unreported if the process is killed between
+        this call and its exit. To keep that interval short, the header is written last and is not
+        flushed. At worst, a power cut makes the next run report the same losses again.
         """
         cleared = state._replace(unreported=0)
         with contextlib.suppress(MpqueueError):
@@ -535,7 +538,8 @@ def _named_entry(**fields: Any) -> bytes:
 
 
 def _departures_entry(departures: Departures) -> bytes:
-    # The field `position` has no meaning, but the checksum in `State.bases` covers it.
+    # The field `position` is unused. It is still written because the checksum in `State.bases`
+    # covers it, so removing it would invalidate the checksums in existing files.
     return _named_entry(position=0, departures=[*departures.items()])
 
 

@@ -36,7 +36,7 @@ _CHECK_INTERVAL_S = 0.1
 _DRAIN_FLUSH_S = 1.0  # How long drain() waits for an unfinished put before it flushes.
 _DRAIN_POLL_S = 0.002
 # The loop raises UnsettledItem if the leases of this many items keep expiring and nothing is acked.
-# A smaller number is tolerated, because the cause may just be a few jobs that hang.
+# Fewer such items cause no error, because they may just belong to a few jobs that hang.
 _LIVELOCK_ITEMS = 32
 # An item is "dropped" if a loop discards it without an ack or nack, which raises UnsettledItem.
 # After this many such errors on one queue, dropped items return to the queue with a delay. The
@@ -272,7 +272,10 @@ class _Drain(_Follow[T]):
 
 
 def release_if_interrupted(item: Item[Any], error: type[BaseException]) -> None:
-    """Return an item to the queue if its decoding raised an error that the item did not cause."""
+    """Return an item to the queue if its decoding raised an error that the item did not cause.
+
+    `error` is the type of that exception. Only CodecError and MemoryError are blamed on the item.
+    """
     if not issubclass(error, CodecError | MemoryError):
         with suppress(MpqueueError):
             item._unreserve()
@@ -351,8 +354,8 @@ class IterationMixin(Generic[T]):
         Each item is delivered at most once, even if it is nacked. Items put after this call are
         left in the queue, as are items that are in flight when the pass reaches them. Items that
         become due during the pass may be left too. Like reserve(), the pass waits for a producer
-        that is in the middle of a put. If an item must be retried alone, the pass also waits a
-        limited time for the items in flight to be settled.
+        that is in the middle of a put. If an item must be retried while no other item is in flight
+        (isolation), the pass also waits a limited time for the items in flight to be settled.
 
         Args:
             ack: See follow().

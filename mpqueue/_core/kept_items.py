@@ -67,7 +67,7 @@ class KeptItems:
         return _INTERRUPTED_ADVICE if self.by_seq else _UNFINISHED_ADVICE
 
     def report_interrupted(self) -> None:
-        """Warn once that items are kept, if the program goes on to wait for more items."""
+        """Warn once if interrupted items are still in flight. get() calls this while it waits."""
         if len(self.by_seq) > len(self.failed) and not self._reported:
             self._reported = True
             log.warn(
@@ -82,7 +82,8 @@ class KeptItems:
     def keep(self, items: list[Any]) -> None:
         """Keep the items in flight, unless they are already settled."""
         self.by_seq.update((item.seq, item) for item in items if not item.settled)
-        set_leases(items, lease_timeout(self._consumer))  # Their leases may be suspended.
+        # Restart the leases, which may have been suspended while acks were deferred.
+        set_leases(items, lease_timeout(self._consumer))
 
     def interrupt(self, item: Any) -> None:
         """Handle an item whose work was interrupted before task_done().
@@ -101,7 +102,8 @@ class KeptItems:
     def dead_letter(self, failed: dict[Any, str]) -> None:
         """Dead-letter failed items, without masking the exception that is propagating.
 
-        They are not nacked, because join() would wait forever for an item that always fails.
+        `failed` maps each item to the reason for its dead letter. The items are not nacked, because
+        join() would wait forever for an item that always fails.
         """
         outcomes: Counter[tuple[str, str]] = Counter()
         for item, reason in failed.items():

@@ -52,8 +52,8 @@ def purging(queue: Queue[Any]) -> Iterator[None]:
 
     If a forwarder has crashed, `reconstruct()` assumes that every item that has left the queue
     reached the sink. That is false for purged items, so this function reconstructs the ledger
-    before the purge. The ledger is also synced first, in case the process is killed during the
-    purge.
+    before the purge. It also syncs the ledger before the purge, in case the process is killed while
+    purging.
 
     Errors are ignored. At worst, a purged item then counts as sent, which cannot hide the loss of
     another item. The caller must hold the consumer role.
@@ -75,8 +75,8 @@ def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[S
     """Return ledger ranges that record the items in (after, until] as possibly sent.
 
     The ranges exclude sequence numbers that recovery skipped after a reboot, because no item has
-    those numbers. Recovery records the skipped numbers in a segment's header, so they can be
-    excluded only while that segment exists.
+    those numbers. Recovery records the skipped numbers in a segment's header, so the ranges include
+    those numbers again once that segment has been reclaimed.
     """
     spans: list[Span] = []
     everything = Span(after + 1, until, offset_of(until)[1], Kind.SUMMARY)
@@ -96,6 +96,8 @@ def resolved_in_place(queue: Queue[Any], first_seq: int, until: Position) -> set
     The forwarder normally copies a delayed item to the end of the queue, and sends only the copy.
     If there is no space for a copy, the original is sent instead, and a full disk may keep the
     ledger from recording that. An item without a later copy must therefore count as possibly sent.
+
+    The result covers the items from the sequence number `first_seq` to the position `until`.
     """
     seqs: dict[str, int] = {}
     with reader.inspect(queue.path) as view:
@@ -170,10 +172,10 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     limit = position_of(state.offered)
     start = max(ledger.end, position_of((epoch, max(state.seq, state.since))))
     # Find `unresolved`, the position of the first unacked item that is neither delayed nor
-    # rejected. The sent items before it were acked, so the sink had confirmed them. If a later
-    # epoch has begun, the first loop below keeps `unresolved` from going beyond the end of `epoch`.
-    # The numbers beyond that end were never assigned, or their items were lost in the power cut.
-    # They are absent from the queue, but not because they were acked.
+    # rejected. The sent items before that position were acked, so the sink had confirmed them. If a
+    # later epoch has begun, the first loop below keeps `unresolved` from going beyond the end of
+    # `epoch`. The sequence numbers beyond that end were never assigned, or their items were lost in
+    # the power cut. Their absence from the queue therefore does not mean that they were acked.
     unresolved = position_of((epoch, queue.stats().next_seq))
     presumed = Span(start + 1, limit, last_seq, Kind.PRESUMED)
     for roll in read_rolls(Path(queue.path)):

@@ -150,7 +150,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
     """
 
     __module__ = "mpqueue"
-    _final_stats: dict[str, int] | None = None  # The completed statistics of a closed handle.
+    _final_stats: dict[str, int] | None = None  # _complete_stats() of a closed handle, cached.
 
     @overload
     def __init__(
@@ -345,7 +345,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def _init_tasks(self, auto_ack: bool) -> None:
         super()._init_tasks(auto_ack)
-        # Both dictionaries are keyed by process. See _temporary_consumer().
+        # The consumer and the lock of _temporary_consumer(), each keyed by process_key().
         self._temporary = weakref.WeakValueDictionary[int, Any]()
         self._temporary_locks: dict[int, threading.RLock] = {}
 
@@ -617,7 +617,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         Returns:
             The current values or, on a closed handle, those that were saved when close() began.
             If close() skipped counting the delayed items of a long backlog, the first call briefly
-            reopens the queue to count them. It raises `Closed` if the queue no longer exists.
+            reopens the queue to count them. That call raises `Closed` if the queue is gone.
         """
         now = self._complete_stats()
         with suppress(Closed):

@@ -58,8 +58,8 @@ class ReservedArray(_native.Reserved):
     def array(self) -> Array:
         """A read-only array that maps the segment file directly.
 
-        It stays valid after the ack and after close, and prevents the file from being reused while
-        it exists.
+        The array stays valid after the ack and after the consumer is closed. As long as the array
+        exists, the segment file cannot be reused.
         """
         caller = sys._getframe().f_back
         if caller is None or not is_in_loop_header(caller.f_code, caller.f_lasti):

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from mpqueue._core.queue import Queue
 
 NEVER_CHECKED_NS = 1
-"""A time so early that passing it to `Queue._limit_retention()` keeps all retained items."""
+"""A Unix time so early that passing it to `Queue._limit_retention()` keeps all retained items."""
 
 _suspended: list[Queue[Any]] = []  # One entry for each active call of _suspend_expiry().
 _forwarding: set[Consumer[Any]] = set()
@@ -57,7 +57,7 @@ def forwarder_consumer(
     """Open a consumer for a forwarder, and suspend the expiry of the retained (acked) items.
 
     The forwarder lets items expire again by calling `Queue._limit_retention()`. During the
-    block, the queue's `retain` option counts as at least `min_retain_s`.
+    block, the queue's `retain` option is treated as at least `min_retain_s` seconds.
     """
     with _suspend_expiry(queue, min_retain_s), queue.consumer(wait=wait) as consumer:
         _forwarding.add(consumer)

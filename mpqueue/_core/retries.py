@@ -73,7 +73,8 @@ def begin_work() -> int:
     it for a failure of the work.
     """
     _current.set(read_id := next(_read_ids))
-    # Mark the exception itself. Its id() can be reused, and a reference would keep frames alive.
+    # Store the read ID on the exception. Saving the exception's id() instead would be unreliable
+    # because ids are reused, and saving a reference would keep its traceback's frames alive.
     if (error := sys.exception()) is not None:
         vars(error)["_mpqueue_read"] = read_id
     return read_id
@@ -119,7 +120,7 @@ def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
 
 @functools.lru_cache(256)
 def warn_same_key(path: str) -> None:
-    """Report a discarded put that may be a retry. The cache limits this to once per queue."""
+    """Warn about a discarded put that may be a retry. lru_cache limits this to once per queue."""
     log.warn(
         "%s: a put was discarded as a duplicate of an item that was already delivered. If it was "
         "meant to retry the item, that retry will not happen; nack the item or use a different "

@@ -195,9 +195,9 @@ def _shorten_control(directory: Path) -> None:
     """Shorten the control file, if possible, by the disk space that a new `meta` file needs.
 
     This lets `meta` be restored on a full disk. It is safe because the repair that follows reads
-    only the header of the control file, and then rebuilds the whole file. That repair makes room
-    for the control file by deleting unused segments. Segments cannot be deleted here instead,
-    because it is not yet known which of them are unused.
+    only the header of the control file, and then rebuilds the whole file. To make room for the new
+    control file, the repair deletes unused segments. This function cannot free space in that way,
+    because it is not yet known which segments are unused.
     """
     with contextlib.suppress(FileNotFoundError):
         control = (directory / "control").lstat()

@@ -68,9 +68,10 @@ class Stall:
 
 
 def item_due_soon(consumer: Any, stats: Stats) -> bool:
-    """Return whether a delayed item may become ready within NO_PROGRESS_S.
+    """Return whether a delayed item may become ready within NO_PROGRESS_S seconds.
 
-    An idle worker could ack that item, so a put that is waiting for space is not deadlocked yet.
+    If so, an idle worker could receive and ack that item, which frees space. A put that is waiting
+    for space is therefore not deadlocked yet.
     """
     try:
         return bool(stats.delayed_items) and (consumer.next_delay() or 0) < NO_PROGRESS_S

@@ -56,7 +56,8 @@ pool_is_deadlocked: Callable[[Any, int], bool] | None = (
 )
 """A function that tells the pool's supervisor that a put is waiting, or None outside a pool.
 
-It returns True if the supervisor has found that all jobs are waiting, so that the put must fail.
+Its arguments are the queue and the result of progress_of(). It returns True if the supervisor has
+found that all jobs are waiting for space, in which case the put must fail.
 """
 
 
@@ -162,7 +163,7 @@ class StdlibMixin(Generic[T]):
             return tasks
 
     def _counter_stats(self) -> Stats:
-        """Return stats() without reading a long backlog.
+        """Return stats(), but skip the slow scan that a long backlog would need.
 
         The numbers of ready and delayed items, the oldest age and the free space may be wrong.
         """
@@ -380,7 +381,8 @@ class StdlibMixin(Generic[T]):
                 tasks.done(value)
         elif self.closed:
             # Do not replace a propagating exception, such as the SystemExit of a signal handler
-            # that has closed the queue. The item would not have been acked anyway.
+            # that has closed the queue. During that exception, task_done() would not have acked the
+            # item anyway.
             if unwinding.current() is None:
                 raise Closed(f"{self.path}: the queue is closed; call task_done() before close()")
         elif not self._auto_ack:

@@ -11,11 +11,12 @@ Neither rule applies in the following situations, in which a foreign call is to 
 
 - The call is in a loop that does not call get(). Such a loop finishes a batch, which several
   threads may have filled.
-- The function that called get() is no longer on the stack. The thread then runs the calls of
-  unrelated callers, as in an executor.
+- The function that called get() is no longer on the stack. The thread presumably runs
+  functions that unrelated callers have submitted, as an executor's thread does.
 
-An asyncio task may get its item in many ways, so a narrower rule applies to it. Its call is
-rejected only in the `finally` clause around an `await to_thread(q.get)` that has just failed.
+An asyncio task can receive its item in many ways, so a narrower rule applies to tasks. A task's
+call of task_done() is rejected only in the `finally` clause around an `await to_thread(q.get)` that
+has just failed.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class SurplusCalls:
     """Checks the foreign task_done() calls for one queue."""
 
     def __init__(self) -> None:
-        self._accepted = False  # Whether the program has shown that its threads share items.
+        self._accepted = False  # Whether check() has ever accepted a foreign call.
         # For each task that calls get() in a thread, the number of its unfinished items.
         self._owed: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
         # The callers of each task's last failed get(), and the number of deliveries at that time.
@@ -57,7 +58,7 @@ class SurplusCalls:
         self._owed[task] = self._owed.get(task, 0) + 1
 
     def note_failed_get(self, stack: call_stack.Stack, delivered: int) -> None:
-        """Record that get() has raised, after `delivered` deliveries to all callers."""
+        """Record that get() has raised. `delivered` is the number of items returned so far."""
         if stack.task:
             self._failures[stack.task] = stack.sites(), delivered
 
@@ -122,8 +123,8 @@ def _repeats(code: CodeType, offset: int, get: int | None) -> bool:
     """
     flow = ControlFlow(code)
     call, gets = flow.at(offset), () if get is None else flow.copies(flow.at(get))
-    # The call may be in an exception handler. Do not enter the handlers that enclose get(), because
-    # a failed get() leads there too.
+    # Follow exception paths too, because the call may be in an exception handler. Stop at the
+    # handlers that enclose get(), because reaching one may mean that get() ran again and raised.
     stops = {*gets, *(handler for each in gets for handler in flow.handlers_of(each))}
     calls = flow.copies(call)
     return call not in gets and not calls.isdisjoint(flow.reachable(calls, stops, raising=True))
@@ -131,10 +132,13 @@ def _repeats(code: CodeType, offset: int, get: int | None) -> bool:
 
 @code_cache
 def _is_finally_of(code: CodeType, offset: int, get: int) -> bool:
-    """Return whether the call at `offset` is in a `finally` clause around the call at `get`."""
+    """Return whether the call at `offset` is in a `finally` clause around the call at `get`.
+
+    Both `offset` and `get` are bytecode offsets in `code`.
+    """
     flow = ControlFlow(code)
     calls, gets = flow.copies(flow.at(offset)), flow.copies(flow.at(get))
     # The compiler emits a `finally` clause at least twice, for the normal path and for an
-    # exception. Only the second copy leads to the instruction RERAISE.
+    # exception. Only the copy for an exception leads to the instruction RERAISE.
     unwinding = {each for each in calls if flow.reachable([each], gets) & flow.named("RERAISE")}
     return len(calls) > 1 and bool(unwinding & flow.reachable(flow.handlers_of(flow.at(get)), gets))

@@ -21,7 +21,7 @@ SUSPENDED = (
 
 
 def lease_timeout(consumer: Any) -> float:
-    """Return the current `lease_timeout`, or infinity. Another process may have changed it."""
+    """Read the queue's current `lease_timeout` in seconds. Return infinity if it is not set."""
     queue = consumer.queue
     options = getattr(queue, "options", queue)  # A StoreQueue has its options as attributes.
     return options.lease_timeout or math.inf

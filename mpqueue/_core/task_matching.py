@@ -72,7 +72,7 @@ class Call(NamedTuple):
 
     thread: int  # The key of the thread.
     delivered: int  # The number of items that get() had returned before this call.
-    failure: str | None  # The type of the ordinary exception that was propagating.
+    failure: str | None  # The type name of the ordinary exception that was propagating, if any.
     interrupted: bool = False  # Whether an exit or a cancellation was propagating.
     own_item: bool = False  # Whether the failed code used the thread's latest value from get().
 
@@ -82,8 +82,8 @@ def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str
 
     `calls` are the task_done() calls without an argument. A call that was made during an exception
     could refer to any item that had been delivered by then, so all of those items are returned. The
-    item is known only if every thread alternated between get() and task_done(), and the code that
-    failed used its thread's latest value from get().
+    result is narrowed to the exact items only if every thread alternated between get() and
+    task_done(), and the code that failed used its thread's latest value from get().
     """
     if not (failures := [call for call in calls if call.failure]):
         return {}
@@ -101,7 +101,10 @@ def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str
 
 
 def _pair_by_thread(deliveries: list[Delivery], calls: list[Call]) -> list[tuple[Delivery, Call]]:
-    """Pair each delivery with its thread's next call. Return [] unless the two alternate."""
+    """Pair each delivery with its thread's next call.
+
+    Return [] unless every thread alternated between get() and task_done().
+    """
     deliveries = sorted(deliveries, key=lambda each: (each.thread.key, each.number))
     pairs = list(zip(deliveries, sorted(calls, key=lambda call: call.thread), strict=True))
     previous = Call(0, 0, None)
@@ -138,13 +141,15 @@ def choose(same: list[Delivery], thread: ThreadState, failed: bool) -> Delivery:
     The oldest delivery is then a safe choice: the finished work had an equal value, and did not
     begin before that delivery.
 
-    The oldest delivery may have lost its lease. If the work has succeeded, the call then acks the
-    redelivery of that item, and never a different item.
+    The oldest delivery may have lost its lease. In that case, a successful task_done() acks the
+    redelivery of the same item, and never a different item. `failed` is true if the work failed or
+    was interrupted.
     """
     chosen = same[0]
     if len(same) == 1 or not chosen.item.settled:
         return chosen
-    # A thread that has called get() again has abandoned its expired deliveries.
+    # Prefer this thread's delivery that is still in flight. If a thread called get() again after a
+    # lease expired, it has abandoned the expired delivery.
     own = [each for each in same if each.thread is thread]
     if own and not (calling_task() or running_loop()):
         return next((each for each in own if not each.item.settled), own[0])

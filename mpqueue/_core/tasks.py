@@ -69,8 +69,8 @@ STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
 # An ack is deferred if task_done() does not say which item is finished. Deferred acks are applied
 # only when no item is in progress, so get() sometimes pauses to let all items finish. It pauses
-# once PAUSE_AFTER_ITEMS acks are deferred, or the oldest is PAUSE_AFTER_SECONDS old. The first
-# limit is capped at half the queue's capacity.
+# once PAUSE_AFTER_ITEMS acks are deferred, or the oldest is PAUSE_AFTER_SECONDS old. Half the
+# queue's capacity replaces PAUSE_AFTER_ITEMS if that is smaller.
 PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
@@ -233,8 +233,8 @@ class Tasks(FastTasks):
         """Forget a thread that is ending. Its unfinished items stay tracked."""
         if is_finalizing() or self._process != process_key():
             return
-        # Disable the fast path, or it would serve a new thread that reuses this ID. Use a timeout,
-        # because a signal handler in the thread that holds the lock may be joining this thread.
+        # Disable the fast path, or it would serve a new thread that reuses this ID. Limit the wait
+        # for the lock, because its holder may be in a signal handler that is joining this thread.
         if thread is self._fast_thread and self._lock.acquire(timeout=STALL_WARN_SECONDS):
             try:
                 self._merge_fast_path()
@@ -273,7 +273,7 @@ class Tasks(FastTasks):
             self._surplus.note_get(stack.task)
             items = self._task_items.setdefault(stack.task, deque())
             items.append((item, uncommitted.puts_started()))
-            self._only_item(stack.task)  # Forget some settled items.
+            self._only_item(stack.task)  # Called only to drop entries of settled items.
         self._track(item)
         return value
 
@@ -305,7 +305,7 @@ class Tasks(FastTasks):
                 thread.puts_started = uncommitted.puts_started()
                 self._workers[thread] = self.delivered = number = self.delivered + 1
                 self._store(item, thread, number)
-            except MemoryError:  # An excess count would defer all later acks.
+            except MemoryError:  # Leaving `_count` too high would defer all later acks.
                 self._count -= 1
                 raise
             if self.kept.by_seq:
@@ -369,7 +369,7 @@ class Tasks(FastTasks):
         thread = self._local.state
         self._workers.pop(thread, None)
         # A Ctrl-C that ended this get() interrupted no work on an item. Save the current count of
-        # interruptions, so that the next task_done() does not mistake it for a new one.
+        # interruptions, so that the next task_done() does not take that Ctrl-C for a new one.
         thread.interrupts = interrupts()
         # Remember the callers, so that a task_done() from them can be rejected.
         stack = call_stack.capture(1)
@@ -520,7 +520,7 @@ class Tasks(FastTasks):
             release_all([*items, *(failed or ())])
             raise
         finally:
-            with self._lock:  # Count the task after the ack, so that join() cannot return early.
+            with self._lock:  # Count the call after the ack, so that join() cannot return early.
                 self.finished += 1
 
     def _finish(

@@ -372,21 +372,22 @@ class AsyncConsumer(Generic[T]):
         """
         self._threads.check_process()
         items = list(items)
-        # Let the underlying consumer refuse an ack after the close, because it also logs a warning.
+        # After close(), the `consumer` property would raise Closed. Bypass it, so that the
+        # underlying consumer refuses the ack and also logs a warning.
         consumer = self._consumer or self.consumer
         if durable or self._acks_wait():
             await self._threads.start(partial(consumer.ack_many, items, durable=durable))
         else:
             consumer.ack_many(items)
 
-    # nack(), requeue() and dead_letter() flag the item as rejected, which stops `with item:` from
-    # acking it. They are not `async def`, so that the flag is set even if the task is canceled
-    # before the coroutine starts.
+    # nack(), requeue() and dead_letter() set `item._rejected`, which stops `with item:` from acking
+    # the item. These methods are not `async def`, so that the flag is set even if the task is
+    # canceled before the coroutine starts.
 
     def nack(
         self, item: Item[T], delay: float | None = None, *, reason: str | None = None
     ) -> Coroutine[Any, Any, None]:
-        """Return an item to the queue for redelivery. A delay is written to disk in a thread.
+        """Return an item to the queue for redelivery. A nack with a delay runs in a thread.
 
         If the call is canceled, the item may or may not be nacked, but leaving ``with item:`` will
         not ack it.
@@ -484,7 +485,7 @@ class _Items(LoopState[T]):
 
 
 def _close(consumer: Consumer[Any], shutdown: threading.Event) -> None:
-    """Close a consumer in a worker thread.
+    """Close a consumer. This function runs in a thread of the AsyncQueue's pool.
 
     `shutdown` is set if the process or its event loop is shutting down in an orderly way. In that
     case, no delivery attempt is counted for the items in flight.

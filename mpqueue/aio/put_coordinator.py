@@ -51,7 +51,8 @@ class Turn:
     def is_smaller(self, other: Turn) -> bool:
         """Return whether this put is smaller than `other`, a put that could not write.
 
-        Compare the numbers of items if `other` hit the `capacity` limit, or else the sizes.
+        Compare the numbers of items if `other` hit the `capacity` limit, and otherwise the sizes in
+        bytes.
         """
         if getattr(other.error, "reason", None) == "capacity":
             return self.items < other.items
@@ -73,7 +74,7 @@ class PutCoordinator:
         # The smallest put that has found no space since the first put in line last tried. _review()
         # skips puts that are at least as large, because they would not fit either.
         self._smallest: Turn | None = None
-        self._stalled = False  # Whether the first put has failed more than once.
+        self._stalled = False  # Whether the first put has failed to write more than once.
         self._review_scheduled = False
         self._deadlocked_since: float | None = None
         self._queue = queue
@@ -118,8 +119,8 @@ class PutCoordinator:
             self._schedule_review(*islice((each for each in own if each.block == turn.block), 1))
         if was_first:
             self._stalled, self._deadlocked_since, self._smallest = False, None, None
-            # Wake the next put, unless it was canceled or has timed out. In that case, it will call
-            # leave() itself and wake the put after it.
+            # Wake the next put, unless it was canceled or has timed out. Such a put will call
+            # leave() itself, which wakes the put behind it.
             if self.turns and not self.first.ready.done():
                 self.first.ready.set_result(None)
 
@@ -232,9 +233,9 @@ class PutCoordinator:
     async def flushed(self, ticket: int) -> None:
         """Wait for the disk work that a put still needs after writing its item.
 
-        `ticket` identifies that work, and `Queue._claim()` returns it with the sequence number. If
-        it is 0, the next segment file must be allocated. If it is `_OWN_FLUSH`, the put needs its
-        own flush. Any other value identifies a flush that waiting puts can share.
+        `ticket` is the number that `Queue._claim()` returned to identify that work. The value 0
+        means that the next segment file must be allocated, and `_OWN_FLUSH` means that the put
+        needs its own flush. Any other value identifies a flush that waiting puts can share.
         """
         if ticket in (0, _OWN_FLUSH):
             await self._threads.start(self._queue._await_flush, ticket)

@@ -267,8 +267,8 @@ class AsyncQueue(Generic[T]):
 
         Such a put is meant as a retry, but would be discarded as a duplicate. The check compares
         each key with the `item.key` that the current thread read most recently. It must therefore
-        run before the put waits or moves to another thread, when another task could read a
-        different key.
+        run in the caller's thread, and before the put waits, because another task could read a
+        different key during the wait.
         """
         for key in keys:
             if isinstance(key, bytes):  # Skip a str, which cannot have come from `Item.key`.
@@ -282,9 +282,9 @@ class AsyncQueue(Generic[T]):
     ) -> R:
         """Wait for earlier puts, then write to the queue and return the result of the write.
 
-        `try_now()` writes without blocking, or returns None. In that case, `claim(seconds)` writes
-        in a thread and waits that long for free space or a lock. It is repeated until the deadline,
-        after which its Full or LockTimeout exception propagates.
+        `try_now()` writes without blocking. If it cannot, it returns None, and `claim(seconds)` is
+        called in a thread, where it waits up to `seconds` for free space or a lock. That call is
+        repeated until `turn.deadline`, after which its Full or LockTimeout exception propagates.
         """
         coordinator = self._get_coordinator()
         coordinator.join(turn)

@@ -2,8 +2,9 @@
 
 A reserve that finds an item does not suspend its task, so tasks that drain a backlog would delay
 timers and I/O. The limit is shared by all tasks. If each task had its own limit, the length of an
-iteration would grow with the number of tasks. Because even a few slow jobs can delay the loop,
-reserves are also limited to a time slice in each iteration.
+iteration would grow with the number of tasks. A count alone is not enough, because even a few items
+can delay the loop if they are slow to process. Reserves are therefore also limited to a time slice
+in each iteration.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import time
 from collections import deque
 
 RESERVES_PER_ITERATION = 100
-_SLICE_S = 0.005  # The default switch interval of Python threads.
+_SLICE_S = 0.005  # The time slice, which equals Python's default thread switch interval.
 
 
 class Throttle:
