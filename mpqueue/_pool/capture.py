@@ -1,7 +1,8 @@
 """Collect the stdout of a child process, and divide it into the output of each job.
 
-The child writes to a pipe. With a regular file, a job that opened /dev/stdout would truncate its
-earlier output. A worker process runs many jobs, so it writes a random delimiter after each of them.
+The child writes to a pipe. If stdout were a regular file, a job that opened /dev/stdout would
+truncate the file and erase the earlier output. A worker process runs many jobs, so it writes a
+random delimiter after each of them.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class JobOutput:
         self._error: OSError | None = None
 
     def append(self, data: bytes) -> None:
-        """Add `data`. If it cannot be saved, read() raises the error."""
+        """Add `data` to the output. If saving it fails, a later read() raises the OSError."""
         self.size += len(data)
         if self._error is not None:
             return

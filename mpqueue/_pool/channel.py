@@ -54,7 +54,7 @@ Kind = Literal[
     "finished",
     "failed",
     "still_running",  # The job failed only because it left an asyncio task running.
-    "skipped",  # The job did not run, because it must not overtake a failed job.
+    "skipped",  # The job did not run, because an earlier job in this worker failed.
     "retry",
     "needs_restart",  # The job needs newer code than the pool has loaded.
     "rejected",
@@ -148,12 +148,13 @@ class WorkerEnd:
             os.write(descriptor, self.delimiter)
 
     def die_with_supervisor(self) -> None:
-        """Start a session, and have the kernel kill this process group when the supervisor dies.
+        """Call setsid(), and have the kernel kill this process group when the supervisor dies.
 
         The trigger is the closing of the pipe `lifeline`, whose write end only the supervisor has.
 
-        PR_SET_PDEATHSIG would not reach the subprocesses of a job, and under the forkserver start
-        method the supervisor is not the worker's parent.
+        PR_SET_PDEATHSIG, which signals a process when its parent dies, is not suitable. It would
+        not kill the subprocesses of a job, and under the forkserver start method the supervisor is
+        not the worker's parent.
         """
         os.setsid()
         descriptor = self.lifeline.fileno()
@@ -239,7 +240,10 @@ class Channel:
         return self._socket.fileno()
 
     def send(self, batch: list[JobTuple], ordered: bool) -> None:
-        """Give an idle worker a batch of at most BATCH_MAX jobs."""
+        """Give an idle worker a batch of at most BATCH_MAX jobs.
+
+        If `ordered` is true and a job fails, the worker skips the rest of the batch.
+        """
         with open(self.worker_end.batch.fileno(), "wb", closefd=False) as file:
             file.seek(0)
             pickle.dump((batch, ordered), file, pickle.HIGHEST_PROTOCOL)

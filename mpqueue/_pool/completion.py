@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 TASK_WAIT_SECONDS = 10.0
 # A job waits for its leftover asyncio tasks for at most this fraction of the time until its
 # timeout. Without this limit, a handler that creates a network client on first use would never
-# succeed. The client's background task would cause a timeout, the worker would be replaced, and the
-# retry would create the client again.
+# succeed under a short timeout. The job would time out while waiting for the client's background
+# task, the worker would be replaced, and the retry would create the client again.
 _TIMEOUT_SHARE = 0.8
 
 # The modules whose iterators do their work only when they are consumed, such as `map`.
@@ -89,9 +89,10 @@ def finish(
     If `tasks` is true, also wait for the asyncio tasks and executor calls that the awaitables
     start. Return `result`, or its final value if it is an awaitable or a future.
     """
-    # Reject a function that is bound to its data, because it stands for a call that was never made.
-    # Skip this check for an initializer (`tasks` is false), which may end with
-    # `return signal.signal(...)` and so return the previous signal handler.
+    # Reject the job if the result is a closure, a partial or a bound method, because the handler
+    # presumably meant to call that object and its work has not been done. Skip this check for an
+    # initializer (`tasks` is false), which may end with `return signal.signal(...)` and so return
+    # the previous signal handler.
     is_closure = type(result) is FunctionType and result.__closure__
     if tasks and (is_closure or issubclass(type(result), (partial, MethodType))):
         name = getattr(getattr(result, "func", result), "__qualname__", "a callable")
@@ -254,8 +255,9 @@ def _result_or_error(get: Callable[[], object]) -> object:
 async def _wait_without_tasks(result: object) -> object:
     """Wait for `result`, but not for the asyncio tasks that it starts.
 
-    Those tasks keep running while the worker runs jobs. begin_block() assigns their puts to this
-    call, so that an unfinished one does not prevent the ack of a later job.
+    Those tasks keep running while the worker runs jobs. begin_block() attributes the tasks' puts to
+    this call. Otherwise, a put that one of the tasks has not finished could prevent the ack of a
+    later job.
     """
     uncommitted.begin_block()
     return await _wait(result)

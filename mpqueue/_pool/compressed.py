@@ -16,13 +16,13 @@ _FORMATS = {
 
 
 def format_of(kind: type) -> str:
-    """Return the format that the class `kind` writes, or "" for an unknown class."""
+    """Return the name of the file format that the class `kind` writes, or "" if it is unknown."""
     names = ((str(base.__module__).partition(".")[0], base.__name__) for base in kind.__mro__)
     return next((_FORMATS[name] for name in names if name in _FORMATS), "")
 
 
 def descriptor_of(file: Any) -> int | None:
-    """Return the descriptor that `file` writes to, or None if it does not write to one."""
+    """Return the descriptor that a compressed file or archive writes to, or else None."""
     form = format_of(type(file))
     try:
         if form == "zip":

@@ -12,7 +12,7 @@ from mpqueue._util import descriptors, linux
 
 
 class DeletionCheck:
-    """Detects writes to deleted files by comparing their offsets with those at the last check."""
+    """Detects a write to a deleted file by checking whether the file's offset has changed."""
 
     def __init__(self) -> None:
         self._offsets: dict[weakref.ref[io.FileIO], int] = {}

@@ -8,9 +8,9 @@ The deliveries have no leases. The supervisor enforces its own timeout, and a le
 a healthy job while the supervisor is suspended or overloaded.
 
 The supervisor passes its limit on attempts to the queue, so the limit also applies after a crash.
-If a supervisor dies while several jobs run, it is unknown which job was the cause. Each item that
-has no attempts left is therefore retried with no other item in flight. The item is dead-lettered
-only if that retry also fails or kills the supervisor.
+If a supervisor dies while several jobs run, it is unknown which job was the cause. If the item of
+such a job has no attempts left, it is therefore retried once more, with no other item in flight.
+The item is dead-lettered only if that retry also fails or kills the supervisor.
 """
 
 from __future__ import annotations
@@ -235,11 +235,11 @@ class Deliveries:
         return self._output.pending
 
     def _fail_suspects(self, items: Items) -> None:
-        """Record a failure after the next command in the pipeline has rejected some output.
+        """Record a failure after the next command in the shell pipeline has rejected some output.
 
         `items` belong to the jobs that may have written that output. If there are several, it is
-        unknown which one is at fault. Those that have attempts left are then nacked, and none is
-        dead-lettered.
+        unknown which one is at fault. The items that have attempts left are then nacked, and no
+        item is dead-lettered.
         """
         cause = "the next command in the pipeline rejected the output"
         if len(items) == 1:
@@ -278,7 +278,7 @@ class Deliveries:
     def postpone(self, items: Items, delay: float | None, cause: str | None) -> None:
         """Retry items later without counting an attempt, and report `cause` unless it is None.
 
-        If `delay` is None, the delay is taken from the backoff.
+        `delay` is in seconds. If it is None, the delay is taken from the backoff.
         """
         if delay is None:
             # Skip any zeros in the backoff. Postponing counts no attempt, so the item never
@@ -353,7 +353,8 @@ class Deliveries:
         """Release an item that could not be dead-lettered for lack of space, to try again later.
 
         Later acks may free enough space. However, a run with `until_empty` must not wait forever,
-        so it raises `error` if dead-lettering fails again and one of these conditions is true:
+        so this method raises `error` if dead-lettering fails again and one of these conditions is
+        true:
 
         - All remaining items are waiting to be dead-lettered.
         - Dead-lettering keeps failing while no other item is ready or running.

@@ -57,7 +57,7 @@ class Application:
     start_method: str | None
     """The application's default start method, or None for the platform's default."""
     timeout: float
-    """The seconds after which the supervisor kills a job, or infinity."""
+    """The seconds after which the supervisor kills a job. Infinity means no limit."""
 
 
 def main(
@@ -79,8 +79,8 @@ def main(
         output.after_fork(shared)
     output.prevent_freezing(forked=method == "fork")
     # The pool warns if each worker opens the same file with mode "w". Exempt the files that a
-    # worker inherits from the fork server. They were truncated only once, and all workers share one
-    # file offset, so no output is overwritten.
+    # worker inherits from the fork server. Those files were truncated only once, and all workers
+    # share one file offset, so no output is overwritten.
     preloaded = output.truncated_files() if method == "forkserver" else set()
     _configure_process(end)
     # multiprocessing has made the pool's start method this process's default. Restore the
@@ -88,8 +88,8 @@ def main(
     multiprocessing.set_start_method(application.start_method, force=True)
     _serve(application, end, inherited, preloaded)
     failures = output.finalize(inherited, needed=end) + stray_errors.thread_failures[:1]
-    # Ignore each signal that has a Python handler. The exiting interpreter is about to restore the
-    # default action of those signals, which could then kill the worker.
+    # Set each signal that has a Python handler to SIG_IGN. Otherwise, the exiting interpreter would
+    # restore the default action, and such a signal could then kill the worker.
     for number in signal.valid_signals() - {signal.SIGCHLD}:
         if callable(_signal.getsignal(number)):
             signal.signal(number, signal.SIG_IGN)
@@ -259,7 +259,7 @@ def _report(position: int, error: BaseException) -> Report:
 
 
 def _returncode(error: BaseException | None) -> int:
-    """Return the status in the CalledProcessError that led to `error`, or 0 if there is none."""
+    """Return the exit status in the CalledProcessError that led to `error`, or 0 without one."""
     seen = set()
     while error is not None and id(error) not in seen:
         if isinstance(error, CalledProcessError):
@@ -334,8 +334,9 @@ class _Loop:
         try:
             return self._runner.run(coroutine)
         except (SystemExit, KeyboardInterrupt):
-            # If another task has raised the exception, `coroutine` is still suspended. Cancel it,
-            # as asyncio.run() does, so that it does not resume during a later job.
+            # If another task has raised the exception, `coroutine` is still suspended. Cancel the
+            # task that runs `coroutine`, as asyncio.run() does, so that it does not resume during a
+            # later job.
             loop = self._runner.get_loop()
             for task in asyncio.all_tasks(loop):
                 # Sentry's task factory wraps the coroutine in one that awaits it.

@@ -1,6 +1,6 @@
 """Search a process's heap for the instances of certain classes.
 
-Only objects that the garbage collector tracks are found, and gc.freeze() hides them.
+The search finds only objects that the garbage collector tracks and that gc.freeze() has not frozen.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class NewObjects:
 
 
 def is_generational() -> bool:
-    """Return whether objects change their generation only in a counted collection.
+    """Return whether objects change generation only in collections that gc.get_stats() counts.
 
     That is not true of the incremental collector in early releases of Python 3.14, whose third
     threshold is always 0. Free-threaded Python has no generations.

@@ -53,8 +53,8 @@ _RUNNING = {
 }
 _WRITE_METHODS = ("write", "_writecheck", "addfile", "__setitem__", "__delitem__")
 
-# prevent_freezing() disables gc.freeze(). Save the real function, which after_fork() needs if a job
-# starts its own pool.
+# prevent_freezing() disables gc.freeze() in a worker. Save the real function, because after_fork()
+# must still call it if a job in that worker starts a pool of its own.
 _freeze = gc.freeze
 
 Files = list["weakref.ref[Any]"]
@@ -87,7 +87,10 @@ def _is_regular(file: Any) -> bool:
 
 
 def _may_be_nonblocking(file: Any) -> bool:
-    """Return whether `file` is non-blocking, or is a socket, which any process can make so."""
+    """Return whether `file` is non-blocking or is a socket.
+
+    Any process that shares a socket can make it non-blocking later.
+    """
     return _is_plain(file) and (
         not os.get_blocking(file.fileno()) or stat.S_ISSOCK(os.fstat(file.fileno()).st_mode)
     )
@@ -282,7 +285,10 @@ class OpenFiles:
                 )
 
     def _has_new_references(self) -> bool:
-        """Return whether a binary file is new or has a higher reference count than ever before."""
+        """Return whether a binary file is new or has a higher reference count than ever before.
+
+        A higher count suggests that a job has wrapped the file, for example in a TextIOWrapper.
+        """
         files = [self._stdout, *map(operator.call, self._files)]
         if (counts := list(map(sys.getrefcount, files))) == self._last_counts:
             return False
@@ -533,8 +539,8 @@ def after_fork(shared: list[Any]) -> None:
     _freeze()
     # In the child, the thread that ran the pool has become the main thread. Clear its daemon flag,
     # because new threads would inherit it. The thread may also have belonged to a
-    # ThreadPoolExecutor. Forget the executor threads, or Python 3.11 would make the thread join
-    # itself at exit.
+    # ThreadPoolExecutor. Clear the registry of executor threads, or Python 3.11 would make the
+    # thread join itself at exit.
     threading.current_thread()._daemonic = False  # type: ignore[attr-defined]
     if executors := sys.modules.get("concurrent.futures.thread"):
         executors._threads_queues.clear()
@@ -556,7 +562,7 @@ def after_fork(shared: list[Any]) -> None:
 
 
 def prevent_freezing(forked: bool) -> None:
-    """Keep the application's gc.freeze() from hiding its files, which would never be flushed."""
+    """Disable gc.freeze(), because a frozen file object would never be found and flushed."""
     if not forked:
         # The application's main module is already imported, and may have called gc.freeze().
         gc.unfreeze()
@@ -592,9 +598,10 @@ def _run_finalizers(needed: object) -> list[str]:
     seen: set[int] = set()
     _inner_first([needed, sys.stderr], seen)
     found = find_instances(lambda kind: hasattr(kind, "__del__"))
-    # The two sorts below decide the order where references do not. Within a reference cycle, the
-    # object that is earliest in `found` is finalized first. A GzipFile is in a cycle with its
-    # buffers and must be closed before them, so move buffers and other private objects to the end.
+    # The two sorts below determine the order of finalization in the cases where the references
+    # between the objects leave it open. Within a reference cycle, the object that is earliest in
+    # `found` is finalized first. A GzipFile is in a cycle with its buffers and must be closed
+    # before them, so move buffers and other private objects to the end.
     found.sort(key=lambda each: type(each).__module__ == "_io" or type(each).__name__[:1] == "_")
     # Among objects that do not refer to each other, the one that is last in `found` is finalized
     # first. Move the application's objects to the very end, because their finalizers may still use

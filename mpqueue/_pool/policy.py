@@ -12,8 +12,9 @@ ATTEMPTS = 5
 class Policy:
     """Limits on attempts and on time. Times are in seconds.
 
-    For `timeout` and `grace`, None means no limit. If `max_attempts` is None, the queue's limit
-    applies, or ATTEMPTS if the queue has none.
+    `timeout` limits the running time of a job, and `grace` is the time that running jobs get to
+    finish in a shutdown. For both, None means no limit. If `max_attempts` is None, the queue's
+    limit applies, or ATTEMPTS if the queue has none.
     """
 
     max_attempts: int | None

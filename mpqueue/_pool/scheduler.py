@@ -43,14 +43,15 @@ from mpqueue.exceptions import KeyMismatch, QueueRemoved, WorkerStartError
 BATCH_SECONDS = 0.025
 RECALL_SECONDS = 0.06
 BATCH_BYTES = 1 << 20
-QUIT_SECONDS = 5.0  # The time that a worker gets to exit, even if less of the grace period is left.
+QUIT_SECONDS = 5.0  # The minimum time that a worker gets to exit, even after the grace period.
 LINGER_POLL_SECONDS = 0.05
 # While the pool is starting, a worker that is killed before it is ready is replaced. The pool stops
 # if this many workers in a row are killed in that way in the same slot.
 KILLED_STARTS = 10
 # The seconds to wait after each consecutive failure to replace a worker. The last value repeats.
 START_DELAYS = (0, 1, 2, 4, 8, 16, 30)
-# A worker that is not ready after this time is reported, and again whenever its age has doubled.
+# The supervisor warns about a worker that is still starting after this many seconds. It repeats the
+# warning each time the worker's age has doubled.
 SLOW_START_SECONDS = 30.0
 
 _SLOW_EXIT = (
@@ -405,7 +406,7 @@ class Scheduler(Supervisor):
         return self.policy.until_empty or self.queue.stats().sealed
 
     def _remove(self, worker: Worker, failure: str = "") -> None:
-        """Kill what is left of a worker's session, and settle the worker's jobs.
+        """Kill the remaining processes in a worker's session, and settle the worker's jobs.
 
         The running job fails, or is released if it was canceled. A warning is reported if the
         worker may have lost output. If the worker died during startup, the pool may be stopped.
@@ -518,8 +519,8 @@ def _lost_output(worker: Worker, code: int, cause: str, killed: str) -> str:
     if worker.quitting:
         # A worker reports when it has finished its cleanup. Without that report, any nonzero status
         # is a failure. After the report, death by a signal is still a failure, because C libraries
-        # flush their buffers later. A positive status is then ignored, because reap() also returns
-        # 1 if the real status is unknown.
+        # flush their buffers later. A positive status after the report is ignored, because it may
+        # not be a failure: reap() returns 1 if the real status is unknown.
         died = code < 0 if reported else code != 0
         ending = killed or (f"it died while it was exiting ({cause})" if died else "")
         return "; ".join(filter(None, (worker.exit_failure, ending)))

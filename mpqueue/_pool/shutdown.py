@@ -71,8 +71,8 @@ class Shutdown:
         not at fault, so its attempt is not counted.
 
         Any other failure during a shutdown must count as an attempt. Otherwise, a job that causes
-        the shutdown itself would be retried forever and block the queue. So would a job that needs
-        more than 60 seconds under `timeout 60 mpqueue exec`.
+        the shutdown itself would be retried forever and block the queue. The same would happen if
+        `timeout 60 mpqueue exec` were run repeatedly and a job needed more than 60 seconds.
         """
         return self.signal != 0 and code in (-self.signal, 128 + self.signal)
 

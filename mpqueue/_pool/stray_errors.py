@@ -93,10 +93,11 @@ def allow_cancellation(task: Any, coroutine: object) -> None:
     def on_done(task: Any) -> None:
         if not task.cancelled():
             return
-        # `held` has the coroutines that were passed as arguments. Add those in the task's local
-        # variables, which the traceback of its CancelledError leads to. Find that exception through
-        # the garbage collector, because task.result() would give it out and so take it away from
-        # the application. If another task has already received the exception, nothing is added.
+        # `held` lists the unstarted coroutines that were passed as arguments to `coroutine`. Add
+        # the ones in the task's local variables, by walking the traceback of the task's
+        # CancelledError. Find that exception through the garbage collector, because task.result()
+        # raises it only once, and the application would then not receive it. If another task has
+        # already received the exception, nothing is added.
         for error in gc.get_referents(task):
             if issubclass(type(error), BaseException):
                 for frame, _ in traceback.walk_tb(error.__traceback__):

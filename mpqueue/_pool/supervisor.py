@@ -53,7 +53,7 @@ class Child(ABC):
     canceled = False
     """Whether the process is being terminated because the supervisor is shutting down."""
     reniced = False
-    """Whether the session has been given the supervisor's nice value."""
+    """Whether the process's session has been given the supervisor's nice value (CPU priority)."""
     blocked_at: int | None = None
     """The value of progress_of() when the job last reported that its put is waiting for space.
 
@@ -91,7 +91,7 @@ class Supervisor(ABC):
         self.error: Exception | None = None
         """The first error that stopped the loop. The caller of run() must raise it."""
         self.sessions: set[int] = set()
-        """The sessions in which jobs may have left subprocesses that must be reaped.
+        """The IDs of the sessions in which jobs may have left subprocesses that must be reaped.
 
         A subclass adds the session of each child that has ended.
         """
@@ -226,7 +226,8 @@ class Supervisor(ABC):
         """Return whether one job's put must raise Full to end a deadlock.
 
         There is a deadlock if every running job waits for space in the queue, no other job can
-        start soon, and no finished job is still waiting for its ack.
+        start soon, and no finished job is still waiting for its ack. `max_jobs` is the number of
+        jobs that can run at once.
         """
         if self.stopping and self.policy.grace is not None:
             # During a shutdown, let the puts keep waiting. Raising Full would cost the job an

@@ -42,8 +42,9 @@ os.register_at_fork(after_in_child=_forget_workers)
 def _close_launch_pipes(error: BaseException) -> None:
     """Close the two pipes that the "fork" start method of `multiprocessing` leaks if it fails.
 
-    The pool retries a failed fork() indefinitely, so it would run out of descriptors. Only the
-    local variables of the failed call have their numbers.
+    The pool retries a failed fork() indefinitely, so the leak would use up all descriptors. The
+    descriptor numbers are stored only in the local variables of the failed call, so this function
+    reads them from the traceback of `error`.
     """
     for frame, _ in walk_tb(error.__traceback__):
         module, variables = frame.f_globals.get("__name__"), frame.f_locals
@@ -189,8 +190,8 @@ class Worker(Child):
         """Take back the jobs that have not started.
 
         Return their items, and whether the worker had already finished the whole batch. A live
-        worker always keeps the first job of its batch. Otherwise a worker that is slow to wake up
-        could lose every batch without running a job.
+        worker always keeps the first job of its batch. Otherwise, if a worker is slow to wake up,
+        the supervisor could take back every batch before the worker has run any job.
         """
         self.recalled = True
         permits = self.channel.recall()
@@ -245,7 +246,7 @@ class Worker(Child):
         return any(each and each.state != "Z" for each in members) and not self._pid_was_reused()
 
     def reap(self) -> int:
-        """Kill whatever is left of the session, and return the exit status."""
+        """Kill the remaining processes in the worker's session. Return the worker's exit status."""
         if not self._session_ended:  # Searching for subprocesses is slow on a busy machine.
             self.signal(signal.SIGKILL)
         self._process.join()

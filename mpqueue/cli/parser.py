@@ -81,7 +81,8 @@ class _StoreOnce(argparse._StoreAction):
     An option that takes a count, a size, a time or one of a fixed set of choices may be repeated,
     and its last value wins. This lets a user override an option that a wrapper script passes.
 
-    An empty path is refused too, because it would be taken as a default or the current directory.
+    An empty path is also refused, because it would select the default path or the current
+    directory.
     """
 
     def __call__(self, parser: Any, namespace: Any, value: Any, option: str | None = None) -> None:
@@ -166,7 +167,8 @@ class Parser(argparse.ArgumentParser):
 
     def _match_arguments_partial(self, actions: Any, arg_strings_pattern: str) -> list[int]:
         # In `forward PATH --once URL`, Python 3.11 would treat URL as omitted when it reaches the
-        # option ("O"). Leave optional arguments unmatched until later, as Python 3.13 does.
+        # option ("O"). Leave optional positional arguments unmatched until after the option, as
+        # Python 3.13 does.
         counts = super()._match_arguments_partial(actions, arg_strings_pattern)
         while counts and not counts[-1] and arg_strings_pattern.startswith("O", sum(counts)):
             counts.pop()

@@ -203,7 +203,7 @@ class Backend(BaseTaskBackend):
 
 
 class _Handle(Queue[Any]):
-    """A queue that is pickled without its codec, which is taken from the settings instead.
+    """A queue that is pickled without its codec. Unpickling gets the codec from the settings.
 
     A pool pickles the queue for its workers, but a codec that holds keys cannot be pickled.
     """

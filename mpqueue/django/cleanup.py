@@ -14,7 +14,8 @@ from django.utils import timezone, translation
 from mpqueue._sinks.sql.sqlite import has_written
 
 _IDLE, _IN_TRANSACTION, _IN_ERROR = 0, 2, 3  # These are transaction states of libpq.
-# The Django connections that have borrowed from a connection pool, each with its thread.
+# Maps each Django connection object that has borrowed a database connection from a pool to the
+# thread that uses it.
 _borrowers: dict[Any, threading.Thread] = {}
 
 

@@ -58,8 +58,9 @@ def load_tasks(initializer: str | None) -> object:
 def run_task(alias: str, queue_name: str, pool_started: float, message: Any) -> None:
     """Run the task that a queue item describes, and clean up as Django does after a request.
 
-    `pool_started` is a Unix timestamp. Raise Reject if the item does not describe a task. An
-    exception from the task propagates to the pool.
+    `alias` is the backend's key in the TASKS setting, `pool_started` is the Unix time at which the
+    pool started, and `message` is the item's value. Raise Reject if the item does not describe a
+    task. An exception from the task propagates to the pool.
     """
     result = _result(alias, queue_name, pool_started, message)
     db.reset_queries()

@@ -63,14 +63,18 @@ class _Writer:
         chunk, self._pending = self._pending, self._pending[-_WITHHELD_BYTES:]
         data = memoryview(chunk)[:-_WITHHELD_BYTES]
         # Write the first PIPE_BUF bytes separately, because the kernel writes that many to a pipe
-        # atomically. They contain every boundary between items in `data`. A signal can cut the rest
-        # short at any byte, but never exactly at the end of an item.
+        # atomically. Every boundary between two items in `data` lies within those bytes. A signal
+        # can interrupt the second write at any byte, but the output then ends inside an item, where
+        # the reader can detect the truncation.
         for part in data[:PIPE_BUF], data[PIPE_BUF:]:
             self._out.write(part)
             self._out.flush()
 
     def finish(self, last_fields: bytes) -> None:
-        """Complete the last item, if any, by writing `last_fields` and then the withheld bytes."""
+        """Complete the last item, if any, by writing `last_fields` and then the withheld bytes.
+
+        `last_fields` is extra JSON text for the last line, or b"" in a binary format.
+        """
         self._flush()
         if self._pending:
             self._out.write(last_fields + self._pending)

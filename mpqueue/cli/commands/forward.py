@@ -187,7 +187,8 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     forwarder._before_reporting = Interrupts.finalize_status
     forwarder._interrupt_at = _interrupt_at
     # Keep notifying systemd's watchdog during a connection attempt only if the sink has a timeout
-    # of its own. For any other sink, only the watchdog can end a stalled attempt.
+    # of its own. For any other sink, the notifications must stop, so that systemd kills the process
+    # if the attempt hangs.
     if notifier.interval < math.inf and forwarder._sink.write_timeout < math.inf:
         forwarder._connecting = lambda: _notifying(notifier)
     try:

@@ -6,8 +6,9 @@ To ack an item only after it has been processed, use `mpqueue exec`.
 
 A script such as `if jobs=$(mpqueue get -n 10 spool)` discards the output of a command that fails,
 which would lose the acked items. A *counted* get (one with a numeric limit and no --follow)
-therefore succeeds once it has acked an item. If it then reaches a bad item, it stops there, and the
-next get fails. If the queue reports an I/O error, it prints the error and still succeeds.
+therefore succeeds once it has acked an item. If it then reaches an item that it cannot write, such
+as a corrupt one, it stops there, and the next get fails. If the queue reports an I/O error, the
+counted get prints the error and still succeeds.
 """
 
 from __future__ import annotations
@@ -178,8 +179,9 @@ def _only_reporting_errors(condition: Callable[[], bool]) -> Iterator[None]:
     try:
         yield
     except (MpqueueError, OSError) as error:
-        # Find the exception that began this chain of errors. If it was a signal or a closed stdout,
-        # `error` came from closing the queue afterward, and must not turn that into a success.
+        # Find the exception that began this chain of errors. If a signal or a closed stdout stopped
+        # the command, `error` came from closing the queue afterward. Raise `error` in that case,
+        # because suppressing it would make the interrupted command succeed.
         cause: BaseException | None = error
         while isinstance(cause, MpqueueError | OSError) and not isinstance(cause, BrokenPipeError):
             cause = cause.__context__
@@ -223,7 +225,10 @@ class _ItemWriter:
 
     @property
     def must_succeed(self) -> bool:
-        """Whether a nonzero exit code would make a script discard intact output that was acked."""
+        """Whether this is a counted get that has acked items and whose output is intact.
+
+        The exit code must then be 0, or a script would discard the output and lose those items.
+        """
         return self._counted and self.done > 0 and not self._output_failed
 
     def _dead_lettered(self) -> int:
@@ -360,7 +365,9 @@ class _ItemWriter:
 
     @cached_property
     def _reader_may_need_space(self) -> bool:
-        """Whether the pipe's reader is `put` or `import`. A size limit can be set at any time.
+        """Whether the pipe's reader is `put` or `import`, which may need space in this queue.
+
+        The queue's current limits are not checked, because a limit can be set at any time.
 
         Use this property only after an item has been read. Before that, the reader may not have
         identified itself yet.

@@ -223,7 +223,7 @@ class _Importer:
         # The unacked items that were imported or moved. Maps each _identity() to the location in
         # this queue, as "UUID:SEQ". It is loaded on first use.
         self._queued: dict[bytes, str] | None = None
-        # The queue's lowest unresolved sequence number, which is read at most once per batch.
+        # The queue's lowest unresolved sequence number. It is read at most once per batch.
         self._floor: int | None = None
         self._seq = 0  # The sequence number from the latest _claim(), or 0 for a duplicate.
         # The number of the flush that will make all puts so far durable.
@@ -252,7 +252,8 @@ class _Importer:
 
         The ID alone is not enough, because a queue that was restored to an earlier state reuses
         IDs. The key also includes the number of items that this queue has discarded, so that the
-        same export can be imported again after `mpqueue purge`.
+        same export can be imported again after `mpqueue purge`. `content` is the checksum of the
+        item's body and headers.
         """
         return f"{id}@{location}/{int(enqueued_at * 1000)}/{content}{self._key_suffix}".encode()
 
@@ -349,8 +350,8 @@ class _Importer:
         Most entries of an export are simple: they come from another queue with the same codec, were
         not edited or moved, and have no deduplication key. Their `_identity()` serves as the key.
         A simple entry is yielded if its put times out or is refused, so that the caller can wait or
-        report the error. An apparent duplicate is yielded if it may be the item's last copy. The
-        order of the entries is preserved.
+        report the error. An entry that the queue drops as a duplicate is also yielded if the input
+        may be the item's last copy. The order of the entries is preserved.
         """
         if not self._window or self._queue._encode is not None:
             yield from entries
@@ -460,8 +461,10 @@ class _Importer:
     def _new_id(self, id: str, content: str) -> str:
         """Return a new ID for an edited item, so that it is not skipped as a duplicate.
 
-        The ID is derived from the checksum, so a repeated import produces the same one. IDs are
-        stored unencrypted, so in an encrypted queue it also depends on the encryption key.
+        The new ID is a hash of `id` and `content`, so a repeated import produces the same one.
+        `content` is the item's checksum, or the copy number of a repeated line. In an encrypted
+        queue, the hash also depends on the encryption key, because IDs are stored unencrypted and
+        must not reveal the checksum.
         """
         source = f"{id}/{content}".encode()
         if self._queue._cipher is not None:
@@ -507,7 +510,11 @@ class _Importer:
         return self._ids
 
     def _has_copy(self, identity: bytes, source: str) -> bool:
-        """Return whether the item is unacked in this queue, at a location other than `source`."""
+        """Return whether the item is unacked in this queue, at a location other than `source`.
+
+        `identity` is the item's `_identity()` without a location. `source` is the location, as
+        "UUID:SEQ", from which the input entry was read.
+        """
         if self._queued is None:
             self.flush()
             with inspect(self._queue.path) as view:

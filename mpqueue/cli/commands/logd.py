@@ -148,7 +148,7 @@ def _finalize_status() -> None:
 
 
 class _Text(Bytes):
-    """Replaces a custom codec, which is never loaded. It accepts only bodies that are text."""
+    """A stand-in for a custom codec, which logd never loads. Only text bodies can be decoded."""
 
     def __init__(self, name: str) -> None:
         self.name = name

@@ -295,6 +295,8 @@ def run(args: argparse.Namespace) -> int:
 def _is_deadlocked(queue: mpqueue.Queue, progress: int) -> bool:
     """Return whether the queue's consumer is waiting for this process to read stdin or to exit.
 
+    `progress` is a counter that increases whenever an item enters or leaves the queue.
+
     If that consumer is `mpqueue get`, raise Full here. Returning True would also make the put fail,
     but with a message that blames a worker pool.
     """
@@ -348,8 +350,9 @@ def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:
     if key is not None and not 1 <= len(key) <= KEY_MAX:
         raise exit_codes.UsageError(f"--key has {len(key)} bytes (must be 1 to {KEY_MAX:,})")
     if args.key_from is not None and args.format != "jsonl":
-        # Reject a word as the delimiter, because the user probably meant a JSON field. Distinct
-        # lines often have the same text before that word, and would be dropped as duplicates.
+        # Reject a word as the delimiter, because the user probably meant a JSON field. The key
+        # would be the text before that word. Distinct lines often start with the same text, and
+        # would be dropped as duplicates.
         if re.fullmatch(r"[_.]?[A-Za-z0-9]([\w.-]*\w)?", args.key_from):
             raise exit_codes.UsageError(
                 f"--key-from {args.key_from!r} is a name or number, not a delimiter; add --jsonl "

@@ -105,8 +105,9 @@ def _connection(args: argparse.Namespace) -> Iterator[Any]:
                 yield session
             except exit_codes.Terminated:
                 # Cancel the running query on SIGTERM, as psycopg itself does on Ctrl-C. A session
-                # that is waiting for a lock does not notice a disconnection, so it would keep the
-                # relay lock and exclude the next relay.
+                # that is waiting for a lock does not notice a disconnection, so it would stay open
+                # and keep the lock that allows only one relay at a time. The next relay could then
+                # not start.
                 with contextlib.suppress(psycopg.Error):
                     session.cancel_safe(timeout=1)
                 raise

@@ -49,8 +49,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Print the statistics or write the HTML report.
 
-    For printing, the queue is opened, which recovers it if necessary. Without write access, and for
-    the HTML report, its files are only read.
+    To print the statistics, this command opens the queue, which runs recovery if necessary. For the
+    HTML report, or if it lacks write access, it only reads the queue's files.
     """
     if args.html is not None:
         from mpqueue.cli.monitor import history, html

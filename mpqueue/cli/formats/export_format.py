@@ -53,8 +53,8 @@ _LINE_END = re.compile(rb', "export_line": (\d+)(%s)?}\r?$' % LAST)
 _LINE_END_MAX = 80
 _NOT_FULL = "is corrupt, or is not in the format that `export --frame full` writes"
 _COPIED = (layout.EXT_HEADERS, layout.EXT_HISTORY)
-# A frame's hash occupies these offsets, counted from the end of the frame's length field. It
-# directly follows _HASH_PREFIX, which is the type and length of its extension entry.
+# A frame's hash occupies this range of bytes, counted from the end of the frame's length field. The
+# hash directly follows _HASH_PREFIX, which is the type and length of the hash's extension entry.
 _HASH_START, _HASH_END = 48, 56
 _HASH_PREFIX = struct.pack("<HH", framing.EXT_FRAME_HASH, 8)
 _UNHASHED_TYPES = {*range(1, layout.EXT_REDRIVEN + 1), framing.EXT_CHECKSUM, framing.EXT_LOCATION}
@@ -181,7 +181,7 @@ class _LineReader:
     """
 
     def __init__(self) -> None:
-        self._count = 0  # The number of lines in the current export, until its last one is read.
+        self._count = 0  # The lines read of the current export. It is reset to 0 at the last line.
         self._first = b""  # The `seq` and `id` of that export's first item.
         self._repeated = False  # Whether the previous export had the same first item.
         self._edited = False

@@ -85,7 +85,7 @@ class Entry(NamedTuple):
     checksum: str = ""
     """The checksum that the body and headers had when the item was exported, if known."""
     listed_by: str = ""
-    """The subcommand, "peek" or "dead", if one of these listed the item without removing it."""
+    """The subcommand that listed the item without removing it ("peek" or "dead"), or else ""."""
 
     def delay(self, minimum: float | None = None) -> float | None:
         """Return the seconds until the item is due, but at least `minimum`.
@@ -423,7 +423,7 @@ def parse_entry(
 def options_for(
     batches: Iterator[list[Entry]], allow_plaintext: bool
 ) -> tuple[dict[str, Any], Iterator[list[Entry]]]:
-    """Return the options for a new queue, and an iterator that still yields every entry.
+    """Return the options for a new queue, and an iterator to use in place of `batches`.
 
     This waits for the first entry. If that entry names a codec, the options specify that codec
     without "+aes", and otherwise they are empty. Raise UsageError if the entry comes from an
@@ -557,9 +557,9 @@ def locator(meta: Meta) -> Locator:
     `import` that this is not a repeat of the first import.
 
     An item should have the same location in a backup as in the original queue, although the backup
-    has a new UUID. For a QueueRecord, the epoch is therefore used to look up the UUID that the
-    queue had at the time of the put. An Item has no epoch, so the current UUID is used. At worst,
-    `import` then stores that item twice.
+    has a new UUID. For a QueueRecord, the record's epoch is therefore used to look up the UUID that
+    the queue had at the time of the put. An Item has no `epoch` attribute, so the current UUID is
+    used. Its location can then differ between the two queues, and `import` may store it twice.
     """
     uuids = queues.uuids(meta)
 

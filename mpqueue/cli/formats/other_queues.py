@@ -200,7 +200,10 @@ def _database(path: Path, table: str | None) -> Iterator[ForeignItem]:
 
 
 def _choose_tables(connection: sqlite3.Connection, path: Path, name: str | None) -> list[_Table]:
-    """Return the table `name`, or else all tables, of which at most one may have pending items."""
+    """Return a list with the table `name`, or with all queue tables if `name` is None.
+
+    In the second case, raise UsageError if more than one table has pending items.
+    """
     tables = _tables(connection)
     if not tables:
         raise UsageError(f"{path} contains no persist-queue, litequeue or queuelib table")
@@ -229,9 +232,10 @@ def _rows(connection: sqlite3.Connection, path: Path, table: _Table) -> Iterator
 def _serializer(path: Path, samples: Iterator[bytes]) -> Callable[[bytes], Any]:
     """Return the function that loads all items of a persist-queue table, or raise UsageError.
 
-    The table does not record whether it uses pickle, JSON, MessagePack or CBOR, so the format is
-    taken from the first unambiguous item. An item of one byte is ambiguous: b"1" is 1 in JSON, 49
-    in MessagePack and -18 in CBOR. So is b"80", which is both JSON and a negative CBOR integer.
+    `samples` yields the table's serialized items. The table does not record whether it uses pickle,
+    JSON, MessagePack or CBOR, so the format is taken from the first unambiguous item. An item of
+    one byte is ambiguous: b"1" is 1 in JSON, 49 in MessagePack and -18 in CBOR. So is b"80", which
+    is both JSON and a negative CBOR integer.
     """
     for data in samples:
         if re.fullmatch(rb".|8.|9..", data, re.DOTALL):

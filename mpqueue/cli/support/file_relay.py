@@ -105,7 +105,7 @@ class FileRelay(OutputRelay):
 
 
 def copy_in_background(pipe: int, descriptor: int, report: Callable[[str], None]) -> None:
-    """Copy a pipe to `descriptor` in a new process, because the writer can outlive this one."""
+    """Copy a pipe to `descriptor` in a new process, as the pipe's writer can outlive mpqueue."""
     try:
         subprocess.run(
             [sys.executable, "-I", "-S", "-c", _COPY],

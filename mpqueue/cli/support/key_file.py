@@ -60,8 +60,8 @@ def add_allow_plaintext(parser: argparse.ArgumentParser) -> None:
 def protect_jobs(args: argparse.Namespace) -> Iterator[None]:
     """Set an environment variable that tells jobs that their input has been decrypted.
 
-    If a job runs `put` or `import` without a key, that command then refuses to store anything. The
-    variable is set only with --key-file and without --allow-plaintext.
+    If a job runs `put` or `import` without an encryption key, that command refuses to store
+    anything. The variable is set only with --key-file and without --allow-plaintext.
     """
     with contextlib.ExitStack() as stack:
         if args.key_file and not args.allow_plaintext and not os.environ.get(_DECRYPTED):
@@ -71,7 +71,7 @@ def protect_jobs(args: argparse.Namespace) -> Iterator[None]:
 
 
 def require_key_in_job(args: argparse.Namespace) -> None:
-    """Raise UsageError if this process has no key and belongs to a job of an encrypted queue."""
+    """Raise UsageError if a job of an encrypted queue runs this command without a key file."""
     if args.key_file is None and os.environ.get(_DECRYPTED):
         raise exit_codes.UsageError(
             f"{args.path}: this command was started to process decrypted items, but it has no key, "

@@ -105,7 +105,10 @@ def _refuse_deleted_stdout() -> None:
 
 
 def sync_stdout_name() -> None:
-    """Sync the directory of the file on stdout once, because the shell does not do so."""
+    """Make the name of the file on stdout durable, by syncing its directory once.
+
+    A shell that creates the file for a redirection does not sync the directory.
+    """
     global _stdout_name_synced
     if _stdout_needs_name and not _stdout_name_synced:
         descriptors.try_sync(os.path.dirname(os.path.realpath(linux.descriptor_link(1))))

@@ -37,7 +37,7 @@ WITHOUT_HEADERS = "without headers"
 """`get` announces this if its output omits an item's headers, so that `put` refuses the item."""
 
 EXPORT = "export"
-"""The format that `export` announces, regardless of its format option."""
+"""The format that `export` announces, whether it writes JSON Lines or frames."""
 
 JOB_FORMATS = {"lines": "job lines", "jsonl": "job lines", "null": "job null"}
 """The format that `exec` announces for each text format that its command can print."""
@@ -201,7 +201,7 @@ def carries_decrypted_listing(descriptor: int) -> bool:
 
 
 def announce_rejection(descriptor: int) -> None:
-    """Tell `exec` or `work` that the pipe contains invalid output.
+    """Tell the `exec` or `work` that writes to the pipe that a job's output is invalid.
 
     Exiting releases the lock that carries the announcement, so wait until the writer has seen it.
     The wait is limited, because the writer may be suspended.

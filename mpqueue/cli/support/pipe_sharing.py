@@ -5,8 +5,9 @@ on the pipe while it writes an item.
 
 A command can also be killed in the middle of an item, which releases the lock. To let the next
 writer and the reader detect this, the pipe's sticky bit is set while an item is incomplete. The
-kernel ignores that bit on pipes. The bit is not used on a named pipe, because it would stay set on
-the file after the pipe was closed and its data discarded.
+kernel ignores that bit on pipes. The bit is not used on a named pipe. It would stay set on the file
+after the pipe was closed and its data discarded, and the next writer would wrongly detect an
+incomplete item.
 """
 
 from __future__ import annotations

@@ -84,9 +84,9 @@ def report_dead_letters(path: str, number: int) -> None:
 def put_count(queue: mpqueue.Queue[Any], estimate: int) -> int:
     """Return the number of items that this handle added, according to the queue's own count.
 
-    The queue's count is exact, but it exists for at most `max_members` handles. If this handle has
-    none, return `estimate`, which is the caller's own count. The estimate can be too low if a
-    signal interrupted a put after the item was stored.
+    The queue's count is exact, but the queue keeps one for at most `max_members` handles. If there
+    is no count for this handle, return `estimate`, which is the caller's own count. The estimate
+    can be too low if a signal interrupted a put after the item was stored.
     """
     own = (member for member in queue.members() if member.incarnation == queue._incarnation)
     return next((member.items_enqueued for member in own), estimate)

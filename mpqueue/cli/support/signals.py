@@ -90,7 +90,10 @@ class Interrupts:
 
     @classmethod
     def restore(cls, number: int, handler: Any) -> None:
-        """Restore a signal's handler, or ignore the signal if the exit status is final."""
+        """Restore `handler` as the handler of the signal `number`.
+
+        If finalize_status() was called and the process is about to exit, ignore the signal instead.
+        """
         current = cls._current
         # The interpreter removes Python handlers during its shutdown, but leaves SIG_IGN in place.
         ignore = current is not None and current._exiting and current.status_is_final

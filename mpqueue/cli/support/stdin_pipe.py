@@ -22,7 +22,7 @@ from mpqueue.cli.support.exit_codes import Terminated, UsageError
 from mpqueue.cli.support.output import attribute_errors_to, report
 
 CHUNK = 1 << 20
-_RECHECK_S = 0.1  # Some kernels do not signal a write to a pipe that already holds data.
+_RECHECK_S = 0.1  # Some kernels do not wake the reader after a write to a nonempty pipe.
 _SHARED = (
     "another process is reading from the same stdin, so items may have been split or put twice; "
     "give each process its own pipe"
@@ -77,7 +77,7 @@ def chunks(
     A chunk is removed from a pipe or a socket only when the next one is requested, so the caller
     must store every item that ends in the chunk before then. `incomplete` returns the number of
     bytes that the caller has received after the end of its last item. These bytes stay in the pipe
-    unless it is full. If this process is killed, the next reader thus starts at a whole item.
+    unless the pipe is full. If this process is killed, the next reader thus starts at a whole item.
 
     Raises:
         UsageError: Another process has read a chunk in the meantime, or `mpqueue get` writes a
@@ -142,8 +142,9 @@ def chunks(
             end = max(0, len(data) - incomplete()) if stat.S_ISFIFO(mode) else len(data)
             # An incomplete item normally stays in the pipe until the writer exits. That would
             # deadlock if the writer is a command such as `peek` that prints decrypted lines,
-            # because it exits only when the pipe is empty. If this process does not split its input
-            # at newlines, it never sees a complete item in such output, so remove everything.
+            # because such a command exits only when the pipe is empty. If this process does not
+            # split its input at newlines, it never sees a complete item in such output, so remove
+            # everything.
             if ending != b"\n" and pipe_format.carries_decrypted_listing(descriptor):
                 end = len(data)
             remove(data[:end])

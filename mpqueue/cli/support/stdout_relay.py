@@ -5,8 +5,9 @@ identify themselves and their input format before they read (see `pipe_format`),
 from the pipe only after they have stored it. For these readers, the relay makes sure that each
 job's output ends with a complete item, for example by adding a newline.
 
-At first the kind of reader is unknown, so only the first job's output is written. If the reader
-reads it without having identified itself, it is an ordinary program.
+At first the kind of reader is unknown, so only the first job's output is written. A reader that
+reads this output without having identified itself is an "ordinary" program, meaning any program
+other than `put` and `import`.
 
 `put` and `import` tell the relay when they find invalid input, but not which job wrote it. Every
 job with output in the pipe then fails. When one of those jobs is retried, its output is sent alone,

@@ -1,7 +1,8 @@
 """Versions of stdout and stderr that write all their data, even to a non-blocking descriptor.
 
 Programs such as ssh and Node.js set O_NONBLOCK on their standard streams. All processes that share
-a stream also share that flag, so it can appear at any time, and clearing it could block its owner.
+a stream also share that flag, so it can be set at any time. mpqueue does not clear the flag,
+because the program that set it could then block unexpectedly.
 """
 
 from __future__ import annotations

@@ -155,7 +155,10 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
 
 
 def _awaiting_dead_letter(view: Inspection) -> QueueRecord | None:
-    """Return the last item that a consumer failed to dead-letter, if it is still unresolved."""
+    """Return the item that a consumer most recently failed to dead-letter, or None.
+
+    The result is also None if that item has since been resolved.
+    """
     control = view.source.control
     if control is None or not (seq := control.values["refused_dead_seq"]):
         return None
@@ -166,8 +169,8 @@ def _awaiting_dead_letter(view: Inspection) -> QueueRecord | None:
 def _stuck_item(view: Inspection, item: QueueRecord, free_bytes: int, backlog: int) -> Advice:
     """Explain why `item` has not been dead-lettered yet.
 
-    `free_bytes` is the number of unused bytes in the segments of `dead/`, and `backlog` is the
-    number of bytes in its dead letters.
+    `free_bytes` is the number of unused bytes in the dead-letter queue's segments, and `backlog` is
+    the total size of the existing dead letters in bytes.
     """
     # The dead letter also stores the item's origin, the reason and the failure history.
     frame = len(item.body) + sum(map(len, item.extension.values())) + _DEAD_LETTER_METADATA

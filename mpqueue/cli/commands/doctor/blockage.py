@@ -32,9 +32,10 @@ from mpqueue.reader.stats import (
     read_stats,
 )
 
-_STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
+_STALL_S = 2.0  # A process is reported as stalled if it blocks others for this many seconds.
 # Delivery pauses while an item is retried alone. If the pause ends at least this many seconds from
-# now, it has no real time limit, as under `mpqueue forward`, so `doctor` does not advise waiting.
+# now, `doctor` treats it as unlimited and does not advise waiting. `mpqueue forward` causes such
+# pauses.
 _FOREVER_S = 1e9
 _SEGMENTS_MAX = layout.RING // 2
 
@@ -77,7 +78,7 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
     if now is not None and control is not None:
         depth, backlog = now.depth, now.backlog_bytes
         free = free_bytes_by_limit(control, backlog, depth)
-        # A put that finds no space sets space_waiting, and freeing space clears it.
+        # The field space_waiting is set when a put finds no space, and cleared when space is freed.
         refused = bool(control.values["space_waiting"] and depth)
     else:
         depth, backlog = counts.depth, counts.backlog_bytes
@@ -146,7 +147,10 @@ def describe_detached(view: Inspection) -> str:
 
 
 def _segments_used(view: Inspection) -> int:
-    """Estimate how much of `max_segments` the files take up. A short file counts by its size."""
+    """Estimate how many of the `max_segments` segments are in use.
+
+    A file that is smaller than `segment_size` counts as a fraction of a segment.
+    """
     whole: int = view.options["segment_size"]
     total = 0
     for name in list_segments(view.path).values():
@@ -220,9 +224,10 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
         else:
             yield f"{text}, but {lack}"
     else:
-        # The disk seems to have room, so try a real allocation. The smallest segment normally
-        # suffices, because a put falls back to that size on a full disk. A put does not fall back
-        # if `ulimit -f` is too low, so test the full segment_size in that case.
+        # The disk seems to have room, so try a real allocation. It is normally enough to test the
+        # smallest segment size, because a put falls back to that size if a full-size segment does
+        # not fit on the disk. A put does not fall back if `ulimit -f` is too low, so test the full
+        # segment_size in that case.
         limited = 0 <= resource.getrlimit(resource.RLIMIT_FSIZE)[0] < segment_size
         size = max(segment_size, segment.size) if limited else segment.size
         if opening.size >= 0 and (failure := try_allocation(view.path, size + opening.size)):
@@ -329,7 +334,7 @@ def _isolation(view: Inspection, now: Stats) -> Iterator[str]:
 
 
 def _strict_order(view: Inspection, now: Stats) -> Iterator[str]:
-    """Report a failing item that blocks the others because the queue has no backoff."""
+    """Report a failing item that blocks later items because all retry delays are 0."""
     if any(view.options["backoff"]) or not (now.consumer_pid and now.items_redelivered):
         return
     latest, deadline = now, time.monotonic() + _STALL_S

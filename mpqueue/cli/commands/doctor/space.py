@@ -18,7 +18,10 @@ _OVERHEAD = 32 << 10
 
 
 class Need(NamedTuple):
-    """The bytes and inodes that must be free. Negative values stand for space that is released."""
+    """The numbers of bytes and inodes that must be free for an operation to succeed.
+
+    A negative value means that the operation frees that amount.
+    """
 
     size: int = 0
     inodes: int = 0

@@ -21,7 +21,10 @@ _MIN_PAUSE_S, _MAX_PAUSE_S = 50e-6, 0.02
 
 
 class BatchPipe:
-    """A pipe that a thread fills with `parts`, one for each item. The command reads `reading`."""
+    """A pipe through which a background thread writes a batch to a command's stdin.
+
+    `parts` has the bytes of each item. The attribute `reading` is the descriptor of the read end.
+    """
 
     def __init__(self, parts: list[bytes | memoryview]) -> None:
         self.reading, writing = os.pipe()

@@ -133,9 +133,9 @@ class Command(Child):
                 env={**environ, **reaper.environment()},
                 start_new_session=True,
                 # The ProcessReaper kills leftover commands once its pipe closes, and finds them by
-                # an ID in their environment. The child has that ID only after exec(), so it must
-                # keep the pipe open until then. Otherwise, the reaper would miss the child if the
-                # supervisor died between fork() and exec().
+                # an ID in their environment. The child has that ID only after exec(), so the child
+                # must keep its copy of the reaper's pipe open until then. Otherwise, the reaper
+                # would miss the child if the supervisor died between fork() and exec().
                 close_fds=False,
             )
             on_failure.pop_all()
@@ -179,9 +179,10 @@ class Command(Child):
 
 
 def _is_unread(file: int) -> bool:
-    """Return whether nothing has read a file whose access time was set to 0.
+    """Return whether the file with the descriptor `file` is known not to have been read.
 
-    Reading through /dev/stdin or mmap(2) leaves the offset unchanged, but sets the access time.
+    The file's access time must have been set to 0 beforehand. Checking the offset is not enough,
+    because reading through /dev/stdin or mmap(2) changes only the access time.
     """
     if os.lseek(file, 0, os.SEEK_CUR) or os.fstat(file).st_atime:
         return False

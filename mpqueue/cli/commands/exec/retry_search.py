@@ -2,9 +2,9 @@
 
 A batch is "refused" if its command exits with status 75 (try again later). The cause may be one
 item, or an outage that affects all items. Bisecting the whole batch during an outage would run two
-commands per item, so the number of splits is limited by a budget. The budget is enough to find one
-item (10 splits for 1,000 items), and each successful command restores two splits. When the search
-ends, the refused parts are delayed together, so that they form one batch again.
+commands per item, so the number of splits is limited by a budget. The budget is enough to isolate
+one refused item (10 splits for 1,000 items), and each successful command restores two splits. When
+the search ends, the refused parts are delayed together, so that they form one batch again.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _REFILL_AFTER = 20  # After this many refusals, the whole budget is restored.
 
 
 class RetrySearch:
-    """Bisects one batch at a time. The caller must run its parts one after another."""
+    """Bisects one batch at a time. The caller must run the batch's parts one after another."""
 
     def __init__(self, batch_size: int) -> None:
         self._budget = self._depth = (batch_size - 1).bit_length()

@@ -119,12 +119,14 @@ class Runner(Supervisor):
         self._resume_at = math.inf  # No command starts before this time. Infinity means no pause.
         self._search = RetrySearch(args.batch or 1)
         self._probe: Command | None = None  # The command that is running a part of the search.
-        # The runner warns if this command exits with status 0 without reading stdin. Only one
-        # command is watched: the first one or, if it fails, the next one to start.
+        # The runner warns if this command exits with status 0 without reading stdin. To avoid
+        # repeating the warning, it is limited to one command: the first one or, if that fails, the
+        # next one to start.
         self._watched: Command | None = None
-        # Whether the command has a placeholder such as {} or $1. While this is true, every
-        # command is watched, and succeeding without reading stdin is an error instead of a warning.
-        # It becomes false once a command has read its item and succeeded.
+        # Whether the command has a placeholder such as {} or $1. While this flag is true, the
+        # runner checks whether each command reads stdin, and succeeding without reading it is an
+        # error instead of a warning. The flag is cleared once a command has read its item and
+        # succeeded.
         self._expects_argument = expects_argument(args.command)
 
     def busy(self) -> Collection[Command]:
@@ -292,8 +294,9 @@ class Runner(Supervisor):
         fields = key_file.codec_field(codec)
         if self._args.key_file:
             # The JSON field "codec" makes `mpqueue import` refuse to store the decrypted items in
-            # an unencrypted queue. Exports have that field too, so add "body_codec", which they
-            # lack. It tells `import` that the input may be the only remaining copy of the items.
+            # an unencrypted queue. That field alone would make a line look like an export, so also
+            # add "body_codec", which exports lack. `import` then knows that the input may be the
+            # only remaining copy of the items.
             fields = {"codec": codec, "body_codec": codec.removesuffix("+aes")}
         encode = framing.encoder(self._format, self._locate, **fields)
         return [encode(item, bytes(body)) for item, body in bodies.items()]

@@ -1,4 +1,4 @@
-"""Copy each command's stderr to this process's stderr, and keep its end for failure reasons.
+"""Copy each command's stderr to this process's, and keep the last bytes for failure reasons.
 
 The relay never blocks. If the reader of stderr stalls, the commands eventually block on their
 pipes, but the supervisor continues to handle timeouts and signals.
