@@ -19,7 +19,7 @@ _TIMES = struct.Struct("<QQ")
 
 
 def pack(entries: Mapping[int, bytes]) -> bytes:
-    """Encode entries, given by type, as an extension."""
+    """Encode an extension from a mapping of entry types (`layout.EXT_*`) to values."""
     parts = (_PREFIX.pack(kind, len(value)) + value for kind, value in entries.items())
     return b"".join(part + bytes(-len(part) % 8) for part in parts)
 

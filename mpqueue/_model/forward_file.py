@@ -21,7 +21,7 @@ LOGD_NAME = "logd"
 NAMES = (NAME, LOGD_NAME)
 """The state files, which have the same format. Each is named after the subcommand that owns it."""
 PROGRESS_NAME = "progress"
-"""The file that holds a copy of the header of `forward`, followed by the UUID of its writer."""
+"""The file with a copy of the header of `forward`, and the UUID of the queue that wrote it."""
 PLACEHOLDER = b"\0"
 """The contents of `logd` if records were written, but the disk had no space for the header."""
 UNSAVED = -1
@@ -84,7 +84,7 @@ class State(NamedTuple):
         lost: The number of confirmed records that sinks lost and that could not be resent.
         offered_epoch: The epoch of the last item that may have been sent.
         offered_seq: The sequence number of that item.
-        offered_time: No item that was put after this time has been sent.
+        offered_time: A Unix time in seconds. No item that was put later has been sent.
         receipt: A value that the sink uses to detect a loss. See `Source.receipt`.
         rejected: The sequence number of the last item that the sink rejected and that stayed in the
             queue because it could not be dead-lettered, or 0. The acks of all earlier items that

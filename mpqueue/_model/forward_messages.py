@@ -1,7 +1,7 @@
 """The messages for the refusals and losses that `mpqueue._model.reconciliation` decides on.
 
-`mpqueue logd` also reports its losses with these messages. Those that it can print must not mention
-a sink or a forwarder, because its users have configured neither.
+`mpqueue logd` also reports its losses with these messages. The messages that logd can print must
+not mention a sink or a forwarder, because logd's users have configured neither.
 """
 
 from __future__ import annotations

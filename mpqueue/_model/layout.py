@@ -327,7 +327,10 @@ def header_seed(hash_seed: int, generation: int, offset: int) -> int:
 
 
 def record_check(words: Sequence[int]) -> int:
-    """Return the checksum of a double-buffered record in `control`, given its other words."""
+    """Return the checksum of a double-buffered record in `control`.
+
+    `words` has the record's 64-bit words, except for the checksum itself.
+    """
     total = SEED_OFFSET
     for index, word in enumerate(words):
         total += word * (SEED_GENERATION + 2 * index)

@@ -35,8 +35,9 @@ sink does not have those records. The queue cannot distinguish such a rollback f
 the forwarder also stores a list of the removed records in the sink. See `Omissions`.
 
 A rollback also erases `State.passed`, so the queue can send an item to one server after another
-server has passed over it. The first connection to each server after a reboot therefore leaves a
-mark, and a server without the mark is trusted only for the older records. See `Reboots`.
+server has passed over it. The first connection to each server after a reboot therefore stores the
+new epoch on that server. A server without that epoch is trusted only for the records that were
+confirmed before the reboot. See `Reboots`.
 
 `mpqueue._model.reconciliation` decides how the ledger changes when the forwarder connects.
 """
@@ -111,7 +112,7 @@ class Span(NamedTuple):
 
 
 Sent = Callable[[int, int], Sequence[Span]]
-"""A function that returns the ranges of sent items between two sequence numbers."""
+"""A function that returns the ranges of sent items with sequence numbers in (after, until]."""
 
 
 class Change(NamedTuple):
@@ -148,10 +149,11 @@ class Omissions(NamedTuple):
     Each pair (after, until) is a range that excludes `after` and includes `until`.
     """
     epoch: int = 0
-    """The epoch that began with the last reboot after which this server was accepted, or 0.
+    """The newest epoch in `Reboots` when the forwarder last accepted this server, or 0.
 
-    A reboot may have rolled the queue's disk back. This field shows that the forwarder has
-    connected to this server since then. `Reboots` explains why that matters.
+    The reboot that began that epoch may have rolled the queue's disk back. This field shows that
+    the forwarder has connected to this server since that reboot. `Reboots` explains why that
+    matters.
     """
     start: Position = 0
     """The position after which the list begins. The sink may lack any item up to this one.
@@ -189,7 +191,10 @@ class Omissions(NamedTuple):
 
 
 class Reboots(NamedTuple):
-    """The epochs that began with queued items, each with the confirmed position at that time.
+    """The reboots after which the queue still had items from before the reboot.
+
+    Each pair in `confirmed` has the epoch after a reboot, and the position of the last record that
+    the sink had confirmed before that reboot.
 
     Any reboot may be a rollback of the queue's disk. In the history that the rollback has erased,
     the forwarder may have passed over one of the queued items, and sent later ones to a server that
@@ -233,8 +238,7 @@ class Base(NamedTuple):
     The current sink is then not expected to have this range or any earlier one.
     """
     receipt: int = 0
-    """The sink's data for detecting a loss, saved when it confirmed this range or a later record.
-    """
+    """The sink's data for detecting a loss, as of the end of this range or of a later record."""
     name: str = ""
     """The former name under which the records were sent, or "" for the queue's current name."""
 
@@ -307,7 +311,8 @@ def at_new_address(base: Base, stored: Position) -> Base:
 
     `stored` is the position of the last record found at the new address. The range keeps its
     receipt (the sink's data for detecting a loss), because the new address may lead to the same
-    storage. The receipt is invalidated if it is 0 or the range's last record is missing.
+    storage. The receipt is invalidated if it is 0, or if the new address lacks the range's last
+    record.
     """
     valid = base.receipt and stored >= base.position
     return base if valid else base._replace(receipt=invalidated(base.receipt))
@@ -397,7 +402,10 @@ def checked(bases: Bases) -> Bases:
 
 
 def relative_to(bases: Iterable[Base], name: str) -> Bases:
-    """Return the ranges with `name`, the current name in the sink, replaced by an empty string."""
+    """Return `bases`, with the `name` field cleared in each range that needs no former name.
+
+    Those are the skipped ranges and the ranges sent under `name`, the current name in the sink.
+    """
     return tuple(
         base if base.uuid and base.name != name else base._replace(name="") for base in bases
     )
@@ -549,10 +557,11 @@ class Ledger:
         return [(end, span.first - 1) for end, span in ends if end < span.first - 1]
 
     def fills_gap(self, spans: Sequence[Span]) -> bool:
-        """Return whether `spans` has an unlisted item that precedes an unconfirmed record.
+        """Return whether sending `spans` would insert an item among the unconfirmed records.
 
-        For example, the sink rejected item 5 of a batch with items 5 to 7, the run ended before the
-        item was dead-lettered, and the next run sends the same batch.
+        For example, the sink rejected item 5 of a batch with items 5 to 7, so the ledger lists only
+        items 6 and 7. The run ended before item 5 was dead-lettered, and the next run sends the
+        same batch.
         """
         return any(
             count_possible(self.between(part.first - 1, part.last)) < part.records

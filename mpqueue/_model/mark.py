@@ -4,8 +4,8 @@ The first 8 bytes of a frame are its state word. The consumer can overwrite them
 records that the item is held (still unfinished although the consumer has moved on) or resolved. A
 held item's mark also stores its attempts and the due time of its retry.
 
-The frame's checksums do not cover the mark, so it has four check bits. If they do not match, only
-the type code in its lowest byte is used.
+The frame's checksums do not cover the mark, so the mark has four check bits of its own. If those do
+not match, only the type code in the mark's lowest byte is used.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ def _check_bits(payload: int) -> int:
 def held(attempts: int) -> int:
     """Return the state word for a held item with the given number of attempts.
 
-    The word's due time field is 0, which has two meanings. The item has no retry delay, and its
-    last failure is not attributed to it, because another item may have caused that failure.
+    The word's due time field is 0. That value says both that the item has no retry delay, and that
+    another item may have caused this item's last failure.
     """
     return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD
 

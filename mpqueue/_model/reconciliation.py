@@ -74,8 +74,9 @@ class Questions(NamedTuple):
 
     acked: str | None = None  # The value of --acked, or None after the first connection.
     target: tuple[str, str] = ("", "")  # The address and the name that this run uses.
-    # The hashes of the questions that "skip" answers, or None if it answers all of them. It does
-    # for logd, which has no --acked option and always skips, because it counts lost lines itself.
+    # The hashes of the questions that "skip" answers, or None if it answers all of them. The value
+    # is None for logd, which has no --acked option and always skips, because logd counts lost lines
+    # itself.
     skippable: frozenset[int] | None = frozenset()
     switching: bool = False  # Whether the address or name has changed since items were sent.
     # Whether the address is unchanged, but the name is new and the sink has no items under it.
@@ -167,8 +168,8 @@ class Probe(NamedTuple):
     last_is_delayed: bool = False  # Whether `last` is a queued item that was put with a delay.
     # If the queue has no ledger, an upper bound on the positions of the acked items. Otherwise 0.
     resolved: Position = 0
-    # `resolved`, if the ledger does not cover the acked items and --acked resend was passed.
-    # Otherwise 0. Only `decide()` sets this field.
+    # A copy of `resolved` if the ledger does not cover the acked items and --acked resend was
+    # passed, and otherwise 0. Only `decide()` sets this field.
     unrecorded: Position = 0
     # Whether this is the first run of a queue that was restored from a backup, and the original
     # queue had sent records.

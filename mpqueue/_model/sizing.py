@@ -146,7 +146,7 @@ def free_on_disk(
 
     Args:
         path: The queue directory. If it cannot be examined, the disk is assumed to be unlimited.
-        segment_size: The queue's option.
+        segment_size: The size of a segment file in bytes.
         allocated: The unused bytes in the segment being written and in the preallocated next one.
         kept: The number of empty segments that are kept for reuse.
         empty: Whether the queue has no items.

@@ -115,7 +115,7 @@ def pass_on_niceness(session: int) -> bool:
 
     With autogroups (see sched(7)), the kernel divides the CPU among sessions regardless of the nice
     values of their processes, so nice(1) would have no effect on jobs. The kernel accepts only one
-    unprivileged change in RENICE_INTERVAL_S.
+    unprivileged change every RENICE_INTERVAL_S seconds.
     """
     try:
         niceness = os.getpriority(os.PRIO_PROCESS, 0)
@@ -128,7 +128,9 @@ def pass_on_niceness(session: int) -> bool:
 
 
 def reap_orphans(sessions: Set[int]) -> set[int]:
-    """Reap this process's exited children in `sessions`. Return the sessions to check again.
+    """Reap this process's exited children in `sessions`.
+
+    Return the sessions in which a child was found. The caller must check those again later.
 
     Process 1 of a container inherits the subprocesses that jobs leave behind. Their zombies would
     eventually use up the container's process IDs. The session leaders and all other children are
@@ -217,14 +219,17 @@ def descriptor_path(descriptor: int) -> str:
 
 
 def is_abandoned(descriptor: int) -> bool:
-    """Return whether a file with no links was deleted, and no visible process can read it."""
+    """Return whether a file was deleted, and no visible process has it open for reading.
+
+    The caller must already have checked that the file has no hard links.
+    """
     if fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_RDWR | os.O_TMPFILE):
         return False
     path = descriptor_path(descriptor)
     if not path.endswith(" (deleted)"):  # Some filesystems report no links for any file.
         return False
     for link in glob.iglob("/proc/[0-9]*/fd/*"):
-        with contextlib.suppress(OSError):  # The link is readable if the descriptor is.
+        with contextlib.suppress(OSError):  # The link's mode shows the descriptor's access mode.
             if os.readlink(link) == path and os.lstat(link).st_mode & stat.S_IRUSR:
                 return False
     return True
@@ -352,7 +357,7 @@ def unread_bytes(descriptor: int) -> int:
 
 
 def unacknowledged_bytes(descriptor: int) -> int:
-    """Return the size of a socket's output that the peer has not acknowledged (TCP) or read."""
+    """Return how many sent bytes the peer has not acknowledged (TCP) or read (Unix sockets)."""
     return int(struct.unpack("i", fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)))[0])
 
 

@@ -20,7 +20,10 @@ def warn(message: str, *args: object) -> None:
 
 
 def warn_rarely(message: str, path: str, *args: object) -> None:
-    """Log a warning, unless the same `message` was logged for `path` in the last minute."""
+    """Log a warning, unless the same `message` was logged for `path` in the last minute.
+
+    `message` is a format string whose arguments are `path` and then `args`.
+    """
     if (now := time.monotonic()) - _warned_at.get((message, path), -60) >= 60:
         _warned_at[message, path] = now
         warn(message, path, *args)

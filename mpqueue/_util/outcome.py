@@ -1,4 +1,4 @@
-"""Make an error state what the failed call had already changed."""
+"""Extend an error message with the changes that the failed call had already made."""
 
 from __future__ import annotations
 

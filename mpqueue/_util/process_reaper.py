@@ -90,11 +90,11 @@ class ProcessReaper:
         _reapers.add(self)
 
     def environment(self) -> dict[bytes, bytes]:
-        """Return the variables that the next command needs for the helper to find it.
+        """Return the environment variables by which the reaper can find the next command.
 
-        The helper searches for this ID if the consumer dies before it can register the command.
-        Each command has its own ID, so that the search does not find daemons that earlier commands
-        started.
+        One of them holds a command ID. The reaper searches for that ID if the consumer dies before
+        it has registered the command. Each command has its own ID, so that the search does not find
+        daemons that earlier commands started.
         """
         command_id = b"%b%d" % (self._run_id, self._registered)
         return {RUN_ID_VARIABLE: self._run_id, _COMMAND_ID_VARIABLE: command_id}

@@ -8,7 +8,8 @@ from collections.abc import Callable
 def signature_of(function: Callable[..., object]) -> inspect.Signature:
     """Return the signature that a call must match. Raise ValueError if there is none.
 
-    A decorator can supply arguments, so the signature of a wrapped function does not apply.
+    For a decorated function, this is the signature of the wrapper. The original function's
+    signature is not used, because the decorator may supply some of its arguments.
     """
     if sys.version_info >= (3, 14):
         from annotationlib import Format

@@ -1,7 +1,7 @@
 """Optional files in a queue's directory that keep a restarted program from repeating work.
 
 Losing such a file can cause duplicates but no loss, so save() does not flush it or raise errors.
-The format is a JSON list, compressed with zlib, whose checksum detects a torn write. Any bytes
+The format is a JSON list, compressed with zlib. The zlib checksum detects a torn write. Any bytes
 after the compressed data are ignored.
 """
 

@@ -264,8 +264,9 @@ def _instant(value: datetime | time) -> object:
     During the hour that repeats when daylight saving time ends, Python treats datetimes in
     different time zones as unequal even if they denote the same instant.
 
-    If `value` has no offset, also return its `tzinfo`, which `==` would ignore. Do not compare
-    `fold`, or a put of `datetime.now()` would fail for one hour each year.
+    If `value` has no offset, also return its `tzinfo`, which `==` would ignore. Differences in
+    `fold` are ignored, because encoding loses that attribute, so a put of `datetime.now()` would
+    otherwise fail during the repeated hour.
     """
     if (offset := value.utcoffset()) is None:
         return value, value.tzinfo

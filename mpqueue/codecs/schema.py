@@ -79,7 +79,7 @@ def _nodes(root: Any) -> Iterator[Any]:
 
 
 def _shape(node: Any, above: tuple[int, ...]) -> object:
-    """Describe a type as nested tuples. `above` lists the enclosing nodes to detect recursion."""
+    """Describe a type as nested tuples. `above` has the id() of each enclosing node."""
     if id(node) in above:
         return "above", len(above) - above.index(id(node))
     kind = type(node).__name__

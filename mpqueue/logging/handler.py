@@ -39,8 +39,9 @@ class QueueHandler(logging.handlers.QueueHandler):
 
     A record that does not fit is dropped and counted in `dropped` and in the queue's
     `items_dropped`. The handler later puts a WARNING from the `mpqueue.logging` logger that reports
-    the count, at most once a minute until the queue is empty. Every failure goes to `handleError`,
-    except that a full queue is reported only for the first drop of a series.
+    the count. It does so at most once a minute, or sooner if the queue is empty. Every failure goes
+    to `handleError`, except that a full queue is reported only for the first drop since the last
+    warning.
 
     The handler works in threads, signal handlers and forked children. Unlike the standard handlers,
     it lets several threads run `emit()` at once, so a subclass must protect its own state.

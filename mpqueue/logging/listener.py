@@ -52,9 +52,10 @@ BATCH_S = 0.05
 BACKLOG_RECORDS = 30_000
 _PROGRESS_BYTES = 16 * BACKLOG_RECORDS  # The disk space that is reserved for the saved progress.
 _NO_SPACE_RETRY_S = 10.0
-_PROBE_ATTRIBUTE_MAX = 1000  # Longer attributes are emptied in a test message.
-# How many times a failing record is retried after its handler has accepted a test message. One
-# retry is not enough, because the test message may have used up a server's rate limit.
+_PROBE_ATTRIBUTE_MAX = 1000  # In a test message, an attribute longer than this is emptied.
+# How many times a failing record is retried after its handler has accepted a test message, which is
+# a copy of the record with a short text (see _is_available()). One retry is not enough, because the
+# test message may have used up a server's rate limit.
 _TEST_ATTEMPTS = 8
 # A handler has an outage if it still fails on a record this many seconds after an earlier listener
 # stopped at that record.
@@ -293,8 +294,8 @@ class QueueListener(logging.handlers.QueueListener):
                 self._limit_backlogs(busy, stopping)
             self._commit()
             if stopping and not len(self._unsettled) < BACKLOG_RECORDS <= count:
-                # Stop now, with one exception: if the backlog was full and now has room,
-                # continue so that the remaining records are read.
+                # Stop now, unless the number of unacked records has just fallen below
+                # BACKLOG_RECORDS. That limit had paused reading, so records may remain to be read.
                 return
             # A handler can be slow to fail, so give new records as much time as the retries took.
             now = time.monotonic()
@@ -402,8 +403,8 @@ class QueueListener(logging.handlers.QueueListener):
             self._dispatch(item)
             if item.attempts > 1:
                 self._commit()
-            # Ack after each record, so that a crash repeats fewer records. Do not do so under
-            # durability="sync", where each ack would wait for the disk.
+            # Ack after each record, so that a crash repeats fewer records. Under durability="sync",
+            # each ack would wait for the disk, so ack only after the batch.
             if not self._consumer._acks_wait():
                 self._settle()
             if time.monotonic() >= deadline:
@@ -562,7 +563,8 @@ class QueueListener(logging.handlers.QueueListener):
                 for key, write in self._progress.items()
                 if key[0] >= stats.floor
             ]
-            # Keep the reserved space, because the disk may be full when the next listener starts.
+            # Overwrite the file even if there are no rows. Deleting it would free its reserved
+            # space, and the disk may be full when the next listener starts.
             state_file.save(self._progress_path, rows)
 
     def handle(self, record: logging.LogRecord) -> None:

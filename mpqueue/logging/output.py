@@ -59,7 +59,7 @@ class Delivery:
 
 
 class Write:
-    """One attempt, with its retries, to pass a log record to one handler's `handle()`."""
+    """The state of one call of a handler's `handle()` for a log record, including its retries."""
 
     def __init__(self, name: str, delivery: Any = None, record: Any = None) -> None:
         self.name, self.delivery, self.record = name, delivery, record
@@ -137,7 +137,8 @@ class Output:
         self.running = False
         # True during a recursive call, in which this handler calls itself or one of its callers.
         self.nested = False
-        # How often the oldest unwritten record has failed on retry, and when to try it next.
+        # The number of failed retries of the oldest unwritten record, and the monotonic time of its
+        # next retry.
         self.failures, self.retry_at = 0, 0.0
         self.reported = False  # The listener has reported the current outage.
         # The entries of `handler.buffer` that belong to the writes in `unflushed`.
@@ -190,8 +191,9 @@ class Output:
         writes = self.unflushed
         if writes:
             # The handler's flush() may itself log a message to the queue. To prevent a loop,
-            # QueueHandler drops that message if the record being written (`cause`) was also logged
-            # by a handler. So prefer a record that the application logged as `cause`.
+            # QueueHandler drops that message if the record being written (`cause`) was itself
+            # logged by a handler. To keep the message, choose a `cause` that the application
+            # logged, if there is one.
             cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
             if not self._run(self._flush, cause):
                 return self._fail(writes)

@@ -257,7 +257,7 @@ class Liveness:
         self._file.close()
 
     def held(self, byte: int) -> bool:
-        """Return whether a byte of the meta file is locked. A failed query counts as locked."""
+        """Return whether the meta file is locked at offset `byte`, or True if the query fails."""
         if self._file.closed or self._file.lost:
             raise Closed(f"{self._path}: this inspection was closed; call inspect() again")
         try:

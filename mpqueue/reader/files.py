@@ -52,7 +52,7 @@ class Meta(NamedTuple):
         seq_high_water: An upper bound on the sequence numbers used so far.
         generation_high_water: An upper bound on the segment generations used so far.
         inode: The saved inode number of the meta file, which reveals that a queue was copied.
-        device: The device number that belongs to `inode`.
+        device: The saved device number of the meta file.
         poison_errno: The errno of the failed flush that poisoned the queue, or 0.
         poison_stage: What could not be flushed, such as "segment" or "cursor", or "".
         sealed: Whether the queue is sealed.

@@ -123,7 +123,7 @@ class UnfinishedPuts:
     """How long a scan waits for puts that are in progress, and the first one that it skipped."""
 
     timeout: float = 0.0  # How many seconds the scan waits for such puts to finish.
-    first_seq: int = layout.SEQ_MAX  # The lowest seq that the scan skipped, or SEQ_MAX if none.
+    first_seq: int = layout.SEQ_MAX  # The lowest skipped sequence number, or SEQ_MAX if none.
 
 
 class Inspection:
@@ -328,7 +328,10 @@ class Inspection:
     def _new_items(
         self, start: int, end: int, known: set[int], puts: UnfinishedPuts
     ) -> Iterator[QueueRecord]:
-        """Yield the items in a range of seqs that are not in `known`, and add them to it."""
+        """Yield the unresolved items whose sequence numbers are in `range(start, end)`.
+
+        Skip an item if `known` has the hash of its ID, and otherwise add that hash to `known`.
+        """
         with Inspection(self.path) as later:
             for record in later._records(later.scan(), start, True, puts):
                 if record.seq >= end:
@@ -475,7 +478,10 @@ class Inspection:
 
 
 def _buffered(records: Iterator[QueueRecord]) -> Iterator[list[QueueRecord]]:
-    """Group records into lists of limited size. Yield all of them before raising an OSError."""
+    """Group records into lists of about _MOVE_BUFFER_BYTES.
+
+    If `records` raises OSError, yield the records collected so far before propagating the error.
+    """
     group, size = [], 0
     try:
         for record in records:

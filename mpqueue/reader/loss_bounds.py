@@ -42,9 +42,10 @@ class LossBounds(NamedTuple):
         """Count the items that were put with a sequence number of `seq` or higher.
 
         Every rebuild of the control file skips many sequence numbers, which must not be counted.
-        Only the range that the last rebuild skipped is known. If more than `window` numbers lie
-        between `seq` and that range, an older rebuild may have skipped some of them. They are then
-        counted as just one item. mpq_loss_bounds_items_from() applies the same rule.
+        Only the range that the last rebuild skipped is known. If more than `window` numbers (the
+        size of the ack window) lie between `seq` and that range, an older rebuild may have skipped
+        some of them. All the numbers in between then count as just one item.
+        mpq_loss_bounds_items_from() applies the same rule.
         """
         seq = max(seq, self.seqs.start)
         earlier = max(0, min(self.skipped.start, self.seqs.stop) - seq)

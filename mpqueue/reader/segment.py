@@ -38,7 +38,11 @@ class Roll(NamedTuple):
 
 
 class Watermark(NamedTuple):
-    """How far the queue was flushed according to a segment. All zeros if that is unknown."""
+    """The flush progress that a segment's header records. All fields are 0 if it is unknown.
+
+    `position` is the position up to which the log was flushed, and `items` is the number of items
+    that had been put up to that position.
+    """
 
     position: int = 0
     items: int = 0
@@ -118,7 +122,7 @@ class SegmentFile:
     def headers(self, offset: int, limit: int) -> Iterator[tuple[dict[str, Any], int]]:
         """Yield the header and offset of consecutive frames, up to the first corrupt header.
 
-        Filler frames and freed ranges are skipped. Use `SegmentScan` to continue after corruption.
+        Padding frames and freed ranges are skipped. Use `SegmentScan` to continue after corruption.
         """
         while offset < limit:
             raw = self.read(offset, layout.FRAME_HEADER)

@@ -27,8 +27,9 @@ from mpqueue.reader.segment import Roll
 class ScannedSegment(NamedTuple):
     """A scanned segment that may be missing items at its end.
 
-    Its last frame ends at offset `tail`. `padded` is true if a valid padding frame follows, which
-    shows that no item was written there. `intact` is true if the file is not truncated.
+    Its last frame ends at offset `tail`. `padded` is true if a valid padding frame starts at
+    `tail`, which shows that no item was written there. `intact` is true if the file is not
+    truncated.
     """
 
     generation: int

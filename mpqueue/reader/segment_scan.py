@@ -513,7 +513,10 @@ class SegmentScan:
         return header if xxh64(data[8:32], seed) == header.header_hash else None
 
     def _candidates(self, data: bytes, length: int) -> Iterator[int]:
-        """Yield the offsets in `data` that hold a plausible sequence number and frame size."""
+        """Yield each offset in `data`, below `length`, at which a frame header may start.
+
+        Only the sequence number and the frame size are checked for plausibility.
+        """
         if data.count(0) == len(data):
             return
         import numpy

@@ -27,7 +27,7 @@ from mpqueue.reader.scan import Scan
 from mpqueue.reader.segment import list_segments, open_segment
 
 # verify_sample() checks about _SAMPLE_BYTES of frames on each side of the window start. Each frame
-# counts as at least _FRAME_COST bytes, so that small frames use up the allowance sooner.
+# counts as at least _FRAME_COST bytes, which also limits the number of frames that are checked.
 _SAMPLE_BYTES = 32 << 20
 _FRAME_COST = 4096
 
