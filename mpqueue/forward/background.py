@@ -56,7 +56,7 @@ class Peers(Generic[P, T]):
             wait([fresh[peer] for peer in fresh if peer not in done], return_when=FIRST_COMPLETED)
 
     def _wait_limit(self, peer: P) -> float:
-        """Return how long to wait for a server, given the outcome of its last probe."""
+        """Return how many seconds to wait for a server, given the outcome of its last probe."""
         last = self._running.get(peer)
         if last is None or not last.done():
             return 0 if peer in self._overdue else _ANSWER_WAIT_S

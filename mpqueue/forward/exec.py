@@ -203,15 +203,15 @@ class Command(BaseSink):
     def _execute(
         self, reaper: ProcessReaper, source: FileIO, pipe: FileIO, data: bytes
     ) -> tuple[int, int]:
-        """Return the command's exit status and the number of bytes that were never written."""
+        """Return the command's exit status and the number of bytes not written to its input."""
         deadline = time.monotonic() + self.write_timeout
         process = subprocess.Popen(
             [*self._shell, "-c", _SCRIPT],
             stdin=source,
             env={
                 **os.environb,
-                # The input is decrypted. If the command runs `mpqueue put` or `mpqueue import`,
-                # this variable makes them require an encryption key.
+                # If the records were decrypted, this variable makes any `mpqueue put` or
+                # `mpqueue import` in the command require an encryption key.
                 **({b"MPQUEUE_DECRYPTED": b"1"} if self._decrypted_from else {}),
                 **reaper.environment(),
                 _VARIABLE: os.fsencode(self._command),

@@ -330,9 +330,9 @@ class Forwarder:
                         f"missing; the next run{how} writes them again or counts them as lost"
                     )
                 else:
-                    # End the sink's minimum retention period before the consumer closes, so that it
-                    # frees the acked items that were kept only for that period. Producers cannot
-                    # free them.
+                    # End the sink's minimum retention period before the consumer closes. The
+                    # consumer then frees the acked items that were kept only for that period.
+                    # Producers cannot free them.
                     with suppress(MpqueueError):
                         self._queue._retain_at_least(0)
 
@@ -375,7 +375,7 @@ class Forwarder:
     def _allow_expiry(self, reconciler: Reconciler, checked_ns: int) -> None:
         """Let acked items expire if their `retain` period ended before the time `checked_ns`.
 
-        `checked_ns` is the time at which the latest successful check of the sink began.
+        `checked_ns` is the `time.time_ns()` at which the latest successful check of the sink began.
         """
         if reconciler.resent_ns > (now := time.time_ns()):  # The clock was set back.
             reconciler.note_resend(now)

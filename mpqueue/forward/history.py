@@ -125,9 +125,9 @@ def newest_resolved(queue: Queue[Any]) -> Position:
 def presumed_items(queue: Queue[Any], spans: Sequence[Span]) -> Iterator[Position]:
     """Yield the positions of the real items in the spans whose kind is `Kind.PRESUMED`.
 
-    Those spans were probably sent, but can include sequence numbers that were not: gaps and delayed
-    items. A position is therefore yielded only if the queue's files still have its item, and the
-    item was put without a delay.
+    Those spans were probably sent, but can include gaps and delayed items, which were not sent. A
+    position is therefore yielded only if the queue's files still have its item, and the item was
+    put without a delay.
     """
     presumed = Ledger()
     presumed.spans = [span for span in spans if span.kind == Kind.PRESUMED]

@@ -29,7 +29,10 @@ def line(queue: str, record: Record, decrypted_from: str) -> bytes:
 
 
 def offset_in(queue: str, text: bytes) -> Offset | None:
-    """Return the offset in a line, or None unless it is a complete line of the queue `queue`."""
+    """Return the (epoch, seq) in the id of the JSON line `text`.
+
+    Return None if the line is incomplete, or if its id does not have the UUID `queue`.
+    """
     if not text.startswith(f'{{"id": "{queue}:'.encode()):
         return None
     try:

@@ -220,7 +220,7 @@ class _Ending:
         self._lines = set(data.split(b"\n"))
 
     def end_of(self, body: bytes) -> int:
-        """Return the offset in `text` after the last occurrence of a record, or 0."""
+        """Return the byte offset in `text` just after the last occurrence of `body`, or 0."""
         part = (b"\n" + body)[-CHUNK // 2 :]
         _, is_whole, line = part[:-1].rpartition(b"\n")
         if (is_whole and line not in self._lines) or (at := self.text.rfind(part)) < 0:
@@ -455,8 +455,9 @@ class LogWriter(Forwarder):
 
     def _clear_ledger(self) -> None:
         file = self._state
-        # If logd was rewriting lost records, only the log's previous checkpoint showed how far it
-        # had come. That checkpoint is gone, so every confirmed record must be counted as lost.
+        # If logd was rewriting lost records, only the log's previous checkpoint showed which of
+        # them were already rewritten. That checkpoint is gone, so every confirmed record must be
+        # counted as lost.
         lost = self._count_records(0, file.ledger.confirmed) if self._is_rewriting() else 0
         file.clear()
         self._count_as_lost(lost)
@@ -641,7 +642,7 @@ class LogWriter(Forwarder):
         for position, at, matched, _ in self._matches(log.ending):
             # In a tie, prefer the last record, so that a complete log is not written again.
             better = (at, matched) > best or ((at, matched) == best and position == end)
-            # `at` is an offset in a copy of `log.ending` that starts with an extra newline.
+            # `at` is a byte offset in a copy of `log.ending` that starts with an extra newline.
             is_last = at > log.ending.rfind(b"\n") + 1
             if better and matched >= (_RESTORED_RECORDS if is_last else _COMPARED_RECORDS):
                 best, found = (at, matched), position
@@ -650,7 +651,7 @@ class LogWriter(Forwarder):
         return self._resume_after(found, "the log was replaced by an older copy")
 
     def _resume_after(self, found: Position, why: str) -> Offset:
-        """Durably note that the log lacks the records after `found`, and return that offset."""
+        """Durably note that the log lacks the records after `found`. Return that as an offset."""
         self._warn(f"{self._file.name}: {why}")
         if found < self._state.ledger.confirmed:
             self._begin_rewriting()

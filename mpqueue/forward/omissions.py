@@ -2,12 +2,15 @@
 
 The list is stored in the sink. See `mpqueue._model.ledger.Omissions`.
 
-A snapshot of the queue may have an item queued and list it as sent, although a later batch passed
-over the item. The list must therefore cover every item that a batch passes over before that batch
-is stored. Only delayed items are exempt, because the forwarder never acks one as already sent (see
-`Sequencer._admit`). They are common, and listing them would cost a request per batch.
+If the queue is rolled back to a snapshot, an item can be queued again and appear in the ledger as
+sent, although the sink never stored it and a later batch passed over it. Only the sink's list then
+shows that the item is missing. Every item that a batch passes over must therefore be added to the
+list before that batch is stored. Only delayed items are exempt, because the forwarder never acks
+one as already sent (see `Sequencer._admit`). They are common, and listing them would cost a request
+per batch.
 
-A skipped range is known to consist of delayed items if both of the following are true:
+A range that a batch passes over is known to consist of delayed items if both of the following are
+true:
 
 - When the forwarder connected, no consumer had resolved, held or passed over any item in or after
   the range. This covers every way in which an item can leave the queue between connections.
@@ -100,8 +103,8 @@ class OmissionList:
         if after < (start := min(self.saved.start, until)):
             self.ranges.add((after, start))
         self._is_unused = not last
-        # This condition excludes logd, whose list is not exact. If logd cannot identify the lost
-        # records, it lists all of them.
+        # `has_marks` is false for logd, whose list is not exact. If logd cannot identify the lost
+        # records, it lists every record that it has written.
         if self.has_marks:
             exact = self.saved.ranges[self.is_full :]
             self._exact.update(Omissions(0, exact).between(after, until))
@@ -176,8 +179,8 @@ class OmissionList:
     def note_skipped(self, ranges: list[Range], lookahead: int) -> None:
         """Tell the sink which items the next batch passes over, unless they are all delayed.
 
-        `ranges` has the skipped positions. No saved state lists an item as sent if it is more than
-        `lookahead` sequence numbers beyond the end of the ledger.
+        `ranges` has the positions that the batch passes over. No saved state lists an item as sent
+        if it is more than `lookahead` sequence numbers beyond the end of the ledger.
         """
         ledger = self._file.ledger
         if ranges:
@@ -200,8 +203,8 @@ class OmissionList:
 
     def _is_exempt(self, skipped: Range, stats: Stats) -> bool:
         (epoch, seq), (last_epoch, last_seq) = map(offset_of, skipped)
-        # Recovery removes items without the consumer: incomplete ones at the end of an epoch, and
-        # corrupt ones anywhere in the earlier epochs.
+        # A range is not exempt if recovery may have removed items from it. Recovery removes
+        # incomplete items at the end of an epoch, and corrupt items anywhere in the earlier epochs.
         recovered = epoch < (stats.epoch if stats.loss_events else last_epoch)
         return not last_seq or (seq + 1 >= self._exempt_from and not recovered)
 

@@ -12,7 +12,7 @@ this queue's UUID and name. There are three kinds, and every check covers the fi
 - The records were sent to another sink, and the operator chose not to send them to this one.
 
 A receipt describes one particular table, stream or file. The forwarder gives a receipt back to the
-sink only when it opens the sink with the same queue UUID and name as before. Even so, the address
+sink only when the sink is opened with the same queue UUID and name as before. Even so, the address
 may now lead to another table or stream. The sink must therefore check that the receipt describes
 the table or stream that it has opened.
 
@@ -472,8 +472,8 @@ class Prober:
         """Return the value of --acked if it applies to this problem, or else None.
 
         "resend" applies to every problem. "skip" applies to the problems that earlier runs have
-        reported. If there are none and the destination is unchanged, it applies to this run's first
-        problem.
+        reported. If they have reported none and the destination is unchanged, it applies to this
+        run's first problem.
         """
         self.questions, choice = self.questions.ask(problem)
         if choice:

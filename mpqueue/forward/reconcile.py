@@ -281,7 +281,8 @@ class Reconciler:
         Then save the sink's receipt, a value that the sink uses to detect a later loss.
 
         The check covers every name and UUID under which the sink has this queue's records. Some
-        evidence of a loss is temporary, so a sink must see each of them equally often.
+        evidence of a loss is temporary, so a former name or UUID must be checked as often as the
+        current one.
 
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
@@ -482,8 +483,8 @@ class Reconciler:
         # consecutive items were sent. Sync now if this batch breaks that assumption. If `fills_gap`
         # is true, the batch has an item that was withdrawn, and the reconstruction would list it as
         # unsent. If `skips` is true, the batch leaves out an item that another consumer may have
-        # acked, and the reconstruction would list it as sent. It would also list an item that the
-        # batch removes from the ledger.
+        # acked, and the reconstruction would list it as sent. If `retracts` is true, an item was
+        # just removed from the ledger, and the reconstruction would list it as sent again.
         if fills_gap or (retracts and not resending) or (skips and any(self._permitted)):
             file.save(file.state)
             file.sync_or_discard_journal()
@@ -568,9 +569,9 @@ class Reconciler:
             self._file.sync_or_discard_journal()
 
     def note_rejected(self, seq: int) -> None:
-        """Durably record that the sink rejected the item `seq`, and that the item is still queued.
+        """Durably record that the sink rejected the item with the sequence number `seq`.
 
-        Later items will be sent and acked while this one remains unacked.
+        The item stays queued and unacked while later items are sent and acked.
         """
         self._file.save(self._file.state._replace(rejected=max(self._file.state.rejected, seq)))
         self._file.sync()

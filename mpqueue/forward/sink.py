@@ -12,8 +12,8 @@ to a replica that missed the resend. The offset is still 10, but the records are
 that makes repairs must detect this case.
 
 If the queue's disk is rolled back, two servers can also reach the same offset with different
-records. The forwarder detects that for a sink that stores `Omissions`. Any other sink must detect
-the return to a former leader itself.
+records. The forwarder detects that for a sink that stores `Omissions`. Any other sink must itself
+detect that it is connected to a former leader again.
 
 If a sink may have lost confirmed records, it calls `Source.acked()`. The call reports the possible
 loss and returns the operator's `--acked` choice, or None if no choice applies. The report normally
@@ -222,8 +222,9 @@ class BaseSink(Sink):
     _rollback_risk = ""
     # The forwarder reads the next three attributes when the sink reports a possible loss by calling
     # `Source.acked()`.
-    _problem = ""  # Describes the loss if it can affect every UUID and name of the queue.
-    # Whether the sink resets its offset as soon as that call returns "resend".
+    # A description of the loss if it can affect every UUID and name of the queue, or else "".
+    _problem = ""
+    # Whether the sink resets its offset as soon as `Source.acked()` returns "resend".
     _resends_everything = False
     # Whether the sink implements `_limit_resend()`, and so may reset its offset only partly.
     _limits_resend = False
@@ -269,7 +270,7 @@ class BaseSink(Sink):
         return False
 
     def _has_outgrown(self, receipt: int) -> bool:
-        """Return whether the open sink has storage, such as a partition, that `receipt` lacks."""
+        """Return whether the sink has gained storage, such as a partition, since `receipt`."""
         return False
 
     def _read_back(self, first: Offset) -> Iterator[Offset]:
@@ -282,7 +283,11 @@ class BaseSink(Sink):
     def _limit_resend(
         self, verify: Callable[[Iterator[Offset]], Position], records: Iterator[Record]
     ) -> Position:
-        """Return the position up to which the stored records are intact and need no resend."""
+        """Return the position up to which the stored records are intact and need no resend.
+
+        `verify` computes that position from the ascending offsets of the records in the sink.
+        `records` yields the sent records that the queue still stores, for comparison.
+        """
         return 0
 
     def _await_replicas(self, seconds: float) -> str:

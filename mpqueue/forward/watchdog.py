@@ -65,9 +65,10 @@ class Watchdog:
             self._deadline = math.inf
 
     def limit_request(self, began: float) -> None:
-        """Stop treating incoming data as progress if the request sent at time `began` is overdue.
+        """Stop treating incoming data as progress if the current request is overdue.
 
-        Otherwise, a server that keeps sending notices but no result would never time out.
+        `began` is the `time.monotonic()` at which the request was sent. Without this limit, a
+        server that keeps sending notices but no result would never time out.
         """
         if time.monotonic() - began > self._extension_s:
             self._extension_s = 0

@@ -1,10 +1,11 @@
 """Limit the size of atomic batches if several queues send to the same stream.
 
 Large atomic batches from several publishers can make a replica of NATS 2.15 discard confirmed
-messages. The leader cuts the messages that await replication into Raft entries of 256 KiB. If one
-entry ends a batch and begins another, and neither batch fits in it, a snapshot can be placed just
-before that entry. A replica that loads the snapshot counts the end of the first batch as rejected,
-skips that many later messages, and renumbers the rest.
+messages. The leader divides the messages that await replication into Raft log entries of 256 KiB.
+If one entry contains the end of a batch and the start of another, and neither batch fits in that
+entry, the server can take a Raft snapshot just before the entry. A replica that loads the snapshot
+counts the end of the first batch as rejected, skips that many later messages, and renumbers the
+rest.
 
 The fault requires two full entries, so it cannot occur while less than 512 KiB awaits replication.
 Each queue has one atomic batch outstanding at a time, and limits it to a share of that amount.
@@ -15,7 +16,9 @@ from __future__ import annotations
 import math
 
 _SHARED_BYTES = 448 << 10  # The total size of the atomic batches that all queues may send at once.
-_SHARE_MIN = 16 << 10  # A stream can have many idle subjects, which must not make a share useless.
+# The lowest size limit for one queue. Without it, a stream with many idle subjects would make the
+# batches too small to be useful.
+_SHARE_MIN = 16 << 10
 
 
 class BatchSize:

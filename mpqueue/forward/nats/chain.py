@@ -13,7 +13,8 @@ sent only after all earlier ones are confirmed. The receipt also helps to tell r
 (see `nats.receipt`).
 
 The `Mpq-After` header also has a lower bound for the predecessor's stream sequence number. If the
-predecessor is removed while a consumer is still below that bound, the consumer has missed it.
+predecessor is removed while a NATS consumer's position is still below that bound, the consumer has
+missed the predecessor.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from mpqueue._model.offset import Offset
 GAP_SEARCH_LIMIT = 8192
 """The maximum number of messages to search for a missing one. A batch must be smaller."""
 
-_RANGES_MAX = 64  # Limits the time that `locate_removal()` adds to a check.
+_RANGES_MAX = 64  # `locate_removal()` examines at most this many removed ranges, to stay fast.
 
 
 class Link(NamedTuple):
@@ -116,7 +117,7 @@ async def locate_removal(next_link: NextLink, deleted: Sequence[int], known: int
 
 
 async def last_between(next_link: NextLink, after: int, before: int) -> Link | None:
-    """Return the subject's last message between two sequence numbers, by bisection."""
+    """Return the subject's last message strictly between two stream sequence numbers, or None."""
     found, low, high = None, after + 1, before
     while low < high:
         middle = (low + high) // 2

@@ -37,7 +37,7 @@ _MODERN = (2, 15)
 
 
 class Skip(NamedTuple):
-    """A range of sequence numbers in which a consumer skipped messages that were still stored."""
+    """A range (after, last] in which a consumer skipped messages that were still stored."""
 
     after: int
     last: int
@@ -79,29 +79,30 @@ class Progress(NamedTuple):
 
 
 Consumers = Mapping[str, Progress]
-"""The progress of each consumer, by name, creation time and filter."""
+"""The progress of each consumer. Each key is the string "NAME CREATION_TIME FILTERS"."""
 
 
 class Baseline(NamedTuple):
     """The observations of the last completed check, with which the next check is compared."""
 
     consumers: Consumers = {}
-    last_seq: int = 0  # The stream's last sequence number, plus the messages sent since then.
+    # The stream's last sequence number, increased by one for each message sent after the check.
+    last_seq: int = 0
     removed: int = 0  # The number of messages that the stream had removed.
     oldest: float = 0  # The Unix time of the stream's oldest message.
     leader: str = ""  # The stream's leader, and the time of its election if the server reports it.
     size: int = 0  # The stream's size in bytes.
     size_seq: int = 0  # The stream's last sequence number when `size` was read.
-    reason: str = ""  # Why the forwarder has stopped since this check, if it has.
+    reason: str = ""  # Why a later check suspected a loss and stopped the forwarder, or "".
     first_seq: int = 0  # The stream's first sequence number.
     lost: int = 0  # A hash of the leader's id and its list of lost messages.
-    # The stream's size limits. An old server removes messages if one of them is lowered.
+    # The stream's size limits. Before NATS 2.15, lowering a limit can remove messages.
     limits: Mapping[str, int] = {}
     replicas: Mapping[str, Any] = {}  # The state of `Servers.track_restarts()`, by replica name.
     # A lower bound for the number of messages in the subject. Each send increases it.
     stored: int = 0
     last_item: int | None = None  # The queue's sequence number for the last item before the check.
-    removed_end: int = 0  # A lower bound for the sequence number of the subject's last removal.
+    removed_end: int = 0  # The subject's newest removed message has at least this sequence number.
     # The ranges of messages that could not be read back since this check. See `nats.readback`.
     unreadable: Sequence[Sequence[int]] = ()
     corrupt: bool = False  # Whether a message was unreadable, but was not listed as removed.
@@ -117,7 +118,7 @@ class Baseline(NamedTuple):
         return fields if any(fields.values()) else {}
 
     def caught_up(self, source: Source) -> Baseline:
-        """Return this saved baseline, plus the messages that were confirmed after its check."""
+        """Return this baseline, updated to count the messages confirmed after it was saved."""
         if not source.confirmed or source.receipt <= 0 or self.last_item is None:
             return self
         item = max(self.last_item, source.confirmed[1])
@@ -125,7 +126,7 @@ class Baseline(NamedTuple):
         return self.after_send(sent)._replace(last_item=item)
 
     def after_send(self, messages: int) -> Baseline:
-        """Return the baseline after the stream has stored more messages of the subject."""
+        """Return the baseline after this number of messages has been added to the subject."""
         return self._replace(last_seq=self.last_seq + messages, stored=self.stored + messages)
 
 
@@ -172,7 +173,7 @@ class Finding(NamedTuple):
     """What one consumer's counters show about the messages removed since the previous check."""
 
     name: str
-    acked: bool  # Whether the previous check proved that it had acked all the removed messages.
+    acked: bool  # Whether the previous check proved that the consumer had acked all these messages.
     plausible: bool  # Whether the counters are consistent with normal consumption.
     missed: int  # A lower bound for the number of messages that the consumer never received.
     reset: bool  # Whether the consumer may have been reset, which makes `missed` meaningless.
@@ -192,14 +193,14 @@ def load_baselines(text: str) -> dict[str, Baseline]:
 
 
 def amend(subject: str, text: str, **fields: Any) -> str:
-    """Change fields of the subject's baseline in `text`, the JSON saved by the last check."""
+    """Return `text`, the saved baselines as JSON, with `fields` set in the subject's baseline."""
     baselines = load_baselines(text)
     baselines[subject] = baselines.get(subject, Baseline())._replace(**fields)
     return json.dumps(baselines)
 
 
 def filters_for(consumer: Any, subject: str) -> list[str]:
-    """Return a listed consumer's filters, or [] if it does not receive the subject."""
+    """Return the filters in a consumer's description, or [] if it does not receive `subject`."""
     if consumer["name"] == marker.NAME:
         return []
     config = consumer["config"]
@@ -220,8 +221,10 @@ def read_progress(listed: Any, stream: Snapshot, before: Baseline) -> Consumers:
         deliveries, position = delivered["consumer_seq"], delivered["stream_seq"]
         behind, floor = max(0, start - position), each["ack_floor"]["stream_seq"]
         may_skip = ahead = stream.removed_above(position)
-        # `num_pending` also accounts for excluded and unlisted messages, but it can be stale. Use
-        # it only if the consumer has a filter or the list of removed messages is unknown.
+        # The consumer will skip every later message that `num_pending` does not count. Unlike
+        # `ahead`, that includes the messages that its filter excludes, and removed messages that
+        # the server has not listed. `num_pending` can be stale, however, so use it only if the
+        # consumer has a filter or the list of removed messages is unknown.
         if filtered or stream.deleted is None:
             may_skip = max(ahead, state.last_seq - position - each["num_pending"])
         done = floor if settings["retention"] == "limits" else position - each["num_ack_pending"]
@@ -341,7 +344,7 @@ def locate_skips(before: Baseline, now: Consumers, stream: Snapshot) -> range:
 
 
 def without_resent(now: Consumers, seq: int) -> Consumers:
-    """Forget the skipped messages after `seq`, because their items will be sent again."""
+    """Return `now` without any `Skip` that lies after `seq`, because its items will be resent."""
     return {
         key: each._replace(skip=()) if each.skip and Skip(*each.skip).after >= seq else each
         for key, each in now.items()
@@ -464,7 +467,7 @@ def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream:
     if stream.version >= _MODERN:
         skipped = max(0, skipped)
     # Count the newly removed messages that the consumer had not reached, and so has missed.
-    # Subtract `others`, the most that can have belonged to other subjects.
+    # Subtract `others`, an upper bound on the newly removed messages of other subjects.
     others = stream.state.last_seq - stream.state.messages - before.removed - stream.own_removed
     ahead = new.ahead - old.ahead - int(others)
     # If a newly removed message of the subject lies beyond the consumer's position, the consumer

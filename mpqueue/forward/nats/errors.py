@@ -85,7 +85,8 @@ def sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkErro
     """Translate an exception of the client into a sink error that names the cause.
 
     A request that the user is not permitted to make appears as a timeout, because the server does
-    not answer it. The server reports the permission error in a separate message.
+    not answer it. The server reports the permission error in a separate message. `reported` has the
+    errors from such messages.
     """
     for each in (error, *reported):
         text = " ".join(str(each).split())

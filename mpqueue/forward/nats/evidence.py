@@ -107,11 +107,12 @@ class Evidence:
     # numbers.
     may_be_rebuilt: bool = False
     consumers: Sequence[Finding] = ()
-    skipped: range = range(0)  # Consumers have newly skipped stored messages in this range.
+    # The range of stream sequence numbers in which consumers have newly skipped stored messages.
+    skipped: range = range(0)
     # Whether messages that were sent but not confirmed may have been removed before a consumer
     # received them.
     unconfirmed_unread: bool = False
-    # Whether a consumer missed messages, and an earlier check could not classify their removal.
+    # Whether a consumer has missed messages whose removal an earlier check could not classify.
     postponed: bool = False
     earlier_reason: str = ""  # Why an earlier run stopped, if the operator has not yet responded.
     # Describes how the last confirmed message has moved or vanished, if it has.
@@ -122,7 +123,7 @@ class Evidence:
 
     @property
     def distrusted(self) -> bool:
-        """Whether unread messages may be lost, and an earlier check has refused the stream."""
+        """Whether an earlier check refused the stream, and this check suspects a loss."""
         return self.suspect and Receipt.unpack(self.receipt).servers == DISTRUSTED
 
     @property
@@ -140,7 +141,7 @@ class Evidence:
 
     @property
     def suspect(self) -> bool:
-        """Whether a missing message may have been lost, and not removed by a reader."""
+        """Whether a missing message may have been lost instead of being removed by a reader."""
         return classify(self)[0] is Verdict.POSSIBLY_LOST
 
     @property
@@ -156,7 +157,7 @@ class Evidence:
 
     @property
     def reason(self) -> str:
-        """Why a gap in the subject may be a loss."""
+        """The reason to suspect that a gap in the subject is a loss, for use in messages."""
         if self.suspect:
             return classify(self)[1]
         return _find_fault(self) or "the stream's leader may have changed since the last check"

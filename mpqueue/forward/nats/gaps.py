@@ -31,7 +31,8 @@ AT_START: Gap = (NO_OFFSET, 0)
 class Anchor(NamedTuple):
     """The newest message that a subject had at a check.
 
-    If a later check finds the same message, the stream has not been rolled back to before it.
+    If a later check finds a message with the same stream sequence number and timestamp, the stream
+    has not been rolled back to a state before that message.
     """
 
     seq: int
@@ -44,7 +45,8 @@ async def read_anchor(
 ) -> Anchor:
     """Return the anchor for a check that found the newest message `last` and the offset `found`.
 
-    `saved` is the previous anchor, and `verified` is whether this connection has already read it.
+    `saved` has the fields of the previous anchor. `verified` is true if an earlier check on this
+    connection has read that anchor's message.
     """
     seq = last.seq if last else 0
     item = max(found or NO_OFFSET, messages.own_offset(last) or NO_OFFSET)[1]
@@ -90,7 +92,11 @@ class GapSearch:
 
     @property
     def _has_too_few(self) -> bool:
-        """Whether the newest message has a lower number than the receipt and the ledger imply."""
+        """Whether the stream sequence number of `last` is too low to match the saved receipt.
+
+        That is so if the number would stay below `saved.seq` even after adding every confirmed item
+        that may have been sent after `last`.
+        """
         later = self.source.count_possible(
             self.messages.offset(self.last)[1], self.seen.confirmed[1]
         )
@@ -121,12 +127,13 @@ class GapSearch:
     ) -> Gap | None:
         """After a possible rollback, return the first gap that a removed message does not explain.
 
-        Such a gap can be hidden by a copy. If a rollback makes the server lose several messages, a
-        reader can republish one of them with its headers. The copy's `Mpq-Whole` header then
-        wrongly states that all earlier messages are stored. If the copy also receives the
-        original's sequence number, it hides the rollback itself. After every restart, this method
-        therefore reads the messages that follow `saved_anchor`, the newest message of the last
-        check. If that message was replaced, it reads the whole subject.
+        A republished copy of a message can hide such a gap. If a rollback makes the server lose
+        several messages, a reader can republish one of them with its headers. The copy's
+        `Mpq-Whole` header then wrongly states that all earlier messages are stored. If the copy
+        also receives the original's stream sequence number, the rollback itself goes unnoticed.
+        After every restart, this method therefore reads the messages that follow `saved_anchor`,
+        the newest message of the last check. If that message was replaced, it reads the whole
+        subject.
 
         The ledger can also list a sent item that no message names as its predecessor (see
         `Link.corrected()`). Such a gap can be anywhere, so the whole subject is read if the queue

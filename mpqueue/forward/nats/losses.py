@@ -1,7 +1,8 @@
 """Read which messages a NATS server lists as removed or lost.
 
 A server that finds a missing or corrupt file lists the file's messages as lost. The list stays
-until the server restarts. After a crash, it can also include messages that readers had removed.
+until the server restarts. After a crash, the list can also include messages that readers had
+removed.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ _DELETED_MAX = 1 << 20  # The sink does not request a list of removed messages l
 
 
 class Removals:
-    """The removed and lost messages of a stream. Each `state` is a recent state of that stream."""
+    """The removed and lost messages of a stream.
+
+    The argument `state` of each method is the stream's state from a recent STREAM.INFO response.
+    """
 
     def __init__(self, request: Callable[..., Awaitable[Any]]) -> None:
         self._request = request
@@ -44,13 +48,13 @@ class Removals:
         return _native.xxh64(f"{leader} {self._lost}".encode())
 
     def has_lost(self, first: int) -> bool:
-        """Return whether a message at or after this sequence number is listed as lost."""
+        """Return whether a message with a stream sequence number >= `first` is listed as lost."""
         return bool(self._lost) and self._lost[-1] >= first
 
     async def deleted(self, state: Any) -> tuple[int, set[int] | None]:
         """Return the stream's first sequence number and the set of removed numbers after it.
 
-        The set is None if it is too large, or if the server's list is incomplete.
+        The set is None if the list is too long to request, or if the server's list is incomplete.
         """
         return _deleted(await self._details(state), state)
 

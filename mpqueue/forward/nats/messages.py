@@ -37,9 +37,9 @@ UNKNOWN_TIME = "unknown"  # The time of a message whose body was skipped. See `n
 
 # The assumed maximum time until a message is on disk. By default, NATS syncs every two minutes.
 _UNSYNCED = timedelta(minutes=5)
-# These limit the total size of the responses to one group of requests. The first limit assumes that
-# the messages are as large as the previous ones, and the second that each has the maximum size. The
-# server disconnects a client that has 64 MiB of unread responses, or that receives them too slowly.
+# The responses to one group of requests must fit in _PIPELINE_BYTES if the messages are as large as
+# the previous ones, and in _PIPELINE_BYTES_MAX even if each has the maximum size. The server
+# disconnects a client that has 64 MiB of unread responses, or that receives them too slowly.
 _PIPELINE_BYTES, _PIPELINE_BYTES_MAX = 1 << 18, 1 << 25
 
 
@@ -127,7 +127,9 @@ class Messages:
         """Read the subject's newest messages, in growing ranges that go back from `last`.
 
         Reading stops after a range that contains the confirmed message or one with the `Mpq-Whole`
-        header, or when about `GAP_SEARCH_LIMIT` messages have been read. They are added to `read`.
+        header, or when about `GAP_SEARCH_LIMIT` messages have been read. Each message is added to
+        `read` under its stream sequence number. `confirmed` and `confirmed_seq` are the offset and
+        stream sequence number of the last confirmed message.
 
         Return three values: a map from each offset to the offset of its successor, a map from each
         offset to its sequence number, and the highest offset with `Mpq-Whole`, or (0, 0).
@@ -155,6 +157,8 @@ class Messages:
         self, deleted: set[int] | None, whole: bool, reordered: bool, until: Offset, sent: Sent
     ) -> tuple[Offset, int] | None:
         """Return the last message before the subject's first gap, or None if there is no gap.
+
+        The message is returned as its item's offset and its stream sequence number.
 
         Args:
             deleted: The server's list of removed messages, or None to read all messages.
@@ -212,12 +216,12 @@ class Messages:
         note: Callable[[range], object],
         recent: bool = True,
     ) -> None:
-        """Read the stream's messages from `first` to `last`, and report the missing ones.
+        """Read the stream sequence numbers `first` to `last`, and report the missing messages.
 
         If `recent` is true, read only those that were stored shortly before `last`. The server
         verifies a message's checksum only when that message is requested, so a sample would not be
-        enough. Each missing range is passed to `note` at once, because the next request may fail.
-        Reading ends early if `stop_at` returns true for the next number.
+        enough. Each range of missing sequence numbers is passed to `note` at once, because the next
+        request may fail. Reading ends early if `stop_at` returns true for the next sequence number.
         """
         seq = await self._first_unsynced(first, last) if recent else first
         reader = self._reader(">")
@@ -261,7 +265,8 @@ class Messages:
         """Wait until the leader has stored or rejected every message that it has received.
 
         This method publishes a message that expects an impossible sequence number. The leader
-        handles messages in order, so its rejection shows that all earlier ones were handled.
+        handles messages in order, so the rejection of that message shows that all earlier ones were
+        handled.
         """
         headers = {"Nats-Expected-Last-Sequence": str(1 << 59)}
         reply = await self._client.request(self._subject, b"", timeout_s, headers=headers)

@@ -83,7 +83,7 @@ class OptionalChecks:
     async def ensure_marker(self, settings: Any, version: tuple[int, ...], allow_weak: bool) -> str:
         """Create the restore marker unless it exists, and return its creation time.
 
-        If it cannot be created, raise SinkRefused, or return "" if `allow_weak` is true.
+        If the marker cannot be created, raise SinkRefused, or return "" if `allow_weak` is true.
         """
         stream, config = settings["name"], marker.config_for(settings, version)
         cause = f"the user has no permission to publish to $JS.API.{_CREATE}.{stream}.{marker.NAME}"
@@ -113,7 +113,7 @@ class OptionalChecks:
         )
 
     async def free_bytes(self, js: Any, replicas: int) -> float:
-        """Return the size of the messages that the account can still store, or infinity."""
+        """Return how many more bytes of messages the account can store, or infinity."""
         if self._unlimited:
             return math.inf
         found = await self._account(js)
@@ -137,7 +137,10 @@ class OptionalChecks:
         return found
 
     async def _unless_denied(self, name: str, send: Callable[[], Awaitable[Any]]) -> Any:
-        """Return the response to a request, or {} if it is denied and so gets no response."""
+        """Return the result of `send()`, or {} if the user may not make the request `name`.
+
+        The server does not answer such a request, so `note_denial()` has to end the wait.
+        """
         if self._denials[name].is_set():
             return {}
         response = asyncio.ensure_future(send())

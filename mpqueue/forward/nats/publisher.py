@@ -13,7 +13,8 @@ known id even if the original was discarded.
 Conditional publishing cannot replace atomic batches, as tests with NATS 2.15.3 show:
 
 - `Nats-Expected-Last-Sequence` is satisfied if another publisher takes a dropped message's number.
-  The header is also republished, so a second stream rejects the copy.
+  A stream with `republish` also copies the header, which makes the receiving stream reject the
+  republished message.
 - `Nats-Expected-Last-Subject-Sequence` fails while the subject has a message in flight. It cannot
   reliably reject a late batch either, because a purge resets the subject's number to 0.
 - Each replica evaluates `Nats-Expected-Last-Msg-Id` separately, and one that has restarted can
@@ -22,7 +23,8 @@ Conditional publishing cannot replace atomic batches, as tests with NATS 2.15.3 
 The rejection of a batch does not identify the record at fault. The publisher then sends the first
 record as an ordinary message, and doubles the batch size after each success.
 
-A write is divided into several atomic batches if it exceeds the limit that `batch_size` sets.
+A write is divided into several atomic batches, called *parts*, if it exceeds the size limit from
+`nats.batch_size`.
 """
 
 from __future__ import annotations
@@ -60,14 +62,15 @@ def predecessors(
 ) -> list[str]:
     """Return the `Mpq-After` header of each record. See `nats.chain`.
 
-    `last` is the offset before the batch, and `end` is the stream's last sequence number.
+    `last` is the offset of the record that precedes the batch, and `end` is the stream's last
+    sequence number.
     """
     offsets, saved = [last, *(record.offset for record in batch[:-1])], Receipt.unpack(receipt)
     is_current = any(last) and saved.offset == hash_offset(last)
     bounds = [saved.seq if is_current else 0, *range(end + 1, end + len(batch))]
     if saved.reordered or resent:
         # The stream may still have earlier copies of these records under lower sequence numbers, so
-        # no lower bound is known.
+        # no lower bound for a predecessor's stream sequence number is known.
         bounds = [0] * len(batch)
     return [f"{epoch}:{seq}:{bound}" for (epoch, seq), bound in zip(offsets, bounds, strict=True)]
 
@@ -91,8 +94,10 @@ class Publisher:
         self._client, self._stream, self._subject = client, stream, subject
         self._messages = messages
         self._clustered = self._atomic = False
-        self._part_bytes = math.inf  # The size limit of an atomic batch, or 0 if there can be none.
-        self._size = self._size_max = _ATOMIC_MAX  # The batch size, and how far it may grow.
+        # The size limit of an atomic batch, or 0 if the stream's settings rule out atomic batches.
+        self._part_bytes = math.inf
+        # The maximum number of records in an atomic batch, and the limit to which it may grow.
+        self._size = self._size_max = _ATOMIC_MAX
         # Whether the cluster may have rejected the next record earlier, and still remember its id.
         self._may_be_rejected = True
         # Matching the usual response is several times faster than parsing it as JSON.
@@ -185,7 +190,7 @@ class Publisher:
     async def _send_atomic(
         self, batch: Sequence[Record], after: list[str], start: int
     ) -> list[Any]:
-        """Return a response for each record from `start` on, or none if they were rejected."""
+        """Send `batch[start:]` atomically. Return a response for each record, or [] if rejected."""
         batch_id, count = secrets.token_hex(8), len(batch) - start
         inbox = self._expect(1)
         for number, record in enumerate(batch[start:]):
@@ -278,6 +283,8 @@ class Publisher:
         elif stored := self._stored.fullmatch(message.data):
             self._acks[number] = {"seq": int(stored[1])}
         elif ((ack := json.loads(message.data)).get("stream") or self._stream) == self._stream:
-            self._acks[number] = ack  # Ignore other streams, whose settings were not checked.
+            # A response from another stream is ignored, because that stream's settings were not
+            # checked.
+            self._acks[number] = ack
         if len(self._acks) == self._wanted:
             self._answered.set()

@@ -1,9 +1,9 @@
 """Check a stream for corruption after a server has restarted or a consumer has skipped messages.
 
 A NATS server discovers corrupt messages only when they are read, which can take minutes. The
-messages are therefore read in steps. A step is *verified* if the same server led the stream before
-and after it. A verified step is not repeated until that server restarts again, so an election or a
-lost connection wastes at most one step.
+messages are therefore read in steps. A step is *verified* if the same server was the stream's
+leader before and after the step. A verified step is not repeated until that server restarts again,
+so an election or a lost connection wastes at most one step.
 
 The numbers of the unreadable messages are kept in `Baseline.unreadable` until a check completes,
 even if their step was not verified. Those messages count as corrupt unless the current leader lists

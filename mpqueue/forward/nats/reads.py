@@ -1,13 +1,14 @@
 """Request stored messages from the leader of a NATS stream.
 
-The sink needs only a message's headers, but the server always sends the body too. It disconnects a
-client that cannot receive a response within its `write_deadline`. After such a disconnect, the sink
-reads through a *secondary connection*, which it drops if a body takes too long to arrive. The
-subject, sequence number and headers precede the body in a response. The message's time follows the
-body, so it is then unknown.
+The sink needs only a message's headers, but the server always sends the body too. The server also
+disconnects a client that cannot receive a response within its `write_deadline`. After such a
+disconnect, the sink reads through a *secondary connection*, which it drops if a body takes too long
+to arrive. The subject, sequence number and headers precede the body in a response. The message's
+timestamp follows the body, and so is unknown if the connection is dropped.
 
-A consumer with `headers_only` is no alternative. It needs more permissions, conflicts with the
-readers of a `workqueue` stream, and may read from a replica other than the leader.
+The sink does not use a NATS consumer with `headers_only` to avoid the bodies. Such a consumer needs
+more permissions, conflicts with the readers of a `workqueue` stream, and may read from a replica
+other than the leader.
 """
 
 from __future__ import annotations
@@ -45,9 +46,10 @@ class Requests:
         self._answered = asyncio.Event()
 
     async def fetch(self, requests: dict[int, bytes]) -> dict[int, Any]:
-        """Send requests, and return the raw message, or None, under the key of each.
+        """Send the values of `requests`, and return the responses under the same keys.
 
-        On a slow link, the result can omit any request except the first.
+        Each response is a raw message, or None if no message matches the request. On a slow link,
+        the result can omit any key except the first.
         """
         first, client = next(iter(requests)), await self.client.for_reading()
         await unless_stalled(client, self._exchange(client, requests), self._timeout_s)
@@ -55,7 +57,9 @@ class Requests:
             return {key: _parse(data) for key, data in self._replies.items()}
         if len(requests) == 1:
             raise errors.ConnectionClosedError
-        return await self.fetch({first: requests[first]})  # The server can respond in any order.
+        # The connection was closed before the first request was answered. The server can respond in
+        # any order, so repeat that request alone.
+        return await self.fetch({first: requests[first]})
 
     async def _exchange(self, client: Any, requests: dict[int, bytes]) -> None:
         if client is not self._subscriber:

@@ -2,8 +2,8 @@
 
 The receipt describes the stream and its servers at the last confirmation or check. A server gets a
 new id whenever it starts, so the saved ids reveal a restart, which can lose messages. A cluster
-counts as restarted unless two replicas have kept running. One of three is not enough, because the
-other two can confirm a message without it.
+counts as restarted unless two replicas have kept running. One running replica out of three is not
+enough, because the other two can confirm a message that it never received.
 
 After a restart or another event that can lose messages (see `nats.evidence`), the operator must
 choose whether to resend, unless one of these facts shows that nothing was lost:
@@ -78,7 +78,7 @@ class Receipt(NamedTuple):
     removed: int = 0
     """The number of messages that the stream has ever removed, modulo REMOVED_MODULUS."""
     offset: int = 0
-    """A hash of the confirmed offset. Earlier versions saved 0 unless the subject was drained."""
+    """A hash of the confirmed offset. Older mpqueue versions saved 0 if `undrained` was true."""
 
     @property
     def settings(self) -> int:
@@ -142,8 +142,8 @@ def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, e
     if not any(found):
         return f"the confirmed message {saved.seq} now belongs to another subject"
     current = saved.offset == hash_offset(confirmed)
-    # The confirmed message was an older item that was resent to fill a gap. The receipt does not
-    # identify that item, so only an upper bound for its offset is known.
+    # If `reordered` is set, the confirmed message was an older item that was resent to fill a gap.
+    # The receipt does not identify that item, so only an upper bound for its offset is known.
     if saved.reordered:
         same = found <= confirmed or not current
     else:
@@ -167,7 +167,10 @@ def without_survivor(created: int | None, receipt: int) -> int:
 
 
 def without_settings(created: int, receipt: int) -> int:
-    """Erase the settings hash in `receipt`, so that each replica's settings are checked again."""
+    """Return `receipt` without its settings hash, so that each replica is checked again.
+
+    Only a receipt for the clustered stream with the creation time hash `created` is changed.
+    """
     saved = Receipt.unpack(receipt)
     if saved.created != created or not saved.servers >> _SERVER_BITS:
         return receipt

@@ -22,7 +22,9 @@ from mpqueue.forward.sink import RecordRefused
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
 _CLOCK_SKEW_S = 60  # The assumed maximum difference between the clocks of two servers.
-_KEEPS_EXCESS = (2, 15)  # The oldest version that was tested to keep messages over a new limit.
+# The oldest NATS version that was tested to keep its messages if a limit is lowered below the
+# stream's current size.
+_KEEPS_EXCESS = (2, 15)
 _SAFE_CLUSTER = (2, 15)
 """The oldest version that was tested to keep its replicas identical.
 
@@ -42,7 +44,8 @@ _IRRELEVANT = {
 _ALWAYS_SAFE = {
     *_IRRELEVANT,
     *("subjects", "num_replicas"),
-    # These only reject requests. `discard` has no effect without a limit.
+    # These settings can make the server reject a request, but never remove a message. `discard` has
+    # no effect without a limit.
     *("max_msg_size", "deny_delete", "deny_purge", "discard", "allow_atomic"),
     # These apply only to messages with headers that the sink never sets.
     *("allow_msg_ttl", "allow_batched"),
@@ -88,7 +91,8 @@ def without_unreached(
 ) -> dict[str, Any]:
     """Return a copy of the settings in which each limit that was not reached is turned off.
 
-    The other arguments are upper bounds on the stream's age, message count and size in bytes.
+    The other arguments are upper bounds on the age of the stream's oldest message in seconds, the
+    number of messages, and the stream's size in bytes.
     """
     age = (age_s + _CLOCK_SKEW_S) * 1e9
     peaks = {"max_age": age, "max_msgs": messages, "max_msgs_per_subject": messages}
@@ -125,7 +129,10 @@ def may_discard(config: Mapping[str, Any], version: tuple[int, ...]) -> bool:
 
 
 def find_obstacle(config: Mapping[str, Any], subject: str, limit: tuple[int, str]) -> str | None:
-    """Describe why the sink cannot use the stream even with `allow_weak`, or return None."""
+    """Describe why the sink cannot use the stream even with `allow_weak`, or return None.
+
+    `limit` is the result of `size_limit()`.
+    """
     if config.get("sealed") or config.get("no_ack"):
         return (
             f"the stream {config['name']} is sealed or has no_ack set, so it cannot confirm "
@@ -220,8 +227,8 @@ def _is_safe(config: Mapping[str, Any], name: str, version: tuple[int, ...]) -> 
         case "max_msgs":
             return bool(config["discard"] == "new")
         case "max_bytes":
-            # Earlier servers admit a message without counting its overhead, and then remove the
-            # oldest messages to get back under the limit.
+            # Servers before 2.10.5 admit a message without counting its overhead, and then remove
+            # the oldest messages to get back under the limit.
             return config["discard"] == "new" and version >= (2, 10, 5)
     return name in _ALWAYS_SAFE
 
@@ -287,7 +294,10 @@ def _find_excess(record: Record, limit: tuple[int, str]) -> str | None:
 
 
 def within_limit(batch: Sequence[Record], limit: tuple[int, str]) -> Sequence[Record]:
-    """Return the records before the first oversized one. Raise RecordRefused if there are none."""
+    """Return the records that precede the first oversized one, or all if none is oversized.
+
+    Raise RecordRefused if the first record is oversized. `limit` is the result of `size_limit()`.
+    """
     body_max = limit[0] - _OVERHEAD
     for number, record in enumerate(batch):
         if not record.headers and len(record.body) <= body_max:

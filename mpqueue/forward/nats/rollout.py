@@ -3,8 +3,8 @@
 NATS replicates settings and messages separately. A replica that has missed a change can therefore
 apply its old settings to newer messages, and discard them. The sink cannot detect this loss,
 because it can read only from the leader. To prevent it, the sink sends nothing until it has seen
-each replica running and up to date under the current settings. The result is saved in the receipt,
-so a replica that goes down later does not stop the forwarder.
+each replica running and up to date under the current settings. A hash of those settings is then
+saved in the receipt, so a replica that goes down later does not stop the forwarder.
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ class Rollout:
     def observe(self, settings: int, leader: str, replicas: Sequence[Any], asked_at: float) -> None:
         """Record which replicas have the current settings, according to the stream's leader.
 
-        `settings` is a hash of those settings, and `asked_at` is the time of the request.
+        `settings` is a hash of those settings, and `asked_at` is the `monotonic()` time at which
+        the list `replicas` was requested.
         """
         if settings != self._saved:
             self._saved = 0

@@ -111,8 +111,9 @@ class Client(BaseClient):
             raise ConnectionError("the connection was closed during the login")
 
     def _connect_command(self) -> bytes:
-        # The base class calls this method right after the TLS handshake. It does not tell the
-        # stream about the upgrade, so asyncio would log a warning at every disconnect.
+        # The base class calls this method right after the TLS handshake. The base class does not
+        # tell asyncio's stream protocol that the connection now uses TLS. Set that flag here, or
+        # asyncio would log a warning at every disconnect.
         transport: Any = self._transport
         with contextlib.suppress(AttributeError):
             transport._io_writer._protocol._over_ssl = self._transport_encrypted
@@ -209,7 +210,8 @@ async def disconnect(client: Any, timeout_s: float) -> None:
     """Close the client, if there is one, and cancel all other tasks of the event loop."""
     if client is not None:
         await client.drop(timeout_s)
-    # The client can ignore a cancellation and start another connection attempt, so repeat it.
+    # The client can ignore a cancellation and start another connection attempt, so keep canceling
+    # until no task is left.
     while others := asyncio.all_tasks() - {asyncio.current_task()}:
         for task in others:
             task.cancel()
@@ -233,7 +235,8 @@ class Servers:
         self._names: set[str] = set()  # The stream's replicas. It is empty for a single server.
         self._leader = ""
         self._replies: dict[str, tuple[str, str]] = {}  # The id and version for each server name.
-        self._stalled: dict[str, int] = {}  # The lag of each replica that is out of contact.
+        # For each replica that is out of contact with the leader, how far it lags behind.
+        self._stalled: dict[str, int] = {}
         self._changed = asyncio.Event()
         self._inbox = ""
         self._asked_at = -math.inf
@@ -269,9 +272,9 @@ class Servers:
         """Detect restarted replicas, and return where to check the leader for lost messages.
 
         A replica can lose the messages that it stored just before it went down. For each restart,
-        this method therefore saves the value that `seq` had at that time. `seq` is the sequence
-        number of the last confirmed message. Messages can be read only from the leader, so the
-        numbers that were saved for a replica are kept until it becomes the leader.
+        this method therefore saves the value that `seq` had at that time. `seq` is the stream
+        sequence number of the last confirmed message. Messages can be read only from the leader, so
+        the numbers that were saved for a replica are kept until it becomes the leader.
 
         Return the numbers that were saved for the current leader, and the state to pass as `before`
         in the next call.
@@ -311,8 +314,8 @@ class Servers:
 
         The first call waits until a majority of the replicas has answered. It then waits briefly
         for the others, because after a failover, the sink rules out a loss only if it knows two ids
-        that have not changed. Later calls do not wait. They keep the ids current while the replicas
-        are restarted one by one.
+        that have not changed. Later calls do not wait. They only repeat the request, so that the
+        ids stay current while the replicas are restarted one by one.
         """
         if cluster is None:
             return

@@ -2,9 +2,10 @@
 
 Records are published to the subject `mpq.NAME.UUID`. Each message names its predecessor, so that a
 gap can be found (`nats.chain`). The forwarder saves a description of the stream with each
-confirmation (`nats.receipt`). A later check compares the stream with that receipt, and classifies
-any messages that have disappeared (`nats.evidence`). To do so, it asks whether consumers received
-them (`nats.deliveries`). If they may be lost, it searches for the first missing one (`nats.gaps`).
+confirmation (`nats.receipt`). Each call of `last_offset()`, known as a *check*, compares the stream
+with that receipt, and classifies any messages that have disappeared (`nats.evidence`). To do so, it
+asks whether NATS consumers received them (`nats.deliveries`). If the messages may be lost, the
+check searches for the first missing one (`nats.gaps`).
 
 Some stream settings make the server discard a message that it acknowledges. Settings can change at
 any time, so the sink checks them both before and after it sends messages (`nats.retention`).
@@ -349,7 +350,7 @@ class NatsSubject(BaseSink):
             raise self._refusal(f"{text}; {RESTART}")
 
     async def _request(self, operation: str, consumer: str = "", **arguments: Any) -> Any:
-        """Return a raw JetStream response. Older clients omit creation times when they parse it."""
+        """Return the raw response to a request, because older clients drop its creation times."""
         subject = f"{api.DEFAULT_PREFIX}.{operation}.{self._stream}.{consumer}".removesuffix(".")
         body = json.dumps(arguments).encode() if arguments else b""
         return await self._js._api_request(subject, body, timeout=self._options.timeout_s)
@@ -389,7 +390,7 @@ class NatsSubject(BaseSink):
         return Evidence(self.receipt, end, ids, lowered, self._trusts_removals, new_group)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
-        """Return the receipt that confirms the message with this offset and stream sequence number.
+        """Return the receipt for a confirmed item `offset` with the stream sequence number `seq`.
 
         `earlier` has the sequence numbers of the messages with lower offsets. A message that was
         resent to fill a gap has a number above `seq`. The receipt stores the highest number.
@@ -440,7 +441,7 @@ class NatsSubject(BaseSink):
         while not self._offset_read and await self._removals.read_lost(self._state):
             await self._check_settings()  # Refresh the state, so that it counts the lost messages.
         if self._evidence().suspect:
-            # Wait for every server's id, because an unchanged id may still rule out a loss.
+            # Wait for all ids, because a server whose id is unchanged has not restarted.
             await self._running.await_all()
         if self._has_consumers() and not self._offset_read:
             await self._optional.check_consumers(self._running.version, self._options.allow_weak)
@@ -471,7 +472,7 @@ class NatsSubject(BaseSink):
             offset = self._messages.own_offset(message)
             seen.displaced = find_displacement(saved, end, offset, self._state.last_seq)
         if seen.suspect and (seen.lost or seen.displaced):
-            self._offset_read = False  # Check the subject as after a restart.
+            self._offset_read = False  # Check the subject as thoroughly as on a new connection.
         found, receipt = await self._follow_chain(last, saved, seen)
         newest = self._messages.offset(last) if last else None
         if newest and (self.receipt == NO_EVIDENCE or newest > (found or NO_OFFSET)):
@@ -483,7 +484,7 @@ class NatsSubject(BaseSink):
         return found, receipt
 
     def _end_check(self, baseline: Baseline, gaps: list[Gap]) -> None:
-        """Keep `baseline` for the next check, and discard the findings of this one."""
+        """Keep `baseline` for the next check, and reset this check's search for corruption."""
         for after_skip in False, True:
             self._read_backs.pop((self._subject, self._running.leader, after_skip), None)
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
@@ -598,7 +599,7 @@ class NatsSubject(BaseSink):
         await self._scan(0, sorted({min(end, last.seq) for end in ends + [last.seq] * suspect}))
 
     async def _read_skipped(self, numbers: range) -> None:
-        """Read back a range of messages, because consumers silently skip corrupt ones."""
+        """Read back skipped messages, because a NATS consumer silently skips corrupt ones."""
         self._scanning, created = True, self._created
         await self._scan(numbers[0], [numbers[-1]])
         if created != self._created:
@@ -669,12 +670,11 @@ class NatsSubject(BaseSink):
     ) -> list[Gap]:
         """Return the gaps before the subject's newest message, `last`, that a resend must fill.
 
-        `found` is the offset that `_follow_chain()` returned.
-
-        Items that are unconfirmed, or that belong to an interrupted resend, must be sent anyway, so
-        a gap among them is always returned. If older items are missing, readers may have processed
-        and removed them. The operator must then decide whether to resend them, so SinkRefused is
-        raised unless --acked was passed.
+        `found` is the offset that `_follow_chain()` returned. Items that are unconfirmed, or that
+        belong to an interrupted resend, must be sent anyway, so a gap among them is always
+        returned. If older items are missing, readers may have processed and removed them. The
+        operator must then decide whether to resend them, so SinkRefused is raised unless --acked
+        was passed.
         """
         search = GapSearch(self._messages, self._source, last, saved, self.receipt, seen)
         # Assume a restart on each new connection to a cluster. The leader may have restarted even

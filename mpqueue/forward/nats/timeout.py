@@ -29,7 +29,7 @@ _POLLS_MAX = 8
 async def unless_stalled(client: Any, work: Awaitable[T], timeout_s: float) -> T:
     """Await `work`. Raise TimeoutError if less than 32 KiB arrives in a period of `timeout_s`.
 
-    While a message is incomplete, any amount of data counts as progress.
+    While a message has only partly arrived, any amount of data counts as progress.
     """
 
     def received() -> int:

@@ -163,7 +163,8 @@ class Topology:
             return None
         subject = f"{api.DEFAULT_PREFIX}.STREAM.INFO.{name}"
         check_leader(response := await js._api_request(subject, timeout=self._timeout_s))
-        # A stream that was restored from another cluster's snapshot can keep its creation time.
+        # Include the Raft group, because a stream that was restored from another cluster's snapshot
+        # can have the same name and creation time as the original.
         return name, response["created"], (response.get("cluster") or {}).get("raft_group")
 
 

@@ -2,7 +2,8 @@
 
 A shorter file does not prove corruption, because VACUUM also shortens the file after readers have
 deleted rows. However, VACUUM removes the index entries first. An entry that points past the end of
-the file therefore proves corruption, and PostgreSQL reports it if an index scan follows that entry.
+the file therefore proves corruption, and PostgreSQL reports an error if an index scan follows that
+entry.
 """
 
 from __future__ import annotations

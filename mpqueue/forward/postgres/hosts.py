@@ -2,10 +2,10 @@
 
 A former primary that was not stopped, or that has restarted, accepts writes that are discarded when
 it rejoins. The sink cannot simply choose the most recently promoted server, because a standby can
-be promoted by mistake. It therefore waits until only one server accepts writes.
+be promoted by mistake. The sink therefore waits until only one server accepts writes.
 
-It also waits while a listed server belongs to another cluster, as a reinstalled host does until it
-is made a standby.
+The sink also waits while a server in the URL belongs to another cluster. For example, a reinstalled
+host has its own cluster until it is made a standby.
 """
 
 from __future__ import annotations
@@ -194,7 +194,8 @@ class Hosts:
         ]
         self.standbys = listed - 1 if valid else 0
         self._peers = Peers(self._probe, timeout_s)
-        self._kept: dict[int, tuple[Any, float]] = {}  # A session and its expiry time, by host.
+        # The reusable session and its monotonic expiry time for each index in `_hosts`.
+        self._kept: dict[int, tuple[Any, float]] = {}
         self._closed = self._connecting = False
         self._application: str | None = None
         self._lock = threading.Lock()  # An overdue probe can finish at any time.

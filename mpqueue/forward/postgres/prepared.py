@@ -25,7 +25,8 @@ class Statements:
         """Return a statement that runs `template` with an SQL literal in place of each `%b`.
 
         Write a table's OID as `'name'::text::regclass`, which is looked up at each execution. A
-        constant would not change if a table of that name were created earlier in the search path.
+        constant OID would keep referring to the old table if another table with that name were
+        created in a schema that comes earlier in the search path.
         """
         if not self._enabled:
             return template % literals

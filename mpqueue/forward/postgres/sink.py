@@ -128,7 +128,7 @@ _MOVE = (
     f"WHERE epoch = %b AND next_seq = %b AND queue = %b AND name = %b AND {_SHOW_WARNINGS}"
 )
 # Terminates the sessions in which this queue has left a transaction open. A recent transaction is
-# spared, because a connection pooler may just have given its session to another client.
+# spared, because it may belong to another client that shares the session through a pooler.
 _END_ABANDONED = (
     "SELECT pg_blocking_pids(pid), wait_event = 'SyncRep', pg_terminate_backend(pid) "
     "FROM pg_stat_activity "

@@ -28,7 +28,10 @@ def has_every_entry(stream: dict[str, Any]) -> bool:
 
 
 def removed_until(stream: dict[str, Any]) -> tuple[int, int]:
-    """Return the sequence number before the first entry, and the highest that XDEL has removed."""
+    """Return two sequence numbers: the one before the first entry, and the highest deleted one.
+
+    The second covers only the entries that XDEL has removed, and is 0 if there are none.
+    """
     trimmed = (
         seq_of(stream["first-entry"][0]) - 1 if stream["length"] else seq_of(last_id_of(stream))
     )

@@ -209,7 +209,7 @@ class Primary:
         A primary that is cut off from the sentinels keeps accepting writes after they have promoted
         another server. Those writes are discarded when it rejoins as a replica. A Redis Cluster
         node rejects such writes by itself, so for a cluster, this method only checks that the
-        listed nodes that have not answered before belong to it.
+        listed nodes that have not answered before belong to the same cluster.
         """
         if self._unchecked:
             self._check_one_cluster(self._nodes.ask(self._unchecked), self._shard)
@@ -222,7 +222,8 @@ class Primary:
         """Raise if an unfinished migration has moved the missing `key` to another cluster node.
 
         The primary normally reports the migration itself, but a promoted replica does not know of
-        it. A node that does not answer is ignored, so that a dead node cannot prevent a resend.
+        the migration. A node that does not answer is ignored, so that a dead node cannot prevent a
+        resend.
         """
         answers = self._importers.ask([(each, key.encode()) for each in self._shard.nodes])
         for ((host, port), _), found in answers.items():

@@ -24,8 +24,8 @@ OUTGROWN = MODULUS - 1
 """The value of `Receipt.server` once a replacement stream has grown past the stream it replaced.
 
 A stream that lacks entries is replaced by renaming it and resending the items. If a failover brings
-the old stream back after the new one has grown past it, the lower last ID reveals that. The hash of
-the server's run ID is therefore no longer needed.
+the old stream back after the new one has grown past it, the old stream's lower last ID reveals the
+failover. The hash of the server's run ID is therefore no longer needed.
 """
 
 _SIZE = 24
@@ -57,7 +57,7 @@ class Receipt(NamedTuple):
     """The number of entries that were ever removed. It is saved modulo MODULUS."""
 
     def pack(self) -> int:
-        """Encode the receipt as one integer. The format stores `seq - trimmed`."""
+        """Encode the receipt as one integer, with `seq - trimmed` in place of `trimmed`."""
         distance = min(max(0, self.seq - self.trimmed), _DISTANCE_MAX)
         fields = self._replace(trimmed=distance, removed=self.removed % MODULUS)
         return int.from_bytes(_TAG + b"".join(map(int.to_bytes, fields, _FIELD_BYTES)))

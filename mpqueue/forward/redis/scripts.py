@@ -8,8 +8,9 @@ stay open during a failover to a server that has lost entries. Without the check
 would move the last id past those entries, and their loss would go unnoticed.
 
 The script records the batch's last id in its second key, so that the sink can tell its own entries
-from those of other clients. It does so last, because Redis rejects the batch if another client has
-added an entry and deleted it again. The key must not then claim that entry's id.
+from those of other clients. That step comes last, because Redis rejects the batch if another client
+has added an entry and deleted it again. If the id had already been recorded, the other client's
+entry could be mistaken for the sink's own.
 """
 
 ADD = """

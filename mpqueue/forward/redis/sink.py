@@ -70,7 +70,7 @@ _PENDING_MAX = 10_000  # The number of pending entries in one response.
 # check and the size of the history. Acks of later entries are not recorded until a later check.
 _OBSERVED_MAX = 1000
 _RECOUNT_MAX = 10_000  # After a restart, _deficit() reads at most this many entries to count them.
-_ACK_WAIT_S = 1.0  # The time that a reader may take between XTRIM and XACK.
+_ACK_WAIT_S = 1.0  # How long a check waits for a reader to ack entries that it has just trimmed.
 _STRING = b"$%d\r\n%b\r\n"  # A bulk string in the Redis protocol.
 _ENTRY = 3 * _STRING
 _RECOVERY = (
@@ -339,8 +339,9 @@ class RedisStream(BaseSink):
     ) -> tuple[Any, str]:
         """Raise SinkRefused if entries may have been removed before a group processed them.
 
-        `undone` is true if a restart or failover may have undone a resend. Return the consumer
-        groups, or None if the user may not list them, and the name of a denied command, or "".
+        `undone` is true if a restart or failover may have undone a resend. Return two values. The
+        first is the consumer groups, or None if the Redis user may not list them. The second is the
+        name of a command that was denied, or "".
         """
         history, checked, intact = since.history, since.checked, has_every_entry(stream)
         if (since.changed or history.unlisted is not None) and not intact:
@@ -433,7 +434,7 @@ class RedisStream(BaseSink):
             )
 
     def _count_after(self, seq: int, last_id: bytes) -> int:
-        """Return an upper bound on the entries that were added after `seq`, up to `last_id`."""
+        """Return an upper bound on the entries after the sequence number `seq`, up to `last_id`."""
         found, unread = 0, seq_of(last_id)
         with suppress(errors.NoPermissionError):
             for _, each in self._offsets_back_from(last_id):
@@ -709,8 +710,8 @@ class RedisStream(BaseSink):
             if self._primary.topology not in ("sentinel", "cluster"):
                 text += "; forward to the primary, or use redis+sentinel:// to follow failovers"
             error = SinkChanged(text)
-            # Use the replica's last ID as the new primary's, but only if the replica is connected
-            # to that primary and accepts no writes of its own.
+            # Report the replica's last ID as the new primary's offset, but only if the replica is
+            # connected to that primary and accepts no writes of its own.
             if info.get("master_link_status") == "up" and info.get("slave_read_only"):
                 with suppress(errors.ResponseError):
                     error._kept = _offset(last_id_of(self._client.xinfo_stream(self._key)))

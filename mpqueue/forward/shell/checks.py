@@ -1,8 +1,8 @@
 """Refuse a shell command that could succeed although a part of it has failed.
 
 The command runs with the options errexit (`set -e`) and pipefail. The shell still ignores failures
-in conditions, substitutions and nested shells, which `simulation` finds. This module adds the
-mistakes that are not about the exit status of one program.
+in conditions, substitutions and nested shells. The module `simulation` finds those cases. This
+module also checks for other mistakes, such as a background command that is never waited for.
 """
 
 from __future__ import annotations

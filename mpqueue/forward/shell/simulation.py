@@ -48,7 +48,8 @@ DISABLES_ERREXIT = re.compile(r"set .*\+(?:\w*e|o errexit)")
 
 class _State(NamedTuple):
     ok: bool = True  # Whether the last exit status is 0.
-    lost: bool = False  # Whether the program has failed, and no `|| true` has excused the failure.
+    # Whether the program `_Shell.failing` has failed, and no `|| true` has excused the failure.
+    lost: bool = False
     saved: bool = False  # Whether a variable records that failure, as after `status=$?`.
     jump: str = ""  # The exit, return, break or continue that is skipping commands, if any.
     traps: frozenset[Node] = frozenset()  # The traps that this shell has set.
@@ -63,7 +64,9 @@ class _Shell:
     pipefail: bool = True
     inherit_errexit: bool = True  # Whether errexit stays in effect inside `$(...)`.
     last_only: bool = False  # Whether the user has chosen to ignore failures within pipelines.
-    ok_before_trap: bool | None = None  # In a trap, this is the status of a plain `exit`.
+    # In a trap, whether a plain `exit` gives the status 0. It is None outside a trap and in a trap
+    # for ERR.
+    ok_before_trap: bool | None = None
     argument: str = "$1"  # The first argument of the current function.
 
     def run(self, node: Node, states: set[_State]) -> set[_State]:

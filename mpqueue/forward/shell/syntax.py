@@ -168,7 +168,10 @@ class _Parser:
 
 
 def _unquote(word: str) -> str:
-    """Return the script that a word contains. The shell expands `$?` in double quotes at once."""
+    """Remove the shell quoting from a word that contains a script, such as a trap's action.
+
+    In double quotes, `$?` becomes 0, because the shell expands it before the script runs.
+    """
 
     def contents(quoted: re.Match[str]) -> str:
         text = quoted[0]
