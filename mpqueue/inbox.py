@@ -30,7 +30,8 @@ import math
 import sys
 import time
 from collections import deque
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from types import FrameType
 from typing import Any, NamedTuple, Self, TypeVar
 
 from mpqueue._checks import uncommitted, unwinding
@@ -53,7 +54,6 @@ from mpqueue._sinks.sql.database import (
     TransactionError,
     WeakDurability,
 )
-from mpqueue._sinks.sql.sqlite import Sqlite
 from mpqueue._sinks.sql.unlogged_tables import UnloggedTables
 from mpqueue._util import log
 from mpqueue._util.durations import as_seconds
@@ -101,6 +101,11 @@ class _Acked(NamedTuple):
     key: str
     explicit: bool  # The key comes from a `once-id` header.
     unique: bool  # The queue cannot contain another item with the same item ID.
+
+
+def _ignores_result(caller: FrameType) -> bool:
+    """Return whether the `with` statement that `caller` is entering ignores the yielded value."""
+    return discards_result(caller.f_code, caller.f_lasti)
 
 
 def _require_unsettled(batch: list[Item[Any]]) -> None:
@@ -290,7 +295,7 @@ class Inbox:
         Yields:
             True if the block must apply the item's effect. False if an earlier delivery or a
             duplicate has already committed the effect, or a part of it. The block runs either way,
-            but if the `with` statement has no `as` clause, a duplicate's changes are rolled back.
+            but if the `with` statement ignores this value, a duplicate's changes are rolled back.
             If the item comes from `pipeline.put()` or an outbox and its content differs from that
             of the duplicate, it is dead-lettered instead of acked.
 
@@ -313,8 +318,8 @@ class Inbox:
                 unlogged PostgreSQL tables, or it wrote an attached SQLite database that cannot be
                 committed atomically. The transaction was rolled back, and the item was nacked.
         """
-        is_told = not discards_result(sys._getframe(2))
-        with self.once_many([item]) as fresh, self._undoing(not (fresh or is_told)):
+        ignored = _ignores_result(sys._getframe(2))
+        with self.once_many([item]) as fresh, self._undoing(not fresh, lambda: ignored):
             yield bool(fresh)
 
     @contextlib.contextmanager
@@ -332,20 +337,21 @@ class Inbox:
             ConsumerGone: See `once()`.
             DatabaseRolledBack: See `once()`.
             TransactionError: See `once()`.
-            UnsettledItem: The block never used the yielded list, left a loop over it early, or left
-                a put unfinished. Or the `with` statement has no `as` clause, and only some of the
-                items are new. Nothing was committed.
+            UnsettledItem: The block ended before it used the yielded list, left a loop over that
+                list early, or left a put unfinished. Or the `with` statement ignores the list, and
+                only some of the items are new. Nothing was committed.
             WeakDurability: See `once()`.
         """
+        given = list(items)
         # Leave out the items that _dead_letter_conflict() has dead-lettered during this delivery.
-        batch = [item for item in items if _CONFLICT not in getattr(item, "_outputs", ())]
+        batch = [item for item in given if _CONFLICT not in getattr(item, "_outputs", ())]
         for item in batch:
             if not item.settled and not self._consumer._owns(item):
                 raise ValueError(
                     f"item {item.id} belongs to another consumer; create one Inbox per consumer"
                 )
         fresh: dict[str, Item[T]] = {}
-        is_told = not discards_result(sys._getframe(2))  # Whether the block receives the list.
+        ignored = _ignores_result(sys._getframe(2))
         try:
             refuse_yield(1)
             _require_unsettled(batch)
@@ -354,7 +360,7 @@ class Inbox:
             with self._transaction(batch, fresh):
                 self._insert_rows(batch, fresh)
                 self._require_reserved(batch)  # A lease may have expired during an insert.
-                if not is_told and 0 < len(fresh) < len(batch):
+                if ignored and 0 < len(fresh) < len(given):
                     raise UnsettledItem(
                         "some of the items are duplicates, which this block would apply again, so "
                         f"it did not run and the items stay queued; {USE_THE_LIST}"
@@ -363,8 +369,10 @@ class Inbox:
                     item._blocks += 1
                 before, interrupted = uncommitted.puts_started(), interrupts()
                 on_entry = id(sys.exception())
-                with self._refusing_copies(fresh), self._undoing(not (fresh or is_told)):
-                    yield (pending := WatchedItems(fresh.values()))
+                pending = WatchedItems(fresh.values())
+                undoing = self._undoing(bool(given and not fresh), lambda: not pending._is_used)
+                with self._refusing_copies(fresh), undoing:
+                    yield pending
                 if (error := unwinding.hidden_by_close(on_entry)) is not None:
                     raise error
                 if interrupts() > interrupted:
@@ -376,7 +384,7 @@ class Inbox:
                         "queued; catch the exception outside the block"
                     )
                 uncommitted.refuse_uncommitted(before, exempt=_in_block)
-                if is_told:
+                if not ignored:
                     pending._require_processed()
         except BaseException as failure:
             if isinstance(failure, DatabaseRolledBack):  # The items are not at fault.
@@ -447,16 +455,16 @@ class Inbox:
             yield
 
     @contextlib.contextmanager
-    def _undoing(self, undo: bool) -> Iterator[None]:
-        """If `undo` is true, roll back the block's changes but not the inbox's own.
+    def _undoing(self, is_duplicate: bool, is_unaware: Callable[[], bool]) -> Iterator[None]:
+        """Roll back the changes of a block that has processed duplicates without knowing it.
 
-        This is for a block that processes a duplicate but cannot know it, because its `with`
-        statement has no `as` clause.
+        The inbox's own changes are kept. `is_unaware` is called after the block, and returns
+        whether the block has ignored the value that `once()` or `once_many()` yielded.
         """
-        if undo:
+        if is_duplicate:
             self._database.run("SAVEPOINT mpqueue_duplicate")
         yield
-        if undo:
+        if is_duplicate and is_unaware():
             self._database.end_savepoint("ROLLBACK TO SAVEPOINT mpqueue_duplicate")
 
     @contextlib.contextmanager
@@ -562,8 +570,7 @@ class Inbox:
             )
         if fresh and not self._allow_weak:  # The settings can change at any time.
             database.require_durable(self._database, allow_weak=False)
-            if isinstance(self._database, Sqlite):
-                self._database.require_atomic()
+            self._database.require_atomic()
         if self._unlogged and fresh:
             self._unlogged.check()
         self._require_reserved(batch)

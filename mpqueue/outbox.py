@@ -119,11 +119,13 @@ class Outbox:
             TransactionError: The connection is in autocommit mode and no transaction is open.
             TypeError: A header value is not a string.
             ValueError: The headers are too large, or two names collide, as 1 and "1" do.
-            WeakDurability: The database's settings are no longer durable. No row was added.
+            WeakDurability: The database's settings are no longer durable, or the transaction writes
+                an attached SQLite database that cannot be committed atomically. No row was added.
         """
         self._database.require_transaction()
         if not self._allow_weak:  # The settings can change at any time.
             _database.require_durable(self._database, allow_weak=False)
+            self._database.require_atomic()
         text = json.dumps(dict(headers)) if headers else None
         if text:
             check_json_keys(text.encode())

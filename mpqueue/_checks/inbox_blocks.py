@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import dis
 from collections.abc import Callable, Iterator
-from types import FrameType
+from types import CodeType
 from typing import Any, TypeVar
 
+from mpqueue._checks.code_cache import code_cache
 from mpqueue._native import BatchLoop
 from mpqueue.exceptions import UnsettledItem
 
@@ -15,13 +16,27 @@ T = TypeVar("T")
 USE_THE_LIST = "write `with inbox.once_many(items) as new:` and process every item in `new`"
 
 
-def discards_result(frame: FrameType) -> bool:
-    """Return whether `frame` discards the result of the call that it is executing.
+@code_cache
+def discards_result(code: CodeType, offset: int) -> bool:
+    """Return whether `code` ignores the result of the call at the bytecode offset `offset`.
 
-    For a call of `__enter__()`, this means that the `with` statement has no `as` clause.
+    For a call of `__enter__()`, this means that the `with` statement has no `as` clause, or that
+    its variable is `_` or a local variable that is never read.
     """
-    rest = frame.f_code.co_code[frame.f_lasti + 2 :].lstrip(b"\0")  # Skip the inline caches.
-    return bool(rest) and dis.opname[rest[0]] == "POP_TOP"
+    steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    following = next(each for each in steps if each.offset > offset)
+    if not following.opname.startswith("STORE_"):
+        return following.opname == "POP_TOP"
+    if (name := _names(following)[0]) == "_":
+        return True
+    # STORE_FAST_LOAD_FAST stores its first variable and loads its second.
+    loads = (_names(each)["STORE" in each.opname :] for each in steps if "LOAD" in each.opname)
+    is_read = any(name in names or "locals" in names for names in loads)
+    return following.opname.startswith("STORE_FAST") and not is_read
+
+
+def _names(step: dis.Instruction) -> tuple[Any, ...]:
+    return step.argval if isinstance(step.argval, tuple) else (step.argval,)
 
 
 def _noting_use(method: Callable[..., Any]) -> Any:
@@ -42,18 +57,24 @@ class WatchedItems(list[T]):
     __len__ = _noting_use(list.__len__)
     __getitem__ = _noting_use(list.__getitem__)
     __contains__ = _noting_use(list.__contains__)
-    __reversed__ = _noting_use(list.__reversed__)
     __eq__ = _noting_use(list.__eq__)
     __add__ = _noting_use(list.__add__)
     copy = _noting_use(list.copy)
     pop = _noting_use(list.pop)
 
-    def __iter__(self) -> Iterator[T]:
-        self._is_used = True
-        return BatchLoop(self, self._visit())
+    def __radd__(self, other: list[T]) -> list[T]:
+        return [*other, *self]
 
-    def _visit(self) -> Iterator[T]:
-        for number, element in enumerate(super().__iter__(), 1):
+    def __iter__(self) -> Iterator[T]:
+        # Iterate over a copy, so that removing an element during the loop does not skip the next.
+        return BatchLoop(self, self._visit(iter(super().copy())))
+
+    def __reversed__(self) -> Iterator[T]:
+        return BatchLoop(self, self._visit(super().__reversed__()))
+
+    def _visit(self, elements: Iterator[T]) -> Iterator[T]:
+        self._is_used = True  # This runs only when the first element is requested.
+        for number, element in enumerate(elements, 1):
             self._reached = max(self._reached, number)
             yield element
 

@@ -78,6 +78,9 @@ class Database(Protocol):
             TransactionError: The savepoint is gone, because the application ended the transaction.
         """
 
+    def require_atomic(self) -> None:
+        """Raise WeakDurability if a failure could commit only a part of the open transaction."""
+
     def require_idle(self) -> None:
         """Raise TransactionError if the user has a transaction open.
 

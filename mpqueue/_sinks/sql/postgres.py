@@ -100,6 +100,9 @@ class Postgres:
         except (errors.InvalidSavepointSpecification, errors.NoActiveSqlTransaction) as error:
             raise ended_inside() from error
 
+    def require_atomic(self) -> None:
+        """Implement `Database.require_atomic`. Every PostgreSQL commit is atomic."""
+
     def require_transaction(self) -> None:
         """Implement `Database.require_transaction`."""
         idle = self._psycopg.pq.TransactionStatus.IDLE

@@ -21,6 +21,7 @@ from mpqueue._sinks.sql.database import (
     ended_inside,
     identifier,
     index_name,
+    is_locked,
     no_transaction,
     quoted,
     text,
@@ -231,17 +232,31 @@ class Sqlite:
         return [name for name in attached if not (is_safe("main") and is_safe(name))]
 
     def require_atomic(self) -> None:
-        """Raise WeakDurability if only a part of the open transaction might be committed."""
-        for name in self._unsafe_attachments():
-            if _is_writing(self._connection, name):
-                raise WeakDurability(
-                    f"the transaction was rolled back, because it writes the attached database "
-                    f"{name!r}, and a crash or a full disk could commit the inbox's row without "
-                    "that change. Move the table into the main database, run PRAGMA "
-                    "journal_mode=DELETE and PRAGMA synchronous=EXTRA for both databases, or pass "
-                    "allow_weak=True to accept the risk",
-                    self._settings_of(name)[0],
-                )
+        """Implement `Database.require_atomic`."""
+        for name in filter(self._has_write_lock, self._unsafe_attachments()):
+            raise WeakDurability(
+                f"the transaction has locked the attached database {name!r} for writing, and a "
+                "crash or a full disk could commit the main database without it. Move its tables "
+                "into the main database, attach it read-only, run PRAGMA journal_mode=DELETE and "
+                "PRAGMA synchronous=EXTRA for both databases, or pass allow_weak=True to accept "
+                "the risk",
+                self._settings_of(name)[0],
+            )
+
+    def _has_write_lock(self, schema: str) -> bool:
+        """Like `_is_writing()`, but return False at once if another connection has the lock."""
+
+        def check() -> bool:
+            # Ask twice, because another connection may release its lock during the first call. That
+            # call then leaves a read lock, which makes the second one exact.
+            return _is_writing(self._connection, schema) and _is_writing(self._connection, schema)
+
+        try:
+            return sqlite_locks.retry(self._connection, check, limit_ms=1)
+        except sqlite3.OperationalError as error:
+            if not is_locked(error):
+                raise
+            return False
 
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""

@@ -285,3 +285,27 @@ def test_a_transaction_with_an_attached_database_begins_with_the_write_lock(tmp_
     database = Sqlite(_attach(tmp_path, "wal", "wal"))
     with database.transaction(), pytest.raises(sqlite3.OperationalError, match="locked"):
         other.execute("BEGIN IMMEDIATE")
+
+
+def test_an_outbox_row_is_not_committed_without_a_change_to_an_attached_database(
+    tmp_path: Path,
+) -> None:
+    outbox = Outbox(connection := _attach(tmp_path, "wal", "wal"))
+    connection.execute("SELECT * FROM other.effects").fetchall()
+    outbox.add(b"accepted")
+    connection.execute("INSERT INTO other.effects VALUES (1)")
+    with pytest.raises(WeakDurability, match="attached database 'other'"):
+        outbox.add(b"refused")
+
+
+def test_a_lock_on_an_unused_attached_database_does_not_block_the_inbox(
+    tmp_path: Path, q: mpqueue.Queue
+) -> None:
+    connection, loader = _attach(tmp_path, "wal", "delete"), sqlite3.connect(tmp_path / "other.db")
+    q.put(b"")
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        loader.execute("BEGIN EXCLUSIVE")
+        with inbox.once(c.reserve()):
+            pass
+        loader.close()
+    assert len(q) == 0

@@ -12,6 +12,8 @@ import sqlite3
 import sys
 import threading
 import time
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -68,19 +70,23 @@ def _check_deduplication(backend: Backend, q: mpqueue.Queue, connection: Any) ->
     assert len(q) == 0
 
 
-def test_a_block_without_an_as_clause_does_not_apply_a_duplicate(
+def test_a_block_that_ignores_the_yielded_value_does_not_apply_a_duplicate(
     backend: Backend, q: mpqueue.Queue
 ) -> None:
     connection = backend.connect()
     with q.consumer() as c, Inbox(connection, c) as inbox:
-        _put_twice(q)
-        for item in c.drain():
+        for _ in range(3):
+            _put_twice(q)
+        for item in c.reserve_many(3):
             with inbox.once(item):
                 _effect(connection, item)
-        _put_twice(q)
-        with inbox.once_many(items := c.reserve_many(3)):
+        for item in c.reserve_many(3):
+            with inbox.once(item) as unused:  # noqa: F841
+                _effect(connection, item)
+        with ExitStack() as stack:
+            stack.enter_context(inbox.once_many(items := c.reserve_many(3)))
             _effect(connection, items[0])
-    assert (backend.effects(), inbox.repeats, len(q)) == ([1, 2], 4, 0)
+    assert (backend.effects(), inbox.repeats, len(q)) == ([1, 2], 7, 0)
 
 
 def test_a_block_that_is_told_of_a_duplicate_can_record_it(
@@ -103,15 +109,20 @@ def test_a_block_that_ignores_the_new_items_is_refused(sqlite: Backend, q: mpque
         items = c.reserve_many(3)
         with pytest.raises(mpqueue.UnsettledItem, match="duplicates"), inbox.once_many(items):
             _effect(connection, items[0])
-        items = c.reserve_many(3)
-        with pytest.raises(mpqueue.UnsettledItem, match="never used"), inbox.once_many(items) as _:
-            _effect(connection, items[0])
+        items, refusal = c.reserve_many(3), pytest.raises(mpqueue.UnsettledItem, match="never used")
+        with refusal, inbox.once_many(items) as new:
+            map(partial(_effect, connection), new)
+        items, refusal = c.reserve_many(3), pytest.raises(mpqueue.UnsettledItem, match="item 1 of")
+        with refusal, inbox.once_many(items) as new:
+            for item in reversed(new):
+                _effect(connection, item)
+                break
     assert (sqlite.effects(), len(q)) == ([], 3)
 
 
 @pytest.mark.parametrize(
     "use",
-    ["len(new)", "new[:]", "None in new", "reversed(new)", "new + []", "new.copy()", "new.pop()"],
+    ["len(new)", "new[:]", "None in new", "[] + new", "new + []", "new.copy()", "new.pop()"],
 )
 def test_a_block_may_use_the_new_items_without_a_loop(
     sqlite: Backend, q: mpqueue.Queue, use: str
