@@ -382,6 +382,18 @@ def test_a_missing_program_stops_the_run_unless_a_header_may_name_it(rig: Rig) -
     assert (len(rig.q), len(rig.q.dead)) == (1, 1)
 
 
+@pytest.mark.parametrize("option", ["-j4", "--batch=2"])
+def test_a_missing_program_uses_no_attempt_of_any_item(rig: Rig, option: str) -> None:
+    rig.q.put_many([b"x"] * 4)
+    assert "cannot run" in rig.run(option, "--max-attempts=1", "--", "sh", "-c", "missing", code=2)
+    assert (len(rig.q), len(rig.q.dead)) == (4, 0)
+
+
+def test_a_batch_that_names_a_missing_program_is_at_fault(rig: Rig) -> None:
+    rig.q.put(b"missing")
+    rig.run("--batch=2", "--max-attempts=1", "--", "sh", code=9)
+
+
 def test_deleted_command_stops_the_worker_without_using_an_attempt(rig: Rig) -> None:
     script = rig.where / "script"
     script.write_text("#!/bin/sh\nrm script\n")

@@ -32,6 +32,8 @@ class BatchPipe:
         with contextlib.suppress(OSError):  # The system limits the size.
             linux.grow_pipe(writing, min(4 * max(map(len, parts)), _PIPE_MAX))
         self._written = False
+        self._bytes_written = 0
+        self.untouched = False  # Whether the command has read nothing at all. close() sets it.
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._write, args=(writing, parts), daemon=True)
         try:
@@ -55,7 +57,8 @@ class BatchPipe:
                 while rest:
                     if not self._wait(limit):
                         return
-                    rest, limit = rest[pipe.write(rest) or 0 :], 0
+                    self._bytes_written += (size := pipe.write(rest) or 0)
+                    rest, limit = rest[size:], 0
             self._written = True
 
     def _wait(self, limit: int) -> bool:
@@ -71,6 +74,7 @@ class BatchPipe:
         """Close the pipe, and return whether the whole batch was read."""
         self._closing.set()
         self._thread.join()
-        complete = self._written and not linux.unread_bytes(self.reading)
+        unread = linux.unread_bytes(self.reading)
         os.close(self.reading)
-        return complete
+        self.untouched = unread == self._bytes_written
+        return self._written and not unread

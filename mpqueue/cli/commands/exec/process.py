@@ -90,6 +90,8 @@ class Command(Child):
         self.put_refused = False
         self.skipped_input = False
         """Whether the command left part of its batch unread. `finish` sets it."""
+        self.ignored_batch = False
+        """Whether the command read no part of its batch. `finish` sets it."""
         self.ignored_input = False
         """Whether the command is known not to have read its single item. `finish` sets it."""
         self.watches_input = watch_input and bool(data)
@@ -171,6 +173,7 @@ class Command(Child):
         self.pipe.read()
         if batch := self._batch:
             self._batch, self.skipped_input = None, not batch.close()
+            self.ignored_batch = batch.untouched
         if (file := self._input) is not None:
             self._input, self.ignored_input = None, _is_unread(file)
             os.close(file)

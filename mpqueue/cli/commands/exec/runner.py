@@ -123,6 +123,9 @@ class Runner(Supervisor):
         # repeating the warning, it is limited to one command: the first one or, if that fails, the
         # next one to start.
         self._watched: Command | None = None
+        # Until a command succeeds, the runner checks whether each one reads stdin, because the
+        # command line may be broken. Later it does not, because each check needs a descriptor.
+        self._has_succeeded = False
         # Whether the command has a placeholder such as {} or $1. While this flag is true, the
         # runner checks whether each command reads stdin, and succeeding without reading it is an
         # error instead of a warning. The flag is cleared once a command has read its item and
@@ -243,7 +246,7 @@ class Runner(Supervisor):
                 environ,
                 self._relay,
                 self.output,
-                watch_input=self._watched is None or self._expects_argument,
+                watch_input=not (self._watched and self._has_succeeded) or self._expects_argument,
                 secret=self._args.key_file is not None,
             )
         except OSError as error:
@@ -347,6 +350,7 @@ class Runner(Supervisor):
         refusals = self._search.record(items, succeeded=code == 0)
         unread = command.skipped_input or (command.ignored_input and self._expects_argument)
         if code == 0 and not (command.canceled or command.timed_out or unread):
+            self._has_succeeded = True
             if command.watches_input:
                 self._expects_argument = False
             if outputs and isinstance(self.output, StdoutRelay):
@@ -442,8 +446,10 @@ def _is_unrunnable(program: str, command: Command) -> bool:
     The status alone does not prove that, because an item can name the program to run. Return True
     if the script's interpreter is missing. Also return True if the item cannot have affected the
     command: its body was not read, and it has no headers or key, which the command would receive in
-    its environment.
+    its environment. A command that processes a batch receives neither in its environment.
     """
+    if command.ignored_batch:
+        return True
     if command.ignored_input and not (command.items[0].headers or command.items[0].key):
         return True
     try:
