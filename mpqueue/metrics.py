@@ -115,7 +115,7 @@ FAMILIES: tuple[Family, ...] = (
     Family("items_delivered", "counter", "Deliveries to the consumer, including redeliveries."),
     Family("items_redelivered", "counter", "Deliveries of items that had been delivered before."),
     Family("items_acked", "counter", "Items acked by the consumer."),
-    Family("items_nacked", "counter", "Items nacked by the consumer."),
+    Family("items_nacked", "counter", "Items nacked or released by the consumer."),
     Family(
         "leases_expired", "counter", "Deliveries that were not settled before their lease expired."
     ),
@@ -165,7 +165,7 @@ FAMILIES: tuple[Family, ...] = (
     Family("next_seq", "gauge", "Sequence number that the next put will receive."),
     Family("read_seq", "gauge", "Sequence number that the consumer will read next."),
     Family("floor_lag_items", "gauge", "Next sequence number minus the lowest unresolved one."),
-    Family("epoch", "gauge", "Queue epoch, which changes after a system crash or in a copy."),
+    Family("epoch", "gauge", "Queue epoch, which changes after a reboot or in a copy."),
     Family("segments", "gauge", "Segment files in use, including the preallocated one."),
     Family("kept_segments", "gauge", "Segment files kept for reuse."),
     Family("disk_bytes", "gauge", "Size of the queue's files, excluding corrupt/ and dead/."),

@@ -34,7 +34,9 @@ _HINTS = {  # The remedy for each kind of construct that can contain the program
 }
 _TRAP_HINT = "An 'exit' in a trap can replace the exit status, so remove it or write 'exit 1'"
 _WAITS_FOR_SEVERAL = "'wait $A $B' ignores a failure of process A. Write 'wait $A; wait $B'"
-_IGNORED_NOT = "in '! A; B', the shell ignores the result of A. Write '! A || exit 1; B'"
+_IGNORED_NOT = (
+    "in '! A; B', the shell ignores the result of A. Write 'if A; then exit 1; else true; fi; B'"
+)
 _UNREADABLE_STATUS = (
     "the shell stops at the first failure, before the command can read '$?'. Write "
     "'status=0; A || status=$?', and end with 'exit $status'"
