@@ -329,6 +329,14 @@ static uint64_t long_range_limit(struct mpq_consumer *consumer)
     return 1 + tail.items - mpq_min64(known, tail.items);
 }
 
+/* Commits totals that changed although no item was acked. The cursor file must be written again, or
+ * the next rebuild would restore the old totals and the loss would be reported twice. */
+static void commit_totals(struct mpq_consumer *consumer)
+{
+    consumer->record_changed = consumer->cursor_dirty = true;
+    mpq_resolve_commit(consumer);
+}
+
 void mpq_recount(struct mpq_consumer *consumer)
 {
     struct mpq_tail_snapshot tail;
@@ -343,8 +351,7 @@ void mpq_recount(struct mpq_consumer *consumer)
     if (!found.incomplete && (!found.has_long_range || resolved < totals->resolved_items))
         totals->resolved_items = resolved;
     totals->resolved_bytes = mpq_excess(tail.bytes, found.bytes);
-    consumer->record_changed = true;
-    mpq_resolve_commit(consumer);
+    commit_totals(consumer);
 }
 
 /* Forgets the deduplication keys of the unresolved items in a lost range, so that producers can put
@@ -516,8 +523,7 @@ void mpq_commit_held_loss(struct mpq_consumer *consumer)
     consumer->record.held_items -= items;
     consumer->record.totals.lost_items += items;
     consumer->record.totals.resolved_items += items;
-    consumer->record_changed = true;
-    mpq_resolve_commit(consumer);
+    commit_totals(consumer);
 }
 
 static mpq_status take_loss_guarded(struct mpq_consumer *consumer, bool *taken,

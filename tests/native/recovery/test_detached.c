@@ -1,5 +1,8 @@
 /* test_detached.c - Test detached segments, and the loss of such a segment or of the cursor. */
+#include <errno.h>
 #include <fcntl.h>
+
+#include "shm/meta.h"
 
 #include "timed.h"
 
@@ -142,6 +145,21 @@ static void the_consumer_counts_lost_held_items_exactly_once(void)
     }
 }
 
+/* The writer thread can save the cursor after the consumer has found the loss, but before the loss
+ * is reported. The checkpoint forces that order. */
+static void a_reported_loss_is_saved_although_nothing_was_acked(void)
+{
+    prepare();
+    const uint32_t lost = corrupt(TRUNCATED);
+    attach();
+    checkpoint();
+    CHECK(mpq_take_pending_loss(consumer, &error));
+    CHECK_EQ(error.lost_items, lost);
+    rebuild();
+    CHECK(!mpq_take_pending_loss(consumer, &error));
+    drain(lost);
+}
+
 static void repair_counts_lost_held_items_exactly_once(void)
 {
     const struct mpq_call call = FOREVER;
@@ -162,11 +180,30 @@ static void repair_counts_lost_held_items_exactly_once(void)
     }
 }
 
+static void repair_of_a_poisoned_queue_counts_lost_held_items_once(void)
+{
+    const struct mpq_call call = FOREVER;
+    struct mpq_repair_report report;
+    prepare();
+    queue = open_queue(&args);
+    mpq_poison(queue, EIO, MPQ_STAGE_SEGMENT);
+    (void)mpq_close(queue, &call, NULL);
+    mpq_free(queue);
+    const uint32_t lost = corrupt(TRUNCATED);
+    CHECK_STATUS(mpq_repair_queue(fixture.path, &table, false, &call, &report, &error), MPQ_OK,
+                 error);
+    CHECK_EQ(report.lost_items, lost);
+    attach();
+    drain(lost);
+}
+
 int main(void)
 {
     RUN(held_items_survive_a_restart_and_a_rebuild);
     RUN(held_items_survive_the_loss_of_the_cursor);
     RUN(the_consumer_counts_lost_held_items_exactly_once);
+    RUN(a_reported_loss_is_saved_although_nothing_was_acked);
     RUN(repair_counts_lost_held_items_exactly_once);
+    RUN(repair_of_a_poisoned_queue_counts_lost_held_items_once);
     return 0;
 }
