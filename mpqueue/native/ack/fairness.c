@@ -66,7 +66,7 @@
 #define UNDELAYED_SEQ_BITS 46
 #define DELAYED_SEQ_BITS MPQ_MARK_DUE_SHIFT
 
-static bool may_reorder(const struct mpq_consumer *consumer)
+bool mpq_fairness_may_reorder(const struct mpq_consumer *consumer)
 {
     const struct mpq_control *control = consumer->queue->control;
     if (consumer->ordered)
@@ -79,7 +79,7 @@ static bool may_reorder(const struct mpq_consumer *consumer)
  * because it should be dead-lettered or isolated without waiting behind other items. */
 static bool is_demoted(const struct mpq_consumer *consumer, uint16_t attempts, bool postponed)
 {
-    return MPQ_UNLIKELY(attempts >= 2 || postponed) && may_reorder(consumer) &&
+    return MPQ_UNLIKELY(attempts >= 2 || postponed) && mpq_fairness_may_reorder(consumer) &&
            !mpq_attempts_exhausted(consumer, attempts);
 }
 
@@ -243,7 +243,7 @@ void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *e
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     consumer->fairness.pass_failed |= failed && entry->seq == consumer->fairness.pass_seq;
     const bool repeated = failed ? entry->attempts >= 2 : delayed && postpone(consumer, entry);
-    if (MPQ_UNLIKELY(repeated) && may_reorder(consumer))
+    if (MPQ_UNLIKELY(repeated) && mpq_fairness_may_reorder(consumer))
         let_others_go_first(consumer, consumer->read_seq + OTHERS_PER_FAILURE);
 }
 
@@ -267,7 +267,7 @@ uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_ent
     }
     if (releases->count < RELEASE_LOOP)
         return 0;
-    if (may_reorder(consumer)) {
+    if (mpq_fairness_may_reorder(consumer)) {
         let_others_go_first(consumer, consumer->read_seq + OTHERS_PER_FAILURE);
         mpq_tree_set(&consumer->ready, entry, MPQ_RANK_RETRY | consumer->fairness.retries++);
     }

@@ -22,6 +22,9 @@
 /* Items that fail together are retried separately once they have had this many attempts. */
 #define MPQ_SEPARATE_ATTEMPTS 3u
 
+/* Returns false if failed items must keep their place in the delivery order (I6 in fairness.c). */
+bool mpq_fairness_may_reorder(const struct mpq_consumer *consumer);
+
 /* Initializes consumer->fairness. Call this before the new consumer loads any item. */
 void mpq_fairness_open(struct mpq_consumer *consumer);
 

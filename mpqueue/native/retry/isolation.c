@@ -21,7 +21,8 @@
  *     the suspect and the consumer crashed again, the cause would still be unknown.
  * I4. Suspects and other items take turns at being delivered, so that the time for which other
  *     items wait does not grow with the number of suspects. The turn of the suspects begins early
- *     if no other item is ready.
+ *     if no other item is ready. Other items get no turn if the `backoff` option requires strict
+ *     order.
  * I5. Before a suspect is delivered, delivery pauses for up to ISOLATION_NS so that the items in
  *     flight can finish. If some do not, the oldest is recorded as a "long job". As long as that
  *     job stays in flight, there is no further pause: suspects are delivered alongside it, and
@@ -156,7 +157,7 @@ static bool others_go_first(struct mpq_consumer *consumer, const struct mpq_entr
          * have therefore used up their turn or none of them is ready, so end their turn. */
         isolation->next_turn_ns = 0;
     }
-    return !consumer->ordered && now < isolation->next_turn_ns;
+    return mpq_fairness_may_reorder(consumer) && now < isolation->next_turn_ns;
 }
 
 static bool long_job_in_flight(struct mpq_consumer *consumer)

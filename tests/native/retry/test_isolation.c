@@ -310,7 +310,9 @@ static void items_whose_leases_keep_expiring_together_are_separated(void)
     end();
 }
 
-static void slow_suspects_take_turns_with_other_items(void)
+/* Fails items 0 to 2 of five as one batch, sets the backoff, and acks item 0 after three seconds.
+ */
+static void finish_one_slow_suspect(uint64_t backoff)
 {
     start(4, 1);
     for (uint32_t id = 0; id < 5; id++)
@@ -320,9 +322,23 @@ static void slow_suspects_take_turns_with_other_items(void)
         batch[id] = take(id);
     for (uint32_t id = 0; id < 3; id++)
         fail_as_batch(batch[id]);
+    set_backoff(backoff);
     const struct delivery slow = take(0);
     monotonic += 3 * SECOND;
     ack(slow);
+}
+
+static void a_backoff_of_zero_keeps_slow_suspects_in_order(void)
+{
+    finish_one_slow_suspect(0);
+    for (uint32_t id = 1; id < 5; id++)
+        ack(take(id));
+    end();
+}
+
+static void slow_suspects_take_turns_with_other_items(void)
+{
+    finish_one_slow_suspect(SECOND);
     ack(take(3));
     monotonic += 3 * SECOND + DUE_UNIT;
     ack(take(1));
@@ -334,6 +350,7 @@ static void slow_suspects_take_turns_with_other_items(void)
 static void suspects_resume_as_soon_as_no_other_item_is_ready(void)
 {
     prepare(4);
+    set_backoff(SECOND);
     ack(take(0));
     monotonic += 3 * SECOND;
     ack(take(4));
@@ -460,6 +477,7 @@ int main(void)
     RUN(leases_that_expire_together_do_not_show_which_item_failed);
     RUN(a_lease_that_expires_alone_needs_no_isolation);
     RUN(items_whose_leases_keep_expiring_together_are_separated);
+    RUN(a_backoff_of_zero_keeps_slow_suspects_in_order);
     RUN(slow_suspects_take_turns_with_other_items);
     RUN(suspects_resume_as_soon_as_no_other_item_is_ready);
     RUN(all_suspects_share_one_period);
