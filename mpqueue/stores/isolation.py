@@ -13,7 +13,8 @@ I3  The time limit does not apply to other items that were in flight during a cr
     the suspect is settled or isolation ends (I6). If one of them ran alongside the suspect and the
     consumer crashed again, the cause would still be unknown.
 I4  Suspects and other items take turns. Other items therefore do not have to wait until every
-    suspect has been retried. A suspect stays ready while it waits for its turn.
+    suspect has been retried. A suspect stays ready while it waits for its turn. Other items get no
+    turn if the `backoff` option requires strict order.
 I5  A suspect waits up to LIMIT_S for the items in flight, and delivery pauses meanwhile. An item
     that is still in flight after that is a "long job". No suspect can be alone until the long job
     ends, so later suspects do not pause delivery to wait for it.

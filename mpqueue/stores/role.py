@@ -342,7 +342,9 @@ class Role(SettleMixin[T], Generic[T]):
                 self._return(seq)
             elif count < queue.max_attempts:
                 return False
-            elif self._isolation.others_go_first(self._returned.is_deferred(seq)):
+            elif attempts.may_reorder(queue) and self._isolation.others_go_first(
+                self._returned.is_deferred(seq)
+            ):
                 self._returned.rank_deferred(seq)
                 self._return(seq)
             elif (delay := self._isolation.admit(seq, count - queue.max_attempts)) is not None:

@@ -282,6 +282,21 @@ def test_slow_suspects_take_turns_with_other_items(clock: Clock) -> None:
         assert [consumer.take(0).body for _ in range(2)] == [b"1", b"3"]
 
 
+def test_a_backoff_of_zero_keeps_slow_suspects_in_order(clock: Clock) -> None:
+    queue = StoreQueue(FaultyStore(), max_attempts=1, backoff=(0,))
+    queue.put_many([b"0", b"1", b"2", b"3"])
+    with queue, queue.consumer() as consumer:
+        in_flight = consumer.reserve_many(2)
+        consumer.rewind()
+        del in_flight
+        bodies = []
+        for item in iter(lambda: consumer.reserve(0), None):
+            with item:
+                bodies.append(item.body)
+                clock.ahead += 3
+        assert bodies == [b"0", b"1", b"2", b"3"]
+
+
 @pytest.mark.parametrize("drain", [False, True])
 def test_suspects_resume_as_soon_as_no_other_item_is_ready(clock: Clock, drain: bool) -> None:
     queue = StoreQueue(FaultyStore(), max_attempts=1)
