@@ -103,18 +103,18 @@ class OmissionList:
         if after < (start := min(self.saved.start, until)):
             self.ranges.add((after, start))
         self._is_unused = not last
-        # `has_marks` is false for logd, whose list is not exact. If logd cannot identify the lost
+        # `records_reboots` is false for logd, whose list is not exact. If logd cannot identify the lost
         # records, it lists every record that it has written.
-        if self.has_marks:
+        if self.records_reboots:
             exact = self.saved.ranges[self.is_full :]
             self._exact.update(Omissions(0, exact).between(after, until))
         self._written = max(self.saved.epoch, offset_of(last)[0])
         after, until = self._file.reboots.unproven(self._written, after, until)
-        if self.has_marks and after < until and not self._sink._found_every_record:
+        if self.records_reboots and after < until and not self._sink._found_every_record:
             self.diverged[after, until] = self._written
 
     @property
-    def has_marks(self) -> bool:
+    def records_reboots(self) -> bool:
         """Whether the sink's list also records the last reboot of the queue's machine.
 
         That record, `Omissions.epoch`, is needed only if a failover can replace the sink with a
@@ -123,13 +123,13 @@ class OmissionList:
         return self.is_kept and self._sink._can_fail_back
 
     def predates(self, epoch: int) -> bool:
-        """Return whether the open sink was last written before `epoch`, and so needs `mark()`."""
-        return self.has_marks and self._written < epoch
+        """Return whether `record_reboot()` is needed, because the sink is older than `epoch`."""
+        return self.records_reboots and self._written < epoch
 
-    def mark(self, epoch: int) -> None:
+    def record_reboot(self, epoch: int) -> None:
         """Store in the sink's list that the forwarder has accepted this server in `epoch`.
 
-        `epoch` began with a reboot, which may have rolled the queue's disk back. Without this mark,
+        `epoch` began with a reboot, which may have rolled the queue's disk back. Without this entry,
         later connections would not trust the server to have the items that were unconfirmed at that
         reboot.
         """

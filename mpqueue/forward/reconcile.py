@@ -150,7 +150,7 @@ class Reconciler:
             state = state._replace(reboot=epoch)
         if self._omissions.predates(state.reboot):
             self._withdraw_queued([*found.omitted, *found.diverged])
-            self._omissions.mark(state.reboot)
+            self._omissions.record_reboot(state.reboot)
         file.set_reboots(reboots)
         return found._replace(state=state._replace(passed=file.state.passed))
 
@@ -361,7 +361,7 @@ class Reconciler:
         # The probe has reconnected, possibly to a server that does not yet store the epoch of the
         # queue's last reboot. Store that epoch in the server.
         if self._omissions.predates(file.state.reboot):
-            self._omissions.mark(file.state.reboot)
+            self._omissions.record_reboot(file.state.reboot)
         receipts = found.bases, watches, self._sink.receipt or file.state.receipt
         if self._copy_notes() or receipts != (file.bases, file.watches, file.state.receipt):
             file.rebase(found.bases)
