@@ -29,6 +29,7 @@ MODULES = (
     "mpqueue.otel",
     "mpqueue.outbox",
     "mpqueue.pipeline",
+    "mpqueue.reader",
     "mpqueue.stores",
 )
 

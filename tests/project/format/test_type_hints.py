@@ -25,7 +25,7 @@ def _public_objects(module_name: str) -> dict[str, object]:
     return objects
 
 
-@pytest.mark.parametrize("module_name", [*MODULES, "mpqueue.reader"])
+@pytest.mark.parametrize("module_name", MODULES)
 def test_every_public_annotation_resolves(module_name: str) -> None:
     failures = []
     for name, member in _public_objects(module_name).items():
@@ -56,7 +56,7 @@ def _undocumented(function: Callable[..., object]) -> list[str]:
     return missing
 
 
-@pytest.mark.parametrize("module_name", [*MODULES, "mpqueue.reader"])
+@pytest.mark.parametrize("module_name", MODULES)
 def test_every_public_function_documents_its_arguments_and_result(module_name: str) -> None:
     assert not {
         name: missing
