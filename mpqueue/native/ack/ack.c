@@ -66,9 +66,9 @@ void mpq_resolve_commit(struct mpq_consumer *consumer)
         /* Make the commit visible before mpq_wake_next() checks for waiting producers. Otherwise a
          * producer could miss both the freed space and the wakeup. */
         atomic_thread_fence(memory_order_seq_cst);
-        /* A large put that has waited for a long time can have the free space kept for it, so that
-         * smaller puts cannot take it. In that case, wake every waiting producer. Waking only the
-         * next one could leave the large put asleep. */
+        /* The free space may be reserved for a large put that has waited for a long time, so that
+         * smaller puts cannot take the space. In that case, wake every waiting producer. Waking
+         * only the next one could leave the large put asleep. */
         if (mpq_load(control->priority_enforced) != 0)
             mpq_wake(queue, &control->space_event, &control->space_waiting);
         else
@@ -108,8 +108,8 @@ static void set_window_bit(struct mpq_consumer *consumer, uint64_t seq)
 }
 
 /* Sets an item's in-memory state to MPQ_ENTRY_RESOLVED, and removes the item from the indexes and
- * counters that track it. Ordinary items do not need this, but retried, delayed and leased items
- * do, for example. The caller updates the queue's totals. */
+ * counters that track it. This is needed only for an item that has a mark, is in a tree or heap, or
+ * is being moved. The caller updates the queue's totals. */
 static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     const enum mpq_entry_state before = entry->state;

@@ -131,8 +131,8 @@ void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry)
 }
 
 /* Called when a second item is delivered after one was being processed alone. If the first item is
- * still in flight, records that it cannot be blamed for a crash, because either item could now be
- * the cause. */
+ * still in flight, clears its `attributed` flag, because either item could now be the cause of a
+ * crash. */
 static void end_sole_delivery(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, consumer->sole_seq);

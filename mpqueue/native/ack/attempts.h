@@ -6,9 +6,9 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-/* Decodes an element of the shared table of attempt counts. Returns the count in the low 16 bits,
- * together with the MPQ_ATTEMPTS_ATTRIBUTED flag. Returns 0 if the element describes an item other
- * than `seq`. */
+/* Decodes an element of the shared table of attempt counts. The result has the attempt count in its
+ * low 16 bits, and has MPQ_ATTEMPTS_ATTRIBUTED set if the last attempt was attributed. Returns 0 if
+ * the element describes an item other than `seq`. */
 static inline uint64_t mpq_attempts_decode(uint64_t word, uint64_t seq)
 {
     word ^= MPQ_ATTEMPTS_TAG(seq);
@@ -20,8 +20,8 @@ static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t
     return mpq_attempts_decode(mpq_load(queue->attempts[mpq_window_index(queue, seq)]), seq);
 }
 
-/* Stores the item's attempt count in shared memory. Call this before marking the item as resolved
- * in its header, because that overwrites the count stored there. */
+/* Stores the item's attempt count in shared memory. Call this before marking the item as resolved,
+ * because the resolved mark overwrites the count in the item's frame header. */
 void mpq_attempts_save(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Undoes a resolved mark that a previous consumer wrote into an item's header but did not commit

@@ -367,9 +367,10 @@ static void release_keys(struct mpq_consumer *consumer, const struct lost_range 
 
 /* Returns the generation of the missing file that held the items of `range`, or 0 if it is unknown.
  *
- * The range may start in a generation that never had a file, because a rebuild skips a generation
- * to stand in for the items that are missing at the end of the log. Such a generation is not in the
- * ring, and the segment after it starts a new epoch. */
+ * The range may start in a generation that never had a file. If a rebuild finds that items are
+ * missing at the end of the log, it leaves one generation unused, so that the consumer finds a file
+ * missing there and reports the loss. An unused generation has no ring entry, and the segment after
+ * it starts a new epoch. */
 static uint64_t missing_generation(struct mpq_queue *queue, const struct lost_range *range)
 {
     const uint64_t generation = MPQ_POSITION_GEN(range->from);
@@ -387,9 +388,9 @@ static uint64_t missing_generation(struct mpq_queue *queue, const struct lost_ra
  * Seqs that were already resolved, or that the latest rebuild skipped, are not
  * counted. Returns MPQ_CORRUPT if any item was lost, and MPQ_OK if none was.
  *
- * The item `first` is resolved last, so the window start stays there until the whole range is
- * counted. If this process dies partway through, the next consumer finds the range again and counts
- * the remaining items. */
+ * The first item of the range is resolved last, so the window start stays there until the whole
+ * range is counted. If this process dies partway through, the next consumer finds the range again
+ * and counts the remaining items. */
 static mpq_status record_loss(struct mpq_consumer *consumer, const struct lost_range *range,
                               bool file_missing, struct mpq_error *error)
 {

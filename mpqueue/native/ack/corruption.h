@@ -7,8 +7,8 @@
 /* Moves the read position from a corrupt frame header to the next valid frame, and records the
  * skipped items as lost. If the segment has no further valid frame, the position moves to the next
  * segment or the tail. `segment` is NULL if the whole file is missing or unusable. Returns
- * MPQ_CORRUPT if items were lost, and MPQ_OK if none were. During a peek, returns MPQ_CORRUPT
- * and changes nothing. */
+ * MPQ_CORRUPT if items were lost, and MPQ_OK if none were. During a peek, if items would be lost,
+ * returns MPQ_CORRUPT without moving the read position or recording the loss. */
 mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment *segment,
                                struct mpq_error *error);
 
@@ -24,9 +24,10 @@ bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment 
  * totals at the tail. The caller holds consumer->mutex. */
 void mpq_recount(struct mpq_consumer *consumer);
 
-/* Records a loss in the statistics and in the handle's pending events, describes it in `error`, and
- * returns MPQ_CORRUPT. `offset` is 0 if the whole file is missing or unusable, and `generation` is
- * also 0 if that file is unknown. */
+/* Records a loss in the statistics and in the handle's pending events, describes the loss in
+ * `error`, and returns MPQ_CORRUPT. `offset` is the byte offset of the corrupt data in segment
+ * `generation`, or 0 if the whole file is missing or unusable. `generation` is also 0 if it is not
+ * known which file is missing. */
 mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generation,
                                  uint64_t offset, uint64_t items, uint64_t bytes,
                                  struct mpq_error *error);
@@ -36,7 +37,8 @@ mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generat
 mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Records in shared memory that a segment file is corrupt, so that it is deleted instead of reused
- * once its items are resolved. Does nothing if the segment is no longer listed there. */
+ * once its items are resolved. Does nothing if the segment no longer has an entry in the ring
+ * table. */
 void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation);
 
 /* Saves an error for the next reserve to report. Only one error is kept, so if one is already
@@ -50,9 +52,9 @@ void mpq_defer_error(struct mpq_consumer *consumer, const struct mpq_error *erro
 void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_error *error);
 
 /* mpq_defer_held_loss() saves the loss of `items` held items for the next reserve to report.
- * `position` is that of the corrupt data, or 0 if a file is missing. The items stay unresolved
- * until mpq_commit_held_loss() is called, so if this consumer dies first, the next one reports
- * them. The caller of either function holds consumer->mutex. */
+ * `position` is the log position of the corrupt data, or 0 if a file is missing. The items stay
+ * unresolved until mpq_commit_held_loss() is called, so if this consumer dies first, the next one
+ * reports them. The caller of either function holds consumer->mutex. */
 void mpq_defer_held_loss(struct mpq_consumer *consumer, uint64_t position, uint64_t items);
 void mpq_commit_held_loss(struct mpq_consumer *consumer);
 

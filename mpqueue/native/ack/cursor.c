@@ -138,9 +138,9 @@ mpq_status mpq_cursor_open(struct mpq_queue *queue, int *out, struct mpq_error *
     if (io->fstat(io, fd, &now) != 0)
         goto failed;
     if ((uint64_t)now.st_size < bytes) {
-        /* The file may be new, so sync its directory entry, and do so before extending it. If this
-         * process is killed, the next one takes a file of full size as proof that the directory was
-         * synced. */
+        /* The file may be new, so sync its directory entry, and do so before extending it. The
+         * order matters if this process is killed, because the next process does not sync the
+         * directory if the file already has its full size. */
         if (io->sync(io, mpq_dir_fd(queue)) != 0 || io->allocate(io, fd, bytes) != 0 ||
             io->sync(io, fd) != 0)
             goto failed;
@@ -420,8 +420,8 @@ static bool can_reclaim(const struct mpq_consumer *consumer)
     return window_generation(consumer) > consumer->reclaimed || consumer->held.emptied;
 }
 
-/* Sleeps for up to `ns` nanoseconds, with consumer->mutex released, until wake_writer() is called.
- * Returns false on timeout. */
+/* Sleeps until wake_writer() is called or `ns` nanoseconds have passed, and releases
+ * consumer->mutex meanwhile. Returns false on timeout. */
 static bool writer_wait(struct mpq_consumer *consumer, uint64_t ns)
 {
     mpq_io *io = consumer->queue->io;
@@ -473,9 +473,9 @@ static bool serve_requests(struct mpq_consumer *consumer)
     consumer->writer_sync_requested = consumer->writer_reclaim_requested = false;
     consumer->held.emptied &= !reclaim;
     mpq_mutex_unlock(&consumer->mutex);
-    /* This background work has no caller to report errors to, but none is lost. A failed flush is
-     * recorded in shared memory, and after a failed write the acks still count as unsaved. The next
-     * call that needs the acks on disk therefore fails or writes them again. */
+    /* This background work has no caller to report errors to, so they are reported later. A failed
+     * flush is recorded in shared memory, and after a failed write the acks still count as unsaved.
+     * The next call that needs the acks on disk therefore fails or writes them again. */
     mpq_flush_if_due(queue);
     mpq_status status = mpq_cursor_write(consumer, NULL);
     if (status == MPQ_OK && reclaim)
@@ -607,8 +607,8 @@ void mpq_cursor_writer_start(struct mpq_consumer *consumer)
     mpq_mutex_lock(&consumer->mutex);
     request_work(consumer, false);
     /* Under the policy `interval`, always start the writer thread. If a producer is killed right
-     * after a put, this thread has to flush the item. It cannot be started on demand for that,
-     * because the consumer is not told when a producer dies. */
+     * after a put, the writer thread has to flush the item. The thread cannot be started on demand
+     * for that, because the consumer is not told when a producer dies. */
     if (mpq_load(consumer->queue->control->durability) == MPQ_DURABILITY_INTERVAL &&
         !consumer->writer_stop)
         run_writer(consumer);

@@ -37,8 +37,8 @@ void mpq_cursor_writer_stop(struct mpq_consumer *consumer);
 /* Returns true if the writer thread could not be started, and it is time to try again. */
 bool mpq_cursor_writer_retry_due(struct mpq_consumer *consumer);
 /* If mpq_cursor_writer_retry_due() is true, tries again to start the writer thread and returns
- * true. If the thread still cannot be started, the calling thread does its work: it syncs the acks
- * and frees segments. */
+ * true. If the writer thread still cannot be started, the calling thread syncs the acks and frees
+ * segments instead. */
 bool mpq_cursor_writer_retry(struct mpq_consumer *consumer);
 
 /* Starts the cursor writer thread for a new consumer in any of these cases:

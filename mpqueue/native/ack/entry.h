@@ -32,10 +32,10 @@ struct mpq_entry {
     uint8_t expiries : 5;
     bool uncounted : 1; /* This delivery has not been counted as an attempt yet. */
     bool prefetched : 1; /* The item is reserved, but the application has not received it yet. */
-    /* If the latest attempt failed, no other item can have been the cause. See attempts.c. */
+    /* True if a failure of the latest attempt is blamed on this item alone. See attempts.c. */
     bool attributed : 1;
-    /* The item's stored header contains its attempt count and due time, and must be rewritten when
-     * either changes. */
+    /* True if the item's frame header has a mark, which stores its attempt count and due time. The
+     * mark must be rewritten when either value changes. */
     bool marked : 1;
     /* This delayed item was copied to the end of the queue so that its original file could be
      * freed. */
@@ -49,7 +49,7 @@ struct mpq_entry {
 _Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");
 
 /* Returns true if the item is still in the queue, rather than acked, skipped or lost. If `active`
- * is true, the item must also not be delayed. */
+ * is true, returns false for a delayed item too. */
 static inline bool mpq_entry_matches(const struct mpq_entry *entry, bool active)
 {
     return entry->state != MPQ_ENTRY_RESOLVED && !(active && entry->state == MPQ_ENTRY_DELAYED);

@@ -29,8 +29,9 @@
  * mpq_fairness_inherit() explain the other exceptions.
  *
  * I1. Each failure of an item, except its first, raises the limit so that up to OTHERS_PER_FAILURE
- *     unread items go first. Postponements usually take little time, so they raise the limit only
- *     once per round. A new consumer also sets a limit for inherited items; see inherited_turn().
+ *     unread items go first. A delivery that ends in a postponement usually takes little time, so
+ *     postponements raise the limit only once per round. A new consumer also sets a limit for
+ *     inherited items; see inherited_turn().
  * I2. An item that keeps crashing the consumer does not block the backlog. If the consumer crashes
  *     during the item's second or later attempt, and max_attempts is not set, the next consumer
  *     raises the limit to the end of the queue.
@@ -138,7 +139,8 @@ void mpq_fairness_begin_pass(struct mpq_consumer *consumer)
         fairness->next_pass_turn_seq = consumer->read_seq + OTHERS_PER_FAILURE;
 }
 
-/* Returns the limit for an inherited item: unread items with a lower seq go before it (I1 and I2).
+/* Returns the limit for an inherited item, which is a seq. Unread items below the limit are
+ * delivered before the inherited item (I1 and I2).
  *
  * If the item has failed at least twice, the limit is saved in control->retry_turn_seq, and later
  * consumers reuse it. If each consumer chose a new limit, frequent restarts could keep the item
@@ -213,7 +215,7 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
         return false;
     /* End the batch here with a probability of 1 / choices. If the batch has no repeatedly failed
      * item yet, the probability is 1/2. Otherwise it is about 1 / (number of ready items), so that
-     * most batches are still full if many retries are waiting. */
+     * batches can still reach their full size when many retries are waiting. */
     const uint64_t choices = consumer->fairness.batch_has_retry ? consumer->ready.count + 1 : 2;
     /* Use a hash instead of a random number, because the calls that fill one batch must agree on
      * where it ends. */

@@ -10,8 +10,8 @@
 /* Ready items are delivered in order of their rank in consumer->ready, lowest first. An item's rank
  * is normally its seq. An item that has failed or been postponed at least twice is usually
  * "demoted" (see fairness.c): it gets a rank in one of three higher ranges, which start at the
- * values below. Items that isolation deferred move to the first range once they may be delivered
- * again (see retry/isolation.c). */
+ * values below. An item that isolation deferred gets a rank in the range of MPQ_RANK_INHERITED once
+ * it may be delivered again (see retry/isolation.c). */
 #define MPQ_RANK_INHERITED (1ULL << 62) /* the first group of retries from earlier consumers */
 #define MPQ_RANK_INHERITED_LAST (2ULL << 62) /* the second group; see I3 in fairness.c */
 #define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */
@@ -41,9 +41,11 @@ void mpq_fairness_restart_wait(struct mpq_consumer *consumer);
  * in flight with its attempt counted. Call this when the consumer closes. */
 void mpq_fairness_close(struct mpq_consumer *consumer);
 
-/* Called when an item is redelivered. Items that have failed twice wait for the unread items below
- * the seq retry_turn_seq. A third or later attempt shows that this wait is over, so the limit is
- * cleared and the next consumer chooses a new one (see inherited_turn() in fairness.c). */
+/* Called when an item is redelivered. `attempt` is the number of the attempt that is beginning.
+ * Inherited items that have failed twice are delivered after the unread items whose seq is below
+ * control->retry_turn_seq. A third or later attempt shows that such an item has had its turn, so
+ * this function clears retry_turn_seq, and the next consumer chooses a new value (see
+ * inherited_turn() in fairness.c). */
 static inline void mpq_fairness_note_redelivery(struct mpq_consumer *consumer, uint32_t attempt)
 {
     if (attempt > 2)
@@ -69,9 +71,10 @@ void mpq_fairness_demote(struct mpq_consumer *consumer, struct mpq_entry *entry)
  * same batch (I5 in fairness.c). */
 bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_scan_result *next);
 
-/* Called when an item returns to the queue. If it has now failed or been postponed at least twice,
- * arranges for a limited number of unread items to be delivered before the demoted items (see
- * fairness.c). */
+/* Called when an item returns to the queue. `failed` is true if the delivery counted as an attempt,
+ * and `delayed` is true if the item returns with a delay. If the item has now failed or been
+ * postponed at least twice, arranges for a limited number of unread items to be delivered before
+ * the demoted items (see fairness.c). */
 void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry, bool failed,
                               bool delayed);
 
@@ -81,8 +84,8 @@ void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *e
  * reordering is disabled (I6 in that file). */
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Returns true if the next unread item should be delivered before the ready item that has this
- * rank. That is always so if isolation has deferred the ready item. If the ready item is demoted,
+/* Returns true if the next unread item should be delivered before a ready item whose rank is
+ * `rank`. That is always so if isolation has deferred the ready item. If the ready item is demoted,
  * only unread items with a seq below others_end go first. */
 static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t rank)
 {

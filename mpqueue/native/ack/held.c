@@ -220,10 +220,10 @@ void mpq_held_write_resolved(struct mpq_consumer *consumer, uint64_t position)
     consumer->record_changed = consumer->cursor_dirty = true;
 }
 
-/* Finds the next segment, from number *generation on, in which modified item headers need a sync.
- * Stores their byte range in *from and *to, which the caller must then sync, and advances
- * *generation past the segment. Returns a reference to its mapping, or NULL if there is no such
- * segment. */
+/* Finds the first segment that has unsynced marks and whose generation is at least *generation.
+ * Stores the byte range of the marks in *from and *to, and advances *generation past the segment.
+ * The caller must then sync that range. Returns a reference to the segment's mapping, or NULL if
+ * there is no such segment. */
 static struct mpq_segment *take_dirty(struct mpq_consumer *consumer, uint64_t *generation,
                                       uint64_t *from, uint64_t *to)
 {

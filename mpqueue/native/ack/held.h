@@ -24,11 +24,11 @@ struct mpq_held_segment {
     uint64_t *active_bits; /* one bit per entry, so that a search can skip the delayed entries */
     uint32_t words_capacity;
     uint64_t bytes; /* total stored size of the unresolved items in `entries` */
-    /* The byte range in which marks were written since the last sync. It is empty if dirty_to is
-     * 0. */
+    /* The range of byte offsets in the file in which marks were written since the last sync. The
+     * range is empty if dirty_to is 0. */
     uint64_t dirty_from, dirty_to;
-    /* The serial number of the latest ack that was written into a frame of this segment (see
-     * held.c). The file is kept until that ack is durable. */
+    /* The highest mark number among the resolved marks in this segment's frames (see held.c). The
+     * file is kept until both cursor slots have saved that number. */
     uint64_t last_mark_number;
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 if not started */
     /* Once the disk blocks of the resolved items have been freed (see trim.c), this is the number
@@ -52,8 +52,8 @@ struct mpq_held {
      * freed. */
     uint32_t detached;
     bool disk_short; /* The disk is low on free space. See mpq_held_check_disk(). */
-    /* Enough items of a detached segment were resolved that the cursor writer thread can free some
-     * or all of its disk space. */
+    /* True if so many items of a detached segment were resolved that the cursor writer thread can
+     * free some or all of the segment's disk space. */
     bool emptied;
     bool unfreed; /* A detached segment still occupies disk space that should be freed. */
 };
@@ -79,9 +79,10 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
  * pointer is valid until a segment is added to or removed from consumer->held. */
 struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation);
 
-/* Like mpq_held_segment(), but creates the state if necessary. Returns NULL on error. `seq` becomes
- * the segment's first_seq, by which items are looked up. It must be higher than the seq of every
- * item in earlier segments, and no higher than that of any item in later segments. */
+/* Like mpq_held_segment(), but creates the state if necessary. Returns NULL on error. If the state
+ * is created, `seq` becomes its first_seq, which lookups use to find the segment of an item. `seq`
+ * must therefore be higher than the seq of every item in earlier segments, and no higher than that
+ * of any item in later segments. */
 struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uint64_t generation,
                                               uint64_t seq, struct mpq_error *error);
 void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);
@@ -95,8 +96,8 @@ void mpq_held_count_detached(struct mpq_consumer *consumer);
  * DISK_MARGIN further segments. */
 void mpq_held_check_disk(struct mpq_consumer *consumer);
 
-/* Returns true if allocating `segments` additional segment files would leave the disk nearly
- * full. */
+/* Returns true if the disk would be nearly full after allocating more segment files. `segments` is
+ * the number of those files, and may be 0. */
 bool mpq_disk_is_short(struct mpq_queue *queue, uint64_t segments);
 
 /* Returns the segment's mapping without adding a reference, or NULL if it has none. Periodically
@@ -114,7 +115,7 @@ void mpq_held_dirty(struct mpq_consumer *consumer, struct mpq_held_segment *segm
 void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t mark);
 
 /* Records in the header at `position` that the item needs no further delivery. If the consumer dies
- * before its next commit, the next consumer undoes this write (see held.c). */
+ * before its next commit, the next consumer undoes this write (see mpq_attempts_restore()). */
 void mpq_held_write_resolved(struct mpq_consumer *consumer, uint64_t position);
 
 /* Makes an unresolved item held, by moving its entry from the ack window to its segment's list.
@@ -129,8 +130,9 @@ void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entr
 
 struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
 
-/* Returns the first unresolved item from sequence number `seq` on that the consumer has read, or
- * NULL. If `active` is true, delayed items are skipped. */
+/* Among the unresolved items that the consumer has read, returns the entry of the first one whose
+ * sequence number is at least `seq`, or NULL if there is none. If `active` is true, delayed items
+ * are skipped. */
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
 /* Flushes the marks that the consumer has written, and the frames that contain them. The caller

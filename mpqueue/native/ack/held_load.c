@@ -83,9 +83,9 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
     return status;
 }
 
-/* Releases the deduplication keys of missing items below the window start, and returns the number
- * of sequence numbers affected. If `all` is false, an item counts as missing only if a file has
- * corrupt data in its place. If `all` is true, the items of deleted files count too. */
+/* Releases the deduplication keys of missing items below the window start, and returns how many
+ * sequence numbers were treated as missing. If `all` is false, an item counts as missing only if a
+ * file has corrupt data in its place. If `all` is true, the items of deleted files count too. */
 static uint64_t release_unreadable(struct mpq_consumer *consumer, bool all)
 {
     struct mpq_queue *queue = consumer->queue;

@@ -40,15 +40,16 @@
  * failure that another item may have caused. See retry/isolation.c. */
 struct mpq_isolation {
     uint64_t seq; /* the item most recently delivered to be retried alone, or 0 */
-    uint64_t until_ns; /* when an item that is retried alone stops blocking other deliveries */
-    /* While the suspect is in flight, other items that may have caused the same crash are not
-     * delivered. This is the time at which that restriction ends. */
+    uint64_t until_ns; /* the monotonic time at which the current pause in delivery ends */
+    /* While the suspect `seq` is in flight, other items that may have caused the same failure are
+     * not delivered. This is the monotonic time at which that restriction ends, even if the suspect
+     * is still in flight. */
     uint64_t exclusion_end_ns;
     /* After a failure of several items at once, suspects are retried alone only for a limited
      * period. This is when that period began, or 0. */
     uint64_t period_began_ns;
-    /* A suspect waits for the items in flight to finish. This is the deadline of that wait, or
-     * 0. */
+    /* Before a suspect is delivered, the consumer waits for the items in flight to finish. This is
+     * the monotonic time at which it stops waiting, or 0 if no wait has begun. */
     uint64_t wait_end_ns;
     uint64_t waiting_seq; /* the suspect that is waiting for the items in flight, or 0 */
     /* A suspect waits until wait_end_ns for the items in flight to finish. If some do not, these
@@ -60,10 +61,11 @@ struct mpq_isolation {
     uint64_t turn_began_ns;
     uint64_t next_turn_ns; /* Until this time, other items go before suspects. */
     uint16_t attempts; /* the attempt count of item `seq` before its latest delivery */
-    /* Isolation may have moved some ready items behind all others (see MPQ_RANK_DEFERRED). */
+    /* True if the ready tree may contain items that isolation has placed behind all other ready
+     * items (see MPQ_RANK_DEFERRED). */
     bool deferred;
-    bool reported; /* mpq_take_suspect() has already reported an isolated retry. */
-    bool blocking; /* The last reserve delivered nothing so that an item can be retried alone. */
+    bool reported; /* mpq_take_suspect() has returned a suspect, which it does only once. */
+    bool blocking; /* The last reserve delivered nothing, because isolation paused delivery. */
 };
 
 /* Detects an application that keeps returning the same item unprocessed. See ack/fairness.c. */
@@ -94,9 +96,9 @@ struct mpq_fairness { /* see fairness.c */
     /* The rank of the first demoted item to become ready after the latest drain() began. drain()
      * delivers only lower ranks, so it skips the demoted items that become ready while it runs. */
     uint64_t pass_end;
-    /* The current drain() delivers the demoted items first if its first unread item has at least
-     * this seq, because they have then waited long enough. Otherwise, or if this is 0, it delivers
-     * them last. */
+    /* The seq at which the demoted items have waited long enough. If the first unread item of the
+     * current drain() has at least this seq, drain() delivers the demoted items before the unread
+     * items. Otherwise, or if this is 0, drain() delivers the demoted items last. */
     uint64_t pass_turn_seq;
     uint64_t next_pass_turn_seq; /* the value of pass_turn_seq for the next drain() */
     uint64_t pass_seq; /* the item that drain() delivered most recently, or 0 */
@@ -151,7 +153,8 @@ struct mpq_consumer {
     uint64_t sole_seq;
     uint32_t next_token;
     bool supervised; /* The caller counts attempts itself. See mpq_supervise(). */
-    /* The consumer is closing because of an error, so the next one treats the close as a crash. */
+    /* True if this consumer is closing because of an error. The next consumer then treats the items
+     * that were in flight as if this one had crashed. */
     bool failed;
     bool ordered; /* Items are delivered in order. See mpq_keep_order(). */
     uint32_t supervised_attempts; /* replaces max_attempts if `supervised` is set */
@@ -182,8 +185,8 @@ struct mpq_consumer {
     /* The position of the last unfinished put that blocked delivery, and the time at which to
      * report it. That time is UINT64_MAX once the put has been reported. */
     uint64_t stall_position, stall_report_ns;
-    /* How many consecutive waits have ended with new frames that could not be read yet, for example
-     * because they were not flushed. */
+    /* The number of consecutive times that a reserve has waited while the log had new frames that
+     * could not be read yet, for example because they were not flushed. */
     uint32_t idle_waits;
     /* The earliest time at which a reserve that finds no item checks again whether the queue's
      * directory was replaced. */
@@ -196,7 +199,8 @@ struct mpq_consumer {
     /* ---- state of the waiting threads (consumer/reserve_wait.c) */
     _Atomic uint32_t waiting_threads;
     _Atomic bool has_poller;
-    /* The deadline at which a sleeping thread will wake, or 0. `mutex` protects it. */
+    /* The lease or delay deadline at which a thread that sleeps in a reserve will wake, or 0 if
+     * there is no such thread. `mutex` protects it. */
     uint64_t watched_deadline;
 
     /* ---- state of the cursor file */
@@ -211,8 +215,8 @@ struct mpq_consumer {
     /* The number of moves to the tail whose copies are known to be on disk. This is the value of
      * moved_items in the newest cursor slot. */
     uint64_t moves_flushed;
-    /* The total of deliveries, nacks and lease expiries in the latest snapshot for the cursor
-     * file. */
+    /* The total number of deliveries, nacks and lease expiries when the latest snapshot for the
+     * cursor file was taken. If the total has changed since then, the file is out of date. */
     uint64_t cursor_activity;
     pthread_mutex_t cursor_mutex; /* serializes cursor writes; acquired before `mutex` */
 

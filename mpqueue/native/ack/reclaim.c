@@ -31,8 +31,8 @@
 /* Returns true if the file of a freed segment may be kept for reuse instead of being deleted. All
  * of these conditions must hold:
  * - The segment is close enough to the start of the ring for producers to find its file.
- * - Keeping the file exceeds neither keep_segments nor max_segments. For max_segments, one
- *   preallocated segment after the tail also counts.
+ * - Keeping the file exceeds neither keep_segments nor max_segments. The check of max_segments
+ *   allows for one preallocated segment after the tail.
  * - The handle does not have `weak_lock` set. Such a handle never reuses files. */
 static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
 {
@@ -56,8 +56,9 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
     if (mpq_load(control->durability) != MPQ_DURABILITY_NONE)
         return false;
     /* Files up to generation large_body_generation count as slow to flush. When this file is
-     * reused, it gets a higher generation but is still slow. Raise the limit to include the highest
-     * generation that it can get, so that it is deleted if the policy later changes from `none`. */
+     * reused, it gets a higher generation but is still slow. Raise large_body_generation to the
+     * highest generation that the file can get, so that the file is deleted if the policy later
+     * changes from `none`. */
     mpq_atomic_max(&control->large_body_generation, MPQ_POSITION_GEN(mpq_tail_position(control)) +
                                                         mpq_load(control->keep_segments) + 1);
     return true;
@@ -167,8 +168,10 @@ void mpq_retain_at_least(struct mpq_queue *queue, uint64_t ns)
     mpq_store(queue->min_retention_ns, ns);
 }
 
-/* Returns the start of a retention period, given the recorded start or 0. The period starts again
- * if the clock was set back, because it might otherwise never end. */
+/* Returns the wall-clock time at which a retention period starts. `since` is the recorded start, or
+ * 0 if there is none, in which case the period starts at `now`. The period also restarts at `now`
+ * if the clock was set back to before `since`, because the segment might otherwise be kept
+ * indefinitely. */
 static uint64_t period_start(uint64_t since, uint64_t now)
 {
     return since != 0 && since <= now ? since : now;
@@ -225,8 +228,8 @@ static bool retained_in_ring(struct mpq_queue *queue, uint64_t generation)
 }
 
 /* Returns true if the segment's file must be kept. A file is kept until both cursor slots show that
- * all its items are resolved. If the result is false, this function has also freed the consumer's
- * in-memory state for the segment. */
+ * all its items are resolved. If the file is no longer needed, this function also frees the
+ * consumer's in-memory state for the segment. */
 static bool is_needed(struct mpq_consumer *consumer, uint64_t generation)
 {
     mpq_mutex_lock(&consumer->mutex);

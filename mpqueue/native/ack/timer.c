@@ -56,8 +56,8 @@ bool mpq_deadline_due(const struct mpq_consumer *consumer)
            (consumer->delays.count != 0 && clock_step(consumer) > 0);
 }
 
-/* Returns a wall-clock timestamp taken when or after the frame's due time was stored, or 0 if none
- * is known. If the clock now shows an earlier time, it has been set back.
+/* Returns a wall-clock time by which the frame's due time had been stored, or 0 if none is known.
+ * If the clock now shows an earlier time than the result, the clock has been set back.
  *
  * For a delayed put, the result is the time of the put. A retried or copied item got its due time
  * later, possibly after a change of the clock, so the time of its put cannot be used. */
@@ -88,8 +88,8 @@ static uint64_t deadline_of(const struct mpq_consumer *consumer, uint64_t due, u
     return due > from ? now + mpq_min64(due - from, DELAY_MAX_NS) : mpq_excess(now, from - due);
 }
 
-/* Reads the frame header of a marked entry. Returns its segment, or NULL if the entry has no mark
- * or the header is unreadable. */
+/* Reads the frame header of a marked entry into *info. Returns the segment that contains the frame,
+ * or NULL if the entry has no mark or the header is unreadable. */
 static const struct mpq_segment *read_header(struct mpq_consumer *consumer,
                                              const struct mpq_entry *entry,
                                              struct mpq_frame_info *info)

@@ -7,8 +7,8 @@
  *
  * The window start passes resolved items. It also passes an unresolved item, which then becomes
  * held (see held.c), in three cases:
- * - The item is delayed or already has a mark. Holding it usually needs no further write, because
- *   its mark is already stored.
+ * - The item is delayed or already has a mark. Holding such an item is cheap, because its mark is
+ *   usually stored already.
  * - The window is full.
  * - The item would keep resolved segments from being reclaimed.
  *

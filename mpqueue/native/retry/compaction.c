@@ -29,8 +29,8 @@
 #define RETRY_NS (1000 * MPQ_MS)
 
 /* Returns the segment to compact, or NULL if space is not short or no segment qualifies. A segment
- * qualifies if it is detached, all its held items are delayed, and they fill at most half of it.
- * The emptiest such segment is chosen.
+ * qualifies if it is detached, all its held items are delayed, and their copies would fill at most
+ * half of a segment. The emptiest such segment is chosen.
  *
  * Space is short if the disk is nearly full. It is also short if at least three quarters of
  * max_segments are in use and at least one quarter of max_segments are detached. */
@@ -116,16 +116,17 @@ static void gather(struct mpq_consumer *consumer, const struct mpq_held_segment 
         copies->limits[copies->count] = entry->attributed ? 0 : mpq_attempts_limit(consumer);
         copies->deadlines[copies->count] = mpq_heap_rank(&consumer->delays, entry);
         copies->dues[copies->count++] = mpq_delay_due(consumer, entry);
-        /* A delivery whose lease has expired can normally still be acked. Clear its token to
-         * prevent that from now on, even if the move fails. */
+        /* A delivery whose lease has expired can normally still be acked. Clear the token so that
+         * such an ack fails as stale from now on, even if the move fails. */
         entry->token = 0;
         mpq_delay_end(consumer, entry, MPQ_ENTRY_MOVING);
         mpq_count_moving(consumer, 1);
     }
 }
 
-/* Builds an in-memory copy of item `seq`. If its frame is corrupt, resolves the item as lost, saves
- * the error for the next reserve and returns MPQ_CORRUPT. */
+/* Builds an in-memory copy of item `seq`. `due` is the copy's due time in ns since 1970. If `limit`
+ * is not 0, the copy's attempt count is kept below it. If the item's frame is corrupt, resolves the
+ * item as lost, saves the error for the next reserve and returns MPQ_CORRUPT. */
 static mpq_status build_copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t due,
                              uint32_t limit, struct mpq_item_copy **copy)
 {

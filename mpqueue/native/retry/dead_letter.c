@@ -49,8 +49,8 @@ struct mpq_dead_letters {
     /* Seqs that are waiting to be moved, oldest first. Protected by consumer->mutex. */
     uint64_t *pending;
     uint32_t count, capacity;
-    /* True while an item that was removed from `pending` is being dead-lettered. One element of the
-     * array is kept free, so that the item can be added again if the move fails. */
+    /* Set when an item is removed from `pending` to be dead-lettered. While this is set, one
+     * element of `pending` is kept free, so that the item can be added again if the move fails. */
     bool popped;
     uint64_t after_ns; /* earliest time to retry a failed move */
     bool reported;
@@ -344,8 +344,9 @@ static mpq_status schedule_if_exhausted(struct mpq_consumer *consumer, uint64_t 
     return status;
 }
 
-/* Wakes a waiting reserve and lets it retry any failed move to the dead-letter queue at once. That
- * reserve, or the next one, also reports the failure. */
+/* Cancels the pause that follows a failed move to the dead-letter queue, and wakes a waiting
+ * reserve so that it retries the move at once. That reserve, or the next one, also reports the
+ * failure. */
 static mpq_status pass_to_reserve(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
@@ -357,8 +358,8 @@ static mpq_status pass_to_reserve(struct mpq_consumer *consumer, struct mpq_erro
     return status;
 }
 
-/* Returns true if the item still has to be dead-lettered. Even a failed move can remove it from the
- * queue, if the item was corrupt or a SIGBUS occurred just after its ack. */
+/* Returns true if the item still has to be dead-lettered. The result can be false even after a
+ * failed move, if the item was resolved as lost or a SIGBUS occurred just after its ack. */
 static bool is_moving(struct mpq_consumer *consumer, uint64_t seq)
 {
     mpq_mutex_lock(&consumer->mutex);

@@ -25,10 +25,10 @@ static inline bool mpq_dead_letter_due(const struct mpq_consumer *consumer)
     return MPQ_UNLIKELY(consumer->dead_letters != NULL) && mpq_dead_letter_has_work(consumer);
 }
 
-/* Moves the item that mpq_dead_letter_schedule() queued first to the dead-letter queue. Each call
- * moves only one item, so that the caller can check for signals between moves. Returns true if the
- * item was moved, was recorded as lost, or was made ready again after a failed move (see
- * mpq_keep_order()). The caller holds no lock. */
+/* Dead-letters the item that has waited longest among those that mpq_dead_letter_schedule() queued.
+ * Each call moves only one item, so that the caller can check for signals between moves. Returns
+ * true if the item was moved, was recorded as lost, or was made ready again after a failed move
+ * (see mpq_keep_order()). The caller holds no lock. */
 bool mpq_dead_letter_run(struct mpq_consumer *consumer);
 
 /* Retries the failed moves to the dead-letter queue now, instead of after the usual pause. The

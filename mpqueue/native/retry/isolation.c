@@ -141,10 +141,10 @@ void mpq_isolation_end_deferral(struct mpq_consumer *consumer)
         mpq_tree_set(&consumer->ready, entry, MPQ_RANK_INHERITED | entry->seq);
 }
 
-/* Returns true if other items should be delivered before this suspect (I4). Also switches turns:
- * if the suspects' turn began at least TURN_NS ago, it ends now. For example, if it began 3 seconds
- * ago, other items get the next 3 seconds. Their turn is shortened if the two turns together would
- * exceed twice ISOLATION_NS. */
+/* Returns true if other items should be delivered before the suspect `entry` (I4). Also switches
+ * turns: if the suspects' turn began at least TURN_NS ago, it ends now, and the other items get a
+ * turn of equal length. For example, if the suspects had 3 seconds, other items get the next 3
+ * seconds. Their turn is shortened if the two turns together would exceed twice ISOLATION_NS. */
 static bool others_go_first(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
@@ -229,8 +229,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
     isolation->seq = entry->seq;
     isolation->attempts = entry->attempts;
     /* If other items are still in flight, this item cannot be retried alone, so block further
-     * deliveries only briefly. That still keeps the current reserve_many() from adding more items
-     * to its batch. */
+     * deliveries only briefly. The brief pause is enough to keep the current reserve_many() from
+     * adding more items to its batch. */
     isolation->until_ns = deadline(consumer, alone ? time_limit(consumer, entry) : BRIEF_PAUSE_NS);
     isolation->exclusion_end_ns = period_end;
     return MPQ_OK;

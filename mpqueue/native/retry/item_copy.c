@@ -2,8 +2,8 @@
  *
  * The extension is the list of metadata entries in a frame. Every copy keeps the item's headers,
  * deduplication key, unknown entries and original identity. The rest depends on the target:
- * - A dead letter records the enqueue time, attempts, reason and failure history. It keeps them if
- *   it is moved within the dead-letter queue.
+ * - A dead letter records the enqueue time, attempts, reason and failure history. Those values are
+ *   kept if the dead letter is later moved to the tail of the dead-letter queue.
  * - A copy made by a requeue records the attempts and failure history. A copy made by compaction
  *   records the due time and attempts. It keeps any failure history that is stored in the original
  *   frame, but adds none.
@@ -110,8 +110,10 @@ static void append_origin(struct mpq_item_copy *copy, const struct mpq_queue *fr
     (void)append(copy, MPQ_EXT_ORIGIN, origin, sizeof origin);
 }
 
-/* Appends a history entry with the earliest and the latest failure from `inherited` and `newer`.
- * Appends nothing if neither has a failure or the entry does not fit. */
+/* Appends an extension entry with the item's earliest and latest failure. They are taken from the
+ * history stored in the original frame (`inherited`) and the history in the consumer's memory
+ * (`newer`, which may be NULL). Appends nothing if neither has a failure or the entry does not
+ * fit. */
 static void append_history(struct mpq_item_copy *copy, const struct inherited *inherited,
                            const struct mpq_failure *newer)
 {

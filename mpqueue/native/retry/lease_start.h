@@ -4,7 +4,8 @@
 
 #include "ack/inflight.h"
 
-/* Makes the lease expire `ns` from now. consumer->leases must have room for the entry. */
+/* Makes the entry's lease expire `ns` nanoseconds from now. consumer->leases must have room for the
+ * entry. */
 void mpq_lease_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns);
 
 /* Starts the lease of a delivery if lease_timeout is set. Does nothing if the consumer has called

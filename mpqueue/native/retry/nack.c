@@ -9,8 +9,9 @@
  * I1. A nack needs no space in the queue or on the disk.
  * I2. A failed attempt that reaches max_attempts is not followed by a delay, because the item will
  *     be dead-lettered or retried in isolation.
- * I3. If a nack runs out of memory, the item stays in flight and the caller may try again. Callers
- *     such as a `with` block cannot, so the nack stays pending and the next reserve finishes it. */
+ * I3. If a nack runs out of memory, the item stays in flight and the caller may try again. Some
+ *     callers, such as the exit of a `with` block, cannot try again, so the nack is also recorded
+ *     as pending, and the next reserve finishes it. */
 #include "retry/nack.h"
 
 #include "base/error.h"
@@ -246,8 +247,9 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
             entry->token = 0; /* The lease has expired. Prevent a late ack. */
         } else if (!entry->prefetched) {
             /* A rewound item is redelivered at once for its first MPQ_BUSY_LOOP_ATTEMPTS attempts.
-             * After that, the backoff starts from its first step. A retry loop can use up that many
-             * attempts during a brief outage, so the item should not get the longest delay. */
+             * After that, the backoff starts from its first step. The backoff ignores the earlier
+             * attempts, because a retry loop can make that many during a brief outage, and counting
+             * them would select the longest delay. */
             const uint64_t delay_ns =
                 entry->attempts > MPQ_BUSY_LOOP_ATTEMPTS
                     ? mpq_backoff(consumer->queue, entry->attempts - MPQ_BUSY_LOOP_ATTEMPTS)

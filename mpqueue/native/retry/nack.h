@@ -11,13 +11,14 @@
 mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *entry,
                              enum mpq_nack_cause cause, uint64_t delay_ns, struct mpq_error *error);
 
-/* Returns the items whose nacks ran out of memory to the queue. The queue's backoff applies if the
- * delivery counted as an attempt. Returns MPQ_OK or MPQ_MEMORY. */
+/* Finishes the nacks that ran out of memory earlier, which puts their items back in the queue. The
+ * queue's backoff applies if the delivery counted as an attempt. Returns MPQ_OK or MPQ_MEMORY. */
 mpq_status mpq_finish_pending_nacks(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Returns the delay of an item whose lease expired together with others. It is 0 after the first
- * two attempts. After later attempts, it is the queue's backoff, limited to lease_timeout and
- * shortened at random by up to half, so that the items are not delivered together again. */
+/* Returns the retry delay, in ns, of an item whose lease expired together with other leases. The
+ * delay is 0 if the item has had at most two attempts. Otherwise it is the queue's backoff, limited
+ * to lease_timeout and shortened at random by up to half, so that the items are not delivered
+ * together again. */
 uint64_t mpq_expiry_backoff(struct mpq_queue *queue, uint32_t attempts);
 
 /* Delays a ready item by a random backoff if it meets the conditions below, and returns whether it

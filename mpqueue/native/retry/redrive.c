@@ -43,7 +43,7 @@ static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
 }
 
 /* Builds in-memory copies of up to one batch of items, and stops at an item that cannot be copied.
- * Returns that item's error only if it is the first item. */
+ * Returns an error only if the first item cannot be copied. */
 static mpq_status gather(struct mpq_consumer *consumer, const uint64_t *seqs,
                          const uint64_t *tokens, uint32_t count, const struct mpq_copy_args *args,
                          struct copies *copies, struct mpq_error *error)
