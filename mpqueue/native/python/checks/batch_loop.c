@@ -4,7 +4,8 @@
  * calls to next() cannot detect this. After a `break` at the last item, the iterator has returned
  * every item but has not raised StopIteration. The same is true after a complete loop over
  * zip(results, batch), because zip() stops when `results` ends. BatchLoop therefore checks which
- * bytecode instruction discards it. For `break` and `return`, that is POP_TOP.
+ * bytecode instruction discards the iterator. For `break` and `return`, that instruction is
+ * POP_TOP.
  *
  * The type is written in C because a finalizer in Python could swallow a KeyboardInterrupt.
  *

@@ -32,7 +32,8 @@ static void note_signal(int number)
 }
 
 /* Wraps the Python handler of signal `number`, if it has one, so that mpqueue notices
- * interruptions. Returns false if that fails, as it does outside the main thread. */
+ * interruptions. Returns false if wrapping fails, which happens outside the main thread. `module`
+ * is mpqueue._checks.interrupts. */
 static bool watch(PyObject *module, int number)
 {
     struct sigaction action;

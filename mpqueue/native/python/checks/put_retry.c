@@ -68,8 +68,9 @@ static PyObject *key_object(PyObject *last, PyObject *key, const char *path)
     if (previous && PyObject_RichCompareBool(previous, key, Py_EQ) == 1)
         return Py_NewRef(previous);
     /* Create a unique bytes object, because retry_key_refuse() recognizes Item.key by its identity.
-     * Python shares one-byte objects unless they are allocated empty and then filled. With a shared
-     * object, an unrelated put with key=b"a" would be refused too. */
+     * Python normally uses one shared object for all equal one-byte values, but not if the object
+     * is allocated first and filled afterward. With a shared object, an unrelated put with key=b"a"
+     * would be refused too. */
     const Py_ssize_t size = PyBytes_Size(key);
     PyObject *copy = size < 0 ? NULL : PyBytes_FromStringAndSize(NULL, size);
     if (copy)
@@ -184,8 +185,8 @@ void retry_read_record(struct item_object *item, bool entering)
         Py_DECREF(read_id);
 }
 
-/* Returns the read_id of the unsettled item whose current or original seq is `seq`, or None. The
- * reference is borrowed. */
+/* Returns the read_id of the unsettled item whose current or original seq is `seq`, or None if
+ * there is no such item. The reference is borrowed. */
 static PyObject *find_read(const struct handle *handle, uint64_t seq)
 {
     const struct read_link *at = handle->reads ? handle->reads[seq % READ_BUCKETS] : NULL;

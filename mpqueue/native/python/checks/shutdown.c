@@ -62,8 +62,9 @@ static PyObject *frame_local(PyObject *frame, const char *name)
 }
 
 /* Returns true if the enclosing asyncio.run() is canceling its tasks in order to stop. A task
- * cannot tell this cancellation from a timeout, and asyncio has no public way to ask, so this
- * inspects the stack frame of the asyncio.Runner. Returns false if the inspection fails. */
+ * cannot tell such a cancellation from a timeout, and asyncio has no public API that can, so this
+ * function inspects the stack frame of the asyncio.Runner. Returns false if the inspection
+ * fails. */
 static bool asyncio_is_stopping(void)
 {
     bool stopping = false;

@@ -14,7 +14,8 @@ PyObject *module_is_shutdown(PyObject *module, PyObject *error);
 /* Returns true if the exception `error` may be ending the `with` blocks of several items, so that
  * it cannot be attributed to one of them. Never raises. */
 bool is_shared_failure(PyObject *error);
-/* Logs a warning if `error` comes from a sys.exit() call that no signal caused. Never raises. */
+/* Logs a warning that an item was left unacked, if `error` comes from a call of sys.exit() with
+ * status 0 that no signal caused. Never raises. */
 void exit_report(struct role *role, PyObject *error);
 
 #endif

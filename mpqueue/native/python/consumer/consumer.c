@@ -195,8 +195,8 @@ static PyObject *consumer_close(PyObject *object, PyObject *ignored)
     struct consumer_object *self = (struct consumer_object *)object;
     if (!self->role)
         Py_RETURN_NONE;
-    /* If another thread is already closing the consumer, skip the report of losses but still call
-     * role_close(). It waits for that thread, so the acks are durable when this call returns. */
+    /* If another thread is already closing the consumer, do not report losses, but still close the
+     * role. role_close() waits for that thread, so the acks are durable when close() returns. */
     PyObject *reported =
         self->role->closing ? Py_NewRef(Py_None) : consumer_report_losses(object, ignored);
     PyObject *type = NULL, *value = NULL, *traceback = NULL;

@@ -4,7 +4,7 @@
  * thread finishes its only item, tasks.py enables the fast path. The fast path then serves calls
  * that come from the same thread and from the same Python functions that last called get() and
  * task_done(). Any other call goes to the general path, which first disables the fast path and
- * takes over its unfinished item and its counters.
+ * takes over the fast path's unfinished item and counters.
  *
  * I1. While the fast path is enabled, `item` is the only unfinished item from get(), if there is
  *     one.
@@ -28,12 +28,13 @@
 struct tasks_object {
     PyObject_HEAD struct consumer_object *consumer; /* NULL while the fast path is disabled */
     struct state *state; /* NULL until the fast path is first enabled */
-    PyObject *caller, *finisher; /* the code objects that may call get() and task_done() */
+    /* The code objects of the functions that may call get() and task_done(), respectively. */
+    PyObject *caller, *finisher;
     PyObject *nowait; /* the code object of get_nowait() */
     PyObject *item, *value; /* the unfinished item and its value, or NULL */
     unsigned long long puts; /* the value of `puts_started` when get() returned `item` */
     uint64_t thread, process; /* the values of thread_key() and process_key() */
-    unsigned interrupts; /* the value of interrupts_count() that the general path has seen */
+    unsigned interrupts; /* the value of interrupts_count() when the general path last checked it */
     /* The numbers of get() and task_done() calls that the fast path has served since it was last
      * disabled. */
     uint64_t delivered, finished;
@@ -394,7 +395,8 @@ static PyObject *method_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNU
         text ? PyObject_CallMethod(descriptor, "__get__", "OO", Py_None, type) : NULL;
     if (!general)
         return NULL;
-    /* Store the method's data in the module, because a bound method can outlive the descriptor. */
+    /* Store the PyMethodDef and its docstring in the module state, because a bound method points to
+     * them and can outlive this FastMethod object. */
     struct fast_state *fast = &state->fast[method];
     fast->definition = fast_methods[method];
     fast->definition.ml_doc = text;

@@ -3,7 +3,8 @@
  * If on_loss is set, it receives each error as soon as a reserve returns it. Otherwise the error is
  * raised. However, a call that has already reserved some items must return them, so it saves the
  * error as pending, and the next call raises it. If the consumer closes first, the pending error is
- * not raised. It is passed to on_loss if that is set by then, and is otherwise only logged.
+ * not raised. It is passed to on_loss if the callback has been set by then. Otherwise, the loss is
+ * only logged.
  *
  * I1. A pending error is never discarded for a newer error. It becomes that error's __context__. */
 #include "python/consumer/loss.h"

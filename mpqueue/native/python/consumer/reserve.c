@@ -24,8 +24,8 @@
 /* ---- waiting --------------------------------------------------------------------------------- */
 
 /* Under gevent, wait_for_items() alternates between checking for items and sleeping. It returns
- * after this many sleeps, which take about as long as the single sleep that it makes without
- * gevent. */
+ * after this many sleeps. Together, they last about as long as the single sleep in the core that is
+ * used without gevent. */
 #define GREENLET_ROUNDS 10
 
 #define STALL_CHECK_NS 500000000u
@@ -93,8 +93,8 @@ static mpq_status operation_try(struct role *role, enum operation operation,
     }
 }
 
-/* Retries an operation until it succeeds or times out. Returns 1 on success, 2 if the buffer is
- * too small, 0 on timeout, or -1 with an exception set. */
+/* Retries an operation until it succeeds or `timeout` nanoseconds have passed. Returns 1 on
+ * success, 2 if the buffer is too small, 0 on timeout, or -1 with an exception set. */
 static int operation_wait(struct consumer_object *self, enum operation operation, uint64_t timeout,
                           struct mpq_range *range, struct mpq_buffer *buffer, struct mpq_item *item)
 {
@@ -164,8 +164,8 @@ inline PyObject *item_next(struct consumer_object *self, uint64_t timeout, struc
             found = operation_wait(self, OP_RESERVE, 0, range, &buffer, &item);
         }
         /* If the item did not fit in the stack buffer, `body` was allocated for it and the reserve
-         * was repeated. That reserve can return a different item, for example if the first was
-         * corrupt, so use `body` only if the item filled it exactly. */
+         * was repeated. The second reserve can return a different item, for example if the first
+         * item was corrupt, so use `body` only if the returned item has exactly that size. */
         if (LIKELY(found > 0)) {
             const bool filled = body && !item.segment && item.length == Py_SIZE(body);
             wrapped = item_wrap(self, &item, filled ? body : NULL, false);

@@ -4,7 +4,7 @@
 
 #include "python/handle/objects.h"
 
-#define SMALL_BYTES 512 /* items up to this size are copied through the stack */
+#define SMALL_BYTES 512 /* items up to this size are copied through a buffer on the stack */
 
 /* Waits for items for a short time with the GIL released, then runs signal handlers. Returns 1 if
  * the caller should try to reserve again, 0 if the deadline has passed, or -1 on error. */

@@ -90,9 +90,9 @@ static bool collector_complete(struct consumer_object *self, const struct collec
            at_end;
 }
 
-/* Sets or clears the `prefetched` flag of the collected items, which means that the application has
- * not received them yet. While the flag is set, an item's lease cannot expire, and rewind() skips
- * it.
+/* Sets or clears the `prefetched` flag of each collected item. The flag means that the application
+ * has not received the item yet. While the flag is set, the item's lease cannot expire, and
+ * rewind() skips the item.
  *
  * Returns false if a flag cannot be changed because the item is no longer in flight. */
 static bool collector_set_prefetched(struct role *role, struct collector *collector,
@@ -117,7 +117,8 @@ static bool collector_set_prefetched(struct role *role, struct collector *collec
 enum step { STEP_ERROR, STEP_STOP, STEP_CONTINUE, STEP_WORK, STEP_WAIT };
 
 /* Reserves up to CHUNK items, adds them to the collector, and returns what the caller should do
- * next. STEP_ERROR means that an exception is set. */
+ * next. STEP_ERROR means that an exception is set. If `ready_only` is true and no item is ready,
+ * the result is STEP_STOP instead of STEP_WAIT. */
 static enum step collector_step(struct consumer_object *self, struct collector *collector,
                                 bool ready_only)
 {

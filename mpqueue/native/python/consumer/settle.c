@@ -143,8 +143,8 @@ PyObject *consumer_rewind(PyObject *object, PyObject *Py_UNUSED(ignored))
     mpq_status status = mpq_rewind(role->consumer, &items, &bytes, &most_attempts, &error);
     if (status != MPQ_OK)
         return error_raise(self->state, status, &error);
-    /* rewind() delays items that have failed this often, but the queue's backoff may be zero, so
-     * also pause to avoid a busy loop. */
+    /* After MPQ_BUSY_LOOP_ATTEMPTS attempts, the core delays a rewound item by the queue's backoff.
+     * The backoff may be zero, so also sleep here to avoid a busy loop. */
     if (most_attempts >= MPQ_BUSY_LOOP_ATTEMPTS)
         pause_busy_loop();
     return Py_BuildValue("(KK)", (unsigned long long)items, (unsigned long long)bytes);

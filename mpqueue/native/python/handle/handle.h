@@ -9,7 +9,7 @@ void handle_release(struct handle *handle);
  * passed to error_report() so that it does not fail the current operation. Does nothing if a close
  * has started or an exception is already set. */
 void events_report(struct queue_object *queue);
-/* Returns the handle. Raises Closed before __init__ or once a close has started. */
+/* Returns the handle. Raises Closed if __init__() has not run or a close has started. */
 struct handle *handle_if_open(struct queue_object *queue);
 /* Returns the handle even if it is closed. Raises Closed if __init__ has not run. */
 struct handle *handle_of(struct queue_object *queue);
@@ -22,7 +22,7 @@ bool control_is_valid(struct handle *handle);
 int handle_join(struct handle *handle);
 /* Returns true if the queue's codec encrypts items, whether or not this handle has the key. */
 bool handle_is_encrypted(const struct handle *handle);
-/* Returns the options of the queue, or the saved options if the handle is closed. */
+/* Returns the options of the queue, or the options that close() saved if the handle is closed. */
 struct mpq_options handle_options(const struct handle *handle);
 
 #endif

@@ -31,7 +31,7 @@ struct handle {
     size_t waiters; /* the number of blocking calls in progress, in all threads */
     /* A linked list of all Items, for items_refund(). The list owns no references. */
     struct item_object *items;
-    struct reserved_object *batches; /* a similar list of all batches */
+    struct reserved_object *batches; /* a similar list of all Reserved objects */
     struct read_link **reads; /* NULL, or the hash table of Items in checks/put_retry.c */
     struct state *state;
 };
@@ -49,7 +49,7 @@ struct role {
     bool auto_closed; /* role_auto_close() has made the acks durable and started the close */
     bool reported_reentry; /* item_report_reentry() has logged its warning */
     bool reported_closed; /* role_report_closed() has run its report */
-    uint64_t loop_seq; /* the last item reported for being released over and over, or 0 */
+    uint64_t loop_seq; /* the seq in the last warning about repeated releases, or 0 */
 };
 
 struct queue_object {
@@ -68,7 +68,8 @@ struct consumer_object {
     PyObject *on_loss;
     PyTypeObject *items; /* the class of delivered items; derives from TypedItem if `typed` */
     PyObject *pending; /* NULL or an exception that the next reserve raises */
-    size_t batch_bytes; /* size of the last reserve_buffer result, used to size the next one */
+    /* The size of the last _reserve_buffer() result, used as the next buffer's initial size. */
+    size_t batch_bytes;
     uint64_t stall_check_ns; /* the earliest time of the next call to Queue._reserve_blocked() */
     char views;
     char opening; /* __init__ is waiting for the role with the GIL released */
@@ -119,7 +120,7 @@ struct item_object {
     /* Set once an ack has succeeded. A repeated ack then succeeds too, even if the core would
      * reject its token as stale. */
     char acked;
-    char single; /* reserved by itself, not by reserve_many() */
+    char single; /* the item was reserved alone, not by reserve_many() */
     char lost; /* this delivery is known to have ended because its lease expired */
     /* Acks are refused because the item's Inbox.once() transaction is still open. */
     char ack_refused;

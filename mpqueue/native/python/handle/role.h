@@ -12,14 +12,15 @@ void role_auto_close(struct role *role);
 /* Returns MPQ_OK if the consumer is open, MPQ_STALE after role_auto_close() has closed it, or
  * MPQ_CLOSED once any other close has started. `error` may be NULL. */
 mpq_status role_check(const struct role *role, struct mpq_error *error);
-/* Called when an unsettled item or batch is entered or acked, or its block ends. Logs a warning,
- * once per consumer, if the consumer is closed. `role` may be NULL. Never raises. */
+/* Logs a warning, once per consumer, if the consumer is closed. Call this when the application acks
+ * an item or batch, or enters or leaves its `with` block. `role` may be NULL. Never raises. */
 void role_report_closed(struct role *role);
 /* Returns the consumer's role, or raises Closed if the consumer is not open. */
 struct role *role_of(struct consumer_object *consumer);
 /* Waits until acks are on disk if `durable` or the durability policy requires it. */
 int role_sync(struct role *role, bool durable);
-/* Casts to an Item. Raises TypeError for other types and StaleItem for another consumer's item. */
+/* Returns `object` as an Item of the consumer `self`. Raises TypeError if it is not an Item, Closed
+ * if the consumer is closed, and StaleItem if another consumer delivered it. */
 struct item_object *item_check_owner(struct consumer_object *self, PyObject *object);
 
 /* Decrements the number of objects and calls that keep the consumer open. The caller must hold a
@@ -30,9 +31,9 @@ static inline void role_leave(struct role *role)
         role_auto_close(role);
 }
 
-/* Defines `method`_settling, a wrapper for a method that can settle an item or batch. It keeps the
- * consumer open during the call, and closes it afterward if nothing else keeps it open. `kind` is
- * `item` or `reserved`, and the first parameter must be named `object`. */
+/* Defines `method`_settling, a wrapper for a method that can settle an item or batch. The wrapper
+ * keeps the consumer open during the call, and closes the consumer afterward if nothing else keeps
+ * it open. `kind` is `item` or `reserved`, and the first parameter must be named `object`. */
 #define SETTLING(kind, method, parameters, ...)                                                    \
     static PyObject *method##_settling parameters                                                  \
     {                                                                                              \

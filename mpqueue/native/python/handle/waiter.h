@@ -24,8 +24,9 @@ void waiter_begin(struct waiter *waiter, struct handle *handle, uint64_t deadlin
 /* Sets *sleep to a new reference to gevent's sleep function if a wait should use it instead of
  * sleeping in the core, and otherwise to NULL. Returns -1 on error. */
 int greenlet_sleeper(struct state *state, uint64_t deadline_ns, PyObject **sleep);
-/* Calls gevent's `sleep` function for a time that grows with `round`, from 0 to 16 ms. Returns 1
- * after sleeping, 0 if the deadline had already passed, or -1 on error. */
+/* Sleeps for 0 to 16 ms by calling gevent's function `sleep`. The time grows with `round`, which is
+ * the number of earlier sleeps in the same wait. Returns 1 after sleeping, 0 if the deadline had
+ * already passed, or -1 on error. */
 int greenlet_sleep(PyObject *sleep, unsigned round, uint64_t deadline_ns);
 /* Reacquires the GIL, and performs a deferred close unless this thread is inside another call on
  * the handle. Returns MPQ_INTERRUPTED if a Python exception is set, for example because a signal

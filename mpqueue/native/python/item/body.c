@@ -14,7 +14,8 @@
 #include <errno.h>
 
 /* Copies with mpq_copy_out(), because the segment file may have been truncated since the item was
- * verified. That function catches the resulting SIGBUS, and this one then raises OSError. */
+ * verified. mpq_copy_out() catches the resulting SIGBUS, and body_copy_out() then raises
+ * OSError. */
 int body_copy_out(void *to, const uint8_t *from, size_t length)
 {
     bool intact;

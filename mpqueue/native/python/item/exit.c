@@ -44,7 +44,7 @@ int block_throttle_retry(const struct role *role, uint64_t seq, bool acked, char
 static PyObject *settle_on_exit(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;
-    /* The count may already be 0, because ExitStack.push() causes a call to __exit__() without a
+    /* `blocks` may already be 0, because ExitStack.push() causes a call to __exit__() without a
      * call to __enter__(). */
     self->blocks -= self->blocks != 0;
     if (self->settled)
@@ -66,8 +66,8 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
             error_ignore(); /* propagate the block's exception instead */
         self->settled = 1;
-        /* Dead-letter the item if this was its last attempt. If item_nack() was called above, it
-         * has already done so, and has set `rejected`. */
+        /* Dead-letter the item if this was its last attempt. Skip this if `rejected` is set,
+         * because item_nack(), which sets that flag, makes the same check. */
         if (failed && !self->rejected)
             item_dead_letter_if_exhausted(self);
         exit_report(self->role, value);

@@ -8,9 +8,10 @@ PyObject *item_exit(PyObject *object, PyObject *args);
 /* Called when an item's `with` block is entered. Logs a warning, once per consumer, if the item is
  * already acked. */
 void item_report_reentry(const struct item_object *item);
-/* Called when a `with` block could not be entered, and counts those failures in *refused. From the
- * second failure on, calls throttle_retry() in _checks/blame.py, which warns about the retries and
- * slows down an endless loop. Returns -1 if that raised, for example because of Ctrl-C. */
+/* Called when a `with` block cannot be entered because the delivery of item `seq` has ended. Counts
+ * these failures in *refused. From the second failure on, calls throttle_retry() in
+ * _checks/blame.py, which warns about the retries and slows down an endless loop. Returns -1 if
+ * throttle_retry() raised, for example because of Ctrl-C. */
 int block_throttle_retry(const struct role *role, uint64_t seq, bool acked, char *refused);
 
 #endif

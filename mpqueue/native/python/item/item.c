@@ -41,7 +41,8 @@ static bool item_in_flight(const struct item_object *item)
 
 static bool item_needs_role(const struct item_object *item)
 {
-    /* The delivery may have ended without a call on this object, as with rewind(). */
+    /* Checking `settled` is not enough, because a call such as rewind() ends a delivery without
+     * updating its Item. */
     return item_in_flight(item);
 }
 
@@ -208,7 +209,9 @@ static void item_dealloc(PyObject *object)
 
 /* ---- methods --------------------------------------------------------------------------------- */
 
-/* Returns the item to the queue without counting a delivery attempt. */
+/* Returns the item to the queue without counting a delivery attempt. `loop_seq` may be NULL.
+ * Otherwise, if there is no delay, it receives the seq of an item that the application keeps
+ * reserving and releasing, or 0. */
 static mpq_status unreserve(struct item_object *self, uint64_t delay_ns, uint64_t *loop_seq,
                             struct mpq_error *error)
 {
@@ -283,8 +286,9 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
         self->entered = block_events(self->role->state);
     /* This delivery may be stale, because its lease expired and the item was redelivered. For an
      * item from reserve_many(), run the block anyway, because raising would abort the loop over the
-     * other items. For any other item, raise StaleItem. Its lease probably expired while it waited
-     * in a busy thread pool, and processing both deliveries would put that pool further behind. */
+     * other items. For any other item, raise StaleItem. Such an item probably waited in a busy
+     * thread pool until its lease expired, and processing both the stale delivery and the
+     * redelivery would increase the pool's backlog. */
     if (LIKELY(item_in_flight(self)) || (item_is_lost(self) && !self->single)) {
         if (LIKELY(block_entry_check(self->role->state) == 0))
             return Py_NewRef(object);
@@ -376,8 +380,9 @@ static PyObject *without_id(PyObject *item, PyObject *stored)
         return Py_NewRef(stored);
     PyObject *id = item_get_id(item, NULL), *result = NULL;
     const char *text = id ? PyUnicode_AsUTF8AndSize(id, &size) : NULL;
-    /* The prefix ends at the first NUL byte. In a key that `mpqueue import` generated, it is the
-     * item's ID, optionally followed by "@" and further identifying details. */
+    /* The key's prefix is the part before its first NUL byte. If `mpqueue import` generated the
+     * key, the prefix is the item's ID, optionally followed by "@" and further identifying
+     * details. */
     const Py_ssize_t prefix = (Py_ssize_t)strlen(key);
     if (text && (strcspn(key, "@") != (size_t)size || memcmp(text, key, (size_t)size) != 0))
         result = Py_NewRef(stored);

@@ -8,15 +8,16 @@
 #define BUSY_LOOP_PAUSE_NS 1000000
 
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds);
-/* Sleeps briefly without the GIL, so that a loop that keeps returning an item does not spin. */
+/* Sleeps for BUSY_LOOP_PAUSE_NS without the GIL, so that a loop that keeps reserving an item and
+ * returning it to the queue does not use a whole CPU. */
 void pause_busy_loop(void);
 
 /* Calls the function `name` of mpqueue._checks.blame to log a warning about an item. This runs
  * Python code, but never raises. */
 void item_report(struct role *role, const char *name, uint64_t seq);
 /* Logs a warning if a lease has expired since the previous call. Also logs a warning the first time
- * that this consumer retries an item alone to find out whether it caused a failure of several items
- * (see retry/isolation.c). */
+ * that this consumer retries an item with no other item in flight. Such a retry shows whether the
+ * item caused an earlier failure of several items (see retry/isolation.c). */
 void redelivery_report(struct role *role);
 
 /* Returns whether the delivery ended because its lease expired. Call this before setting

@@ -22,8 +22,8 @@ int item_nack(struct item_object *item, uint64_t delay_ns);
 void item_dead_letter_if_exhausted(struct item_object *item);
 /* Implements nack(delay, reason). Each of these two arguments may be NULL or None. */
 PyObject *nack_with_reason(struct item_object *item, PyObject *delay, PyObject *reason);
-/* Returns an item to the queue because the application did not settle it. The result is true on
- * success. */
+/* Returns an item to the queue because the application did not settle it. Unless `cause` is
+ * MPQ_CAUSE_NONE, the attempt is counted and the backoff applies. The result is true on success. */
 bool item_abandon(struct item_object *item, enum mpq_nack_cause cause);
 
 #endif

@@ -4,7 +4,8 @@
 
 #include "python/handle/objects.h"
 
-/* Call this just before closing. It releases the following Items without counting an attempt:
+/* Call this just before closing the consumer or queue. It releases these Items without counting an
+ * attempt:
  * - During an orderly shutdown, every Item in flight.
  * - Otherwise, those whose processing never started or was canceled by a signal.
  *

@@ -90,8 +90,7 @@ static int body_add(struct reserved_object *self, const struct mpq_item *item)
 {
     uint8_t *to = reserved_buffer(self).data;
     /* An item without a segment was already copied into the buffer by the core. If its metadata was
-     * copied too, there is a gap before the body, so move the body to directly follow the previous
-     * one. */
+     * copied too, this body does not start where the previous body ends, so move it there. */
     if (LIKELY(!item->segment)) {
         if (item->body != to)
             memmove(to, item->body, item->length);
@@ -158,8 +157,7 @@ struct settling {
     uint32_t count;
     uint64_t seqs[CHUNK], tokens[CHUNK];
     size_t indexes[CHUNK]; /* indexes of the items within the batch */
-    /* This is the sequence number of the last item that could not be settled because its lease had
-     * expired. It is 0 if there is no such item. */
+    /* The seq of the last item that could not be settled because its lease had expired, or 0. */
     uint64_t lost_seq;
 };
 
@@ -466,8 +464,9 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 /* Returns true if a loop over the batch did not reach an item, and that item is still unsettled.
  *
  * After a `break` at the last item, it is unknown whether that item was processed, so it counts as
- * not reached. It does count as reached if the application nacked an empty slice or range. For
- * example, nacking slice(3, None) of a batch of three items says that all were processed. */
+ * not reached. The last item does count as reached if the application nacked an empty slice or
+ * range. For example, nacking slice(3, None) in a batch of three items shows that all three were
+ * processed. */
 static bool has_unread_item(const struct reserved_object *self)
 {
     size_t first = self->iterated ? self->reached : self->count;

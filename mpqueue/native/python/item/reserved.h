@@ -23,7 +23,7 @@ struct reserved_object {
     size_t length; /* run only: the size of each body */
     size_t count, capacity; /* number of items, and number of entries allocated */
     size_t used; /* buffer only: the total size of the bodies */
-    size_t reached; /* the number of leading items that the application has read one by one */
+    size_t reached; /* how many items the application has read in order, starting at index 0 */
     /* The number of items that the last loop had received when `break` or `return` ended it, or 0.
      * See python/checks/batch_loop.c. */
     size_t left_at;
@@ -56,8 +56,9 @@ int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t 
 size_t reserved_end(struct reserved_object *self);
 /* Releases the unsettled items to the queue. No attempt is counted and no warning is issued. */
 void reserved_unreserve(struct reserved_object *self);
-/* The equivalent of items_refund() for batches. The application is always assumed to have started
- * processing a batch, so its items are released only if `shutdown` is true. */
+/* The equivalent of items_refund() for batches. `shutdown` is true during an orderly shutdown, and
+ * `failed` is true if this thread is handling an exception. Processing of a batch is always assumed
+ * to have started, so its items are released only if `shutdown` is true. */
 void reserved_refund(struct handle *handle, bool shutdown, bool failed);
 /* The equivalent of items_inherit_role() for batches. */
 void reserved_inherit_role(struct role *role);

@@ -190,7 +190,8 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
     PyObject *encoded = NULL, *result = NULL;
     uint8_t *ext = NULL;
     if (self->encode) {
-        /* Hold a reference during the call, because the encoder may reassign queue._encode. */
+        /* Hold a reference to the encoder during the call, because the encoder may reassign
+         * queue._encode. */
         PyObject *encode = Py_NewRef(self->encode);
         object = encoded = UNLOCKED(PyObject_CallFunctionObjArgs(encode, object, NULL));
         Py_DECREF(encode);
@@ -244,8 +245,9 @@ static int on_full_parse(struct state *state, PyObject *object, bool *drop)
     return FAIL(PyExc_ValueError, "on_full must be 'raise' or 'drop', not %R", object);
 }
 
-/* Parses the second argument of put(). If any object were accepted as a flag, a call such as
- * put(topic, payload) would succeed and discard the payload. */
+/* Parses `block`, the second argument of put(). It must be None or equal to True or False. If every
+ * object were accepted, a mistaken call such as put(topic, payload) would succeed and discard the
+ * payload. */
 static int block_parse(PyObject *object, bool *block)
 {
     if (flag_parse(object, block) < 0)
@@ -659,7 +661,8 @@ PyObject *queue_put_encoded(PyObject *object, PyObject *const *args, Py_ssize_t 
     return many_put((struct queue_object *)object, NULL, true, args, nargs, kwnames);
 }
 
-/* Queue._put_rows(data, size, atomic, timeout, delay). Every `size` bytes become one item. */
+/* Implements Queue._put_rows(data, size, atomic, timeout, delay), which splits the buffer `data`
+ * into items of `size` bytes each and puts them. */
 PyObject *queue_put_rows(PyObject *object, PyObject *args)
 {
     struct queue_object *self = (struct queue_object *)object;

@@ -12,8 +12,8 @@ PyObject *queue_put_many(PyObject *object, PyObject *const *args, Py_ssize_t nar
 /* Like queue_put_many, for bodies that are already encoded. */
 PyObject *queue_put_encoded(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                             PyObject *kwnames);
-/* The two phases of a put, for callers such as event loops: publish an encoded body, then wait for
- * its flush. */
+/* queue_claim() publishes an encoded body, and queue_await_flush() waits for its flush. Callers
+ * such as event loops use them to run the two phases of a put separately. */
 PyObject *queue_claim(PyObject *object, PyObject *args);
 
 PyObject *queue_await_flush(PyObject *object, PyObject *number);
@@ -21,7 +21,7 @@ PyObject *queue_count_full(PyObject *object, PyObject *ignored);
 PyObject *queue_count_dropped(PyObject *object, PyObject *ignored);
 PyObject *module_repeat_put(PyObject *module, PyObject *args);
 PyObject *module_body_of(PyObject *module, PyObject *object);
-/* Returns a tuple with an encoded snapshot of each item of a put_many. */
+/* Encodes the items of a put_many() call, and returns a tuple with each body as immutable bytes. */
 PyObject *module_bodies_of(PyObject *module, PyObject *args);
 
 PyObject *queue_put_rows(PyObject *object, PyObject *args);

@@ -7,7 +7,7 @@
 #define DELAY_ENTRY 16u /* size in bytes of the extension entry for a due time */
 
 struct put_batch { /* the items of one put_many */
-    PyObject *objects; /* a tuple; keeps the bytes alive */
+    PyObject *objects; /* a tuple of the objects that own the bodies, which keeps them alive */
     struct mpq_item_in *in;
     /* NULL if every object is of type bytes. Otherwise, one Py_buffer for each item. */
     Py_buffer *views;

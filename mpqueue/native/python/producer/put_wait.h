@@ -4,16 +4,17 @@
 
 #include "python/handle/objects.h"
 
-/* Makes a blocking put of `keyed`, or of `in` if `keyed` is NULL. While a put without a deadline
- * waits for space, it periodically calls Queue._put_blocked(), which can raise to end the wait. */
+/* Makes a blocking put of the batch `keyed`, whose items have deduplication keys. If `keyed` is
+ * NULL, puts the `count` items in the array `in` instead. While a put without a deadline waits for
+ * space, it periodically calls Queue._put_blocked(), which can raise to end the wait. */
 mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uint32_t count,
                     struct mpq_dedup_batch *keyed, uint64_t deadline_ns, uint64_t *first,
                     uint64_t *ticket, struct mpq_error *error);
 /* Waits for the flush identified by `ticket`, with the GIL released. */
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error);
 
-/* put_many(atomic=False) splits its items into atomic batches, called parts. This is the size of
- * one part and the deadline for putting it. */
+/* put_many(atomic=False) splits its items into atomic batches, called parts. This structure holds
+ * the number of items in one part and the deadline for putting them. */
 struct put_part {
     uint32_t count;
     uint64_t deadline_ns;
@@ -24,8 +25,9 @@ struct put_part {
  * failed, only one item is chosen.
  *
  * A part waits for space only if it has a single item, because the queue might never have room for
- * several at once. It also does not wait if `needs_flush` is true, which means that earlier parts
- * are not flushed yet. Only their flush wakes the consumer, which must free the space. */
+ * several at once. No part waits if `needs_flush` is true, which means that earlier parts are not
+ * flushed yet. Such a wait could stall, because only the consumer can free space, and it is not
+ * woken for the earlier parts until they are flushed. */
 struct put_part put_next_part(struct queue_object *self, const struct mpq_item_in *in,
                               uint32_t count, uint64_t deadline_ns, mpq_status previous,
                               bool needs_flush);

@@ -1,6 +1,7 @@
 /* encryption_keys.c - Read and add the encryption key records in the meta file.
  *
- * A record holds a key id and a check value, which is used to detect a wrong encryption key.
+ * A record holds a key ID and a check value. The check value is used to detect a wrong encryption
+ * key.
  *
  * I1. The encryption keys themselves stay in Python and are never passed to the core. */
 #include "python/queue/encryption_keys.h"

@@ -240,8 +240,8 @@ static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
     }
     handle->close_in_progress = true;
     /* Do not wait for the blocking calls of other threads if the interpreter is finalizing. Those
-     * calls acquire the GIL to check for signals, and a daemon thread that does so during
-     * finalization is stopped forever. */
+     * calls may never end: they acquire the GIL to check for signals, and Python permanently stops
+     * a daemon thread that acquires the GIL during finalization. */
     const bool stranded = handle->waiters != 0 && !Py_IsInitialized();
     struct mpq_error error;
     struct waiter waiter;

@@ -87,7 +87,8 @@ int arguments_parse(struct state *state, enum signature_index index, PyObject *c
     return 0;
 }
 
-/* Like PyFloat_AsDouble, but refuses the time types of numpy, whose unit it would ignore. */
+/* Like PyFloat_AsDouble(), but raises TypeError for numpy.timedelta64 and numpy.datetime64, because
+ * converting them to a float would ignore their unit. */
 static double seconds_of(PyObject *object)
 {
     if (PyFloat_Check(object) || PyLong_Check(object) || !PyObject_HasAttrString(object, "dtype"))

@@ -12,7 +12,8 @@
 
 /* Interns the argument names, the values of on_full, and the other strings in `state`. */
 int arguments_intern(struct state *state);
-/* Stores METH_FASTCALL | METH_KEYWORDS arguments in signature order. Omitted ones are NULL. */
+/* Stores the arguments of a METH_FASTCALL | METH_KEYWORDS call in the array `out`, in the order of
+ * the signature `index`. The references are borrowed, and an omitted argument is NULL. */
 int arguments_parse(struct state *state, enum signature_index index, PyObject *const *args,
                     Py_ssize_t nargs, PyObject *kwnames, PyObject **out);
 /* Converts non-negative seconds to nanoseconds. NULL, None and values of 1e9 seconds or more become

@@ -4,10 +4,10 @@
  * Unless noted otherwise, a function fails by returning -1 or NULL with a Python exception set.
  *
  * On free-threaded Python, "the GIL" means the module lock, which free_threading.c adds to every
- * entry of a PyMethodDef, PyGetSetDef or PyType_Slot table. It protects the extension's own fields.
- * It does not protect a list, dict or bytearray that Python code can reach, so do not borrow a
- * reference or a pointer from one. Python reads and writes a PyMemberDef field without the lock, so
- * use a PyGetSetDef for a field that changes while the extension can use it.
+ * entry of a PyMethodDef, PyGetSetDef or PyType_Slot table. The lock protects the extension's own
+ * fields. It does not protect a list, dict or bytearray that Python code can reach, so do not
+ * borrow a reference or a pointer from one. Python reads and writes a PyMemberDef field without the
+ * lock, so use a PyGetSetDef for a field that changes while the extension can use it.
  *
  * I1. Every file includes this header, directly or indirectly, before any system header. */
 #ifndef MPQ_PYTHON_SUPPORT_CPYTHON_H
@@ -41,7 +41,8 @@ static inline PyObject *range_new(uint64_t first, uint64_t count)
                                  (unsigned long long)(first + count));
 }
 
-/* Stores `value`, which may be NULL, and steals the reference. Then releases the old value. */
+/* Stores `value`, which may be NULL, in *field and steals the reference. Then releases the
+ * reference that *field held before. */
 static inline void field_replace(PyObject **field, PyObject *value)
 {
     PyObject *old = *field;

@@ -106,7 +106,8 @@ static bool is_from_signal(PyObject *error)
 
 /* Postpones the current exception if it came from a signal handler or does not derive from
  * Exception, as with KeyboardInterrupt. The exception is cleared now, and raised again when Python
- * code next runs. Returns true if it was postponed, which is possible only in the main thread. */
+ * code next runs. Returns true if the exception was postponed. Only the main thread can postpone
+ * one. */
 static bool defer_interruption(void)
 {
     PyObject *type, *value, *traceback;

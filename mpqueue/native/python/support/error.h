@@ -4,7 +4,7 @@
 
 #include "python/support/state.h"
 
-/* These raise an exception and evaluate to -1, for use in functions that return an int. */
+/* These macros raise an exception and evaluate to -1, for use in functions that return an int. */
 #define FAIL(type, ...) (PyErr_Format(type, __VA_ARGS__), -1)
 #define FAIL_STATUS(state, status, error) (error_raise(state, status, error), -1)
 #define FAIL_NO_MEMORY() (PyErr_NoMemory(), -1)
@@ -30,7 +30,7 @@ void error_ignore(void);
  * exception must be set. */
 void error_report(PyObject *source);
 /* Runs signal handlers, and raises any exception that error_ignore() or error_report() postponed.
- * Python normally does both while it runs bytecode, so C code that waits must call this function.
+ * Python does both only while it runs bytecode, so C code that waits must call this function.
  * Returns -1 if an exception is set. */
 int signals_check(void);
 /* Sets the `accepted` attribute of the current exception and returns NULL. */

@@ -82,7 +82,8 @@ struct pool {
     TIMES_8(X, n##6, __VA_ARGS__) TIMES_8(X, n##7, __VA_ARGS__)
 #define TIMES_128(X, n, ...) TIMES_64(X, n##0, __VA_ARGS__) TIMES_64(X, n##1, __VA_ARGS__)
 
-/* `index` is an octal constant. */
+/* Defines the wrapper for element `index` of a pool. The TIMES_* macros build `index` by appending
+ * the digits 0 to 7 to a leading 0, so it is an octal constant. */
 #define WRAPPER(index, name, result, parameters, arguments) \
     static result name##_##index parameters \
     { \
@@ -92,8 +93,9 @@ struct pool {
         section_end(&section); \
         return value; \
     }
-/* Untrack the object first. Otherwise the garbage collector could visit it, although it is being
- * deallocated, while this thread waits for the lock. */
+/* Like WRAPPER, but for tp_dealloc. The wrapper untracks the object before it waits for the lock.
+ * Otherwise, the garbage collector could visit the object during the wait, although its
+ * deallocation has begun. */
 #define DESTRUCTOR(index, name, ...) \
     static void name##_##index(PyObject *object) \
     { \
@@ -128,7 +130,8 @@ POOL(exporters, 8, WRAPPER, int, (O a, Py_buffer *b, int c), (a, b, c));
 POOL(destructors, 32, DESTRUCTOR, );
 /* clang-format on */
 
-/* Replaces the function pointer at `entry` with its wrapper, unless it is NULL or a wrapper. */
+/* Replaces the function pointer at `entry` with a wrapper from `pool`. Does nothing if the pointer
+ * is NULL or already points to a wrapper. */
 static int wrap(const struct pool *pool, void *entry, const char *name)
 {
     function target;

@@ -12,8 +12,9 @@ struct section {
 };
 void section_begin_unlocked(struct section *section);
 void section_end(struct section *section);
-/* These functions wrap every function in a table so that it holds the module lock. They are
- * idempotent. */
+/* The next two functions replace each function in a method table or type specification with a
+ * wrapper that holds the module lock. Calling them twice on the same table has no further
+ * effect. */
 int methods_add_lock(PyMethodDef *methods);
 int spec_add_lock(PyType_Spec *spec);
 #endif

@@ -7,8 +7,8 @@
 #include <stdatomic.h>
 #include <unistd.h>
 
-/* The value of process_key(). Its lower half is the process ID, and its upper half increases with
- * each fork. It stays 0 if the fork handler that updates it could not be registered. */
+/* The value of process_key(). Its lower 32 bits are the process ID, and its upper 32 bits increase
+ * with each fork. The value stays 0 if the fork handler that updates it could not be registered. */
 static uint64_t cached_key;
 
 static void update_key(void)

@@ -60,7 +60,8 @@ PyObject *function_import(PyObject **cache, const char *module_name, const char 
 /* Imports a module and calls one of its functions. `format` is a Py_BuildValue() format for the
  * tuple of arguments, such as "(O)". Returns a new reference, or NULL with an exception set. */
 PyObject *function_call(const char *module_name, const char *name, const char *format, ...);
-/* The definition by which state_of() recognizes this module. PyInit__native() sets it. */
+/* The module definition, which state_of() uses to recognize the types of this extension.
+ * PyInit__native() sets it. */
 extern const PyModuleDef *state_definition;
 
 #endif
