@@ -133,7 +133,7 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
             mpq_store(queue->control->consumer, queue->incarnation);
             if (!queue->member_is_shared)
                 mpq_store(queue->member->role, MPQ_ROLE_PRODUCER | MPQ_ROLE_CONSUMER);
-            queue->consumer = consumer; /* Closing the handle now also closes the consumer. */
+            queue->consumer = consumer; /* From here on, mpq_close() also closes the consumer. */
         } else {
             status = mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path);
         }

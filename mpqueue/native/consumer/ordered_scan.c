@@ -106,10 +106,10 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
     return STEP_CONTINUE;
 }
 
-/* Called when the next unread item has ack or retry state in its header. After a crash, the header
- * and the ack window can disagree about whether the item is resolved, and the window is right. This
- * function corrects the header, which becomes the only record once the window moves past the
- * item. */
+/* Called when the next unread item has a mark in its header. `acked` is true if the ack window
+ * records the item as resolved. After a crash, the mark can disagree with the window, and the
+ * window takes precedence. This function corrects the mark, because the mark is the only record of
+ * the item's state once the window has moved past the item. */
 static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_result *out, bool acked,
                              struct mpq_error *error)
 {
@@ -175,8 +175,8 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
             mpq_store(queue->control->blocked_on_claim, claimant);
             return stop(out, MPQ_EMPTY);
         }
-        /* Cancel the dead producer's put. If it finished the put just before dying, read the item
-         * again instead. */
+        /* Cancel the dead producer's put. That fails if the producer published the frame just
+         * before it died, and the scan then reads the frame again. */
         if (!mpq_claim_to_gap(queue, out->segment, out->offset, &out->frame))
             return STEP_CONTINUE;
         return resolve_gap(consumer, out);

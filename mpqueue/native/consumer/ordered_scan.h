@@ -9,15 +9,15 @@
 /* Returns the position up to which the durability policy allows the consumer to read. */
 uint64_t mpq_visible_limit(const struct mpq_queue *queue);
 
-/* Records that the scan is blocked by an unfinished put whose producer, the handle `claimant`, is
- * still alive. If the same put blocks the scan for STALLED_PUT_NS, posts MPQ_EVENT_STALLED_PUT
- * once. */
+/* Records that the scan is blocked by an unfinished put whose producer is still alive. `claimant`
+ * is that producer's incarnation. If the same put blocks the scan for STALLED_PUT_NS, posts
+ * MPQ_EVENT_STALLED_PUT once. */
 void mpq_note_unfinished_put(struct mpq_consumer *consumer, uint64_t claimant);
 
 /* Advances the read position to the next deliverable item and describes that item in *out. The read
- * position stays at that item until the caller creates its entry. The scan passes over delayed
- * items and demoted items, and adds them to the delay heap and the ready tree respectively. Returns
- * MPQ_EMPTY if no further item can be read yet, and MPQ_CORRUPT if the scan found corruption. */
+ * position stays at that item until the caller creates its entry. On the way, the scan adds delayed
+ * items to the delay heap and demoted items to the ready tree. Returns MPQ_EMPTY if no further item
+ * can be read yet, and MPQ_CORRUPT if the scan found corruption. */
 mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                          struct mpq_error *error);
 
@@ -36,7 +36,7 @@ static inline void mpq_scan_publish(const struct mpq_consumer *consumer)
 }
 
 /* Prefetches a limited range of the segment's pages from `offset` on, but not beyond
- * consumer->limit. Near the end of the segment, also prefetches the next one. Sets
+ * consumer->limit. Near the end of the segment, also prefetches the start of the next segment. Sets
  * segment->read_ahead to the offset at which to call this function again. */
 void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset);
 

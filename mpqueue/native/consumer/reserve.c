@@ -92,10 +92,10 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
     return consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed);
 }
 
-/* Returns the first demoted item, that is, one that was moved behind the others because it keeps
- * failing (see ack/fairness.c). Returns NULL if there is none, or if it was demoted during the
- * current drain(). Also records that the demoted items have had their turn, so that the next
- * drain() does not deliver them first (I7 in that file). */
+/* Returns the first demoted item, that is, one that was placed behind the others because it keeps
+ * failing (see ack/fairness.c). Returns NULL if there is none, or if that item was demoted during
+ * the current drain(). Also resets the count of items that have overtaken the demoted items, so
+ * that the next drain() does not treat the demoted items as overdue (I7 in ack/fairness.c). */
 static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry;
@@ -108,9 +108,9 @@ static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
     return entry;
 }
 
-/* Finds the next ready item in a range of seqs, and sets range->next to the value at which the next
- * call continues. Demoted items, and items that isolation has deferred, normally come last (see I7
- * in ack/fairness.c). */
+/* Finds the next ready item in a range of seqs, and sets range->next to the value that the next
+ * call should pass as range->first. Demoted items, and items that isolation has deferred, normally
+ * come last (see I7 in ack/fairness.c). */
 static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range *range,
                                 struct mpq_scan_result *out, struct mpq_error *error)
 {
@@ -194,9 +194,10 @@ static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mp
 }
 
 /* Like next_candidate(), but applies max_attempts. An item that has reached the limit is scheduled
- * to be moved to the dead-letter queue, unless it must be retried alone first. Returns MPQ_AGAIN so
- * that the caller performs that move, or, if `defer_moves` is true, continues with the next item.
- * Returns MPQ_EMPTY if no item is ready, or if delivery is paused to retry an item alone. */
+ * to be moved to the dead-letter queue, unless it must be retried alone first. After scheduling a
+ * move, the function returns MPQ_AGAIN so that the caller performs the move. If `defer_moves` is
+ * true, it continues with the next item instead. Returns MPQ_EMPTY if no item is ready, or if
+ * delivery is paused to retry an item alone. */
 static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct mpq_range *range,
                                           bool defer_moves, struct mpq_scan_result *out,
                                           struct mpq_error *error)
@@ -228,10 +229,10 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct 
     }
 }
 
-/* Returns true if the consumer should copy more delayed items out of old segments before it
- * delivers `wanted` items. For example, a reserve of 1,000 items first copies about 1,000 items.
- * With a fixed amount per reserve, a consumer that makes few, large reserves would free disk space
- * too slowly. */
+/* Returns true if compaction should copy more delayed items out of old segments before the consumer
+ * delivers `wanted` items. The number of items copied grows with the size of the reserve, so a
+ * reserve of 1,000 items first copies about 1,000 items. If every reserve copied the same number, a
+ * consumer that makes few, large reserves would free disk space too slowly. */
 static inline bool must_compact(const struct mpq_consumer *consumer, uint64_t wanted)
 {
     return consumer->compacted < wanted && mpq_compaction_due(consumer);

@@ -14,9 +14,9 @@ bool mpq_reserve_fast_one(struct mpq_consumer *consumer, struct mpq_buffer *buff
 uint32_t mpq_reserve_fast_many(struct mpq_consumer *consumer, struct mpq_buffer *buffer,
                                struct mpq_item *items, uint32_t count, uint64_t below_bytes);
 
-/* Reserves the items of the same size that directly follow `run` and adds them to it, until it has
- * run->wanted items or the fast path cannot continue. The run must already contain at least one
- * item. */
+/* Extends `run`, a series of adjacent items of equal size, by reserving the items of that size that
+ * directly follow it. Stops when the run has run->wanted items or the fast path cannot continue.
+ * The run must already contain at least one item. */
 void mpq_reserve_fast_run(struct mpq_consumer *consumer, struct mpq_run *run);
 
 #endif

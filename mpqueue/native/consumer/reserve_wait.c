@@ -77,7 +77,8 @@ static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t
     return ready;
 }
 
-/* Returns true if no sleeping thread is certain to wake up when the next lease or delay ends. */
+/* Returns true if the next lease or delay ends within BACKUP_INTERVAL_NS, and no sleeping thread is
+ * certain to wake up by then. */
 static bool deadline_is_unwatched(const struct mpq_consumer *consumer)
 {
     const uint64_t watched = consumer->watched_deadline;
@@ -86,8 +87,8 @@ static bool deadline_is_unwatched(const struct mpq_consumer *consumer)
 }
 
 /* Makes this thread responsible for waking up when the next lease or delay ends. Stores that
- * deadline in *watched and returns the time until then. Returns UINT64_MAX instead if another
- * thread is already responsible, or if no deadline is near. */
+ * deadline in *watched and returns the nanoseconds until then. Returns UINT64_MAX instead if
+ * another thread is already responsible, or if no lease or delay ends within BACKUP_INTERVAL_NS. */
 static uint64_t watch_deadline(struct mpq_consumer *consumer, uint64_t *watched)
 {
     uint64_t timeout_ns = UINT64_MAX;
@@ -339,8 +340,8 @@ bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer)
  * deadline has passed, so that the remaining moves are left to later calls. The deadline is ignored
  * in two cases:
  * - The call is non-blocking, as in drain().
- * - The consumer has called mpq_keep_order(). It receives an item again if the move fails, so it
- *   must finish each move before it delivers later items. */
+ * - The consumer has called mpq_keep_order(). An item whose move fails is delivered again, and
+ *   would be out of order if later items had been delivered in the meantime. */
 static mpq_status check_move_deadline(struct mpq_consumer *consumer, const struct mpq_call *call)
 {
     mpq_mutex_lock(&consumer->mutex);
@@ -372,8 +373,8 @@ mpq_status mpq_checkpoint(struct mpq_consumer *consumer, const struct mpq_call *
     mpq_status status = mpq_consumer_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    /* Do not run signal handlers during the flush. It may wait for another handle's flush, but only
-     * briefly. */
+    /* Omit call->check, so that no signal handler runs during the flush. The call may have to wait
+     * for another handle's flush, but that wait is too short to need interrupting. */
     const struct mpq_call unchecked = {.deadline_ns = call->deadline_ns};
     status = mpq_flush(consumer->queue, &unchecked, error);
     for (int i = 0; i < 2 && status == MPQ_OK; i++)

@@ -4,10 +4,10 @@
 
 #include "include/mpq.h"
 
-/* Returns true if the consumer must flush the frame at the read position itself, because the frame
- * is not durable and no producer can be expected to flush it. This applies to a gap, to the frame
- * of a dead producer, and to a frame with an unreadable header. Always returns false under the
- * policies `none` and `interval`, and if the queue is poisoned.
+/* Returns true if the frame at the read position is not durable and no producer can be expected to
+ * flush it, so that the consumer must run the flush. This applies to a gap, to the frame of a dead
+ * producer, to padding with no item after it, and to a frame with an unreadable header. Always
+ * returns false under the policies `none` and `interval`, and if the queue is poisoned.
  *
  * If `map` is false, the function does not map another segment. A header outside consumer->segment
  * is then treated as unreadable. */

@@ -1,7 +1,8 @@
 /* resume_unacked.c - Start a new consumer at the items that earlier consumers did not ack.
  *
- * This file makes delivery at least once. A new consumer loads the held items (ack/held_load.c) and
- * then reads from the start of the ack window, not from where the previous consumer stopped.
+ * This file implements at-least-once delivery. A new consumer loads the held items (see
+ * ack/held_load.c) and then reads from the start of the ack window, not from where the previous
+ * consumer stopped.
  *
  * I1. Only the consumer's memory records which items are in flight, so a new consumer treats them
  *     like any other unresolved items. Their attempt counts are kept (see ack/attempts.c).

@@ -25,8 +25,9 @@
 #include "log/flush.h"
 #include "log/segment.h"
 
-/* If the put will wait for the disk, the body is written in pieces, and the disk starts on each
- * piece while the next one is copied. The last piece is left to the flush. */
+/* Writes a body to `fd` at `offset`, and returns false if a write fails. If the put will wait for a
+ * flush, the body is written in pieces, and writeback of each piece starts while the next one is
+ * copied. The flush writes back the last piece. */
 static bool write_pieces(struct mpq_queue *queue, int fd, uint64_t offset, const uint8_t *body,
                          size_t length)
 {

@@ -151,16 +151,17 @@ static MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue,
 /* Prefetches a range that is about to be overwritten. Before the first store to a page of a reused
  * file, the kernel must read the page's obsolete contents from disk, unless they are cached.
  *
- * The last page of the file is never prefetched. Handles recognize a new file by the fact that its
- * last page has no data (see is_new_file), and SEEK_DATA would report a cached page as data. */
+ * The last page of the file is never prefetched. A handle regards a segment file as never used if
+ * lseek(SEEK_DATA) finds no data in its last page (see is_new_file in log/segment.c), and that call
+ * would report a cached page as data. */
 static void prefetch_for_write(const struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
 {
     if (segment->io->monotonic_ns(segment->io) >= segment->cached_until_ns)
         mpq_segment_prefetch(segment, offset, mpq_min64(offset + bytes, segment->bytes - MPQ_PAGE));
 }
 
-/* Prefetches the space for a batch: at the tail if the batch fits there, or else at the start of
- * the next segment. */
+/* Prefetches the `bytes` bytes that a batch will occupy: at the position `tail` if the batch fits
+ * there, or else at the start of the next segment. */
 static void prefetch_batch(struct mpq_queue *queue, uint64_t tail, uint64_t bytes)
 {
     const struct mpq_segment *segment = mpq_segment_mapped(queue, MPQ_POSITION_GEN(tail));
@@ -280,10 +281,11 @@ static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t genera
 /* Chooses the claim's segment and offset. Lists the segments that the tail must roll into in
  * `generations`, terminated by 0.
  *
- * If the result is MPQ_AGAIN, claim->need tells the caller what to do before it retries. With
- * MPQ_NEED_SEGMENT, it must prepare segment claim->need_generation. With MPQ_NEED_NOTHING, it only
- * has to map that segment. MPQ_NEED_LOCK means that the next ROLL_MAX segments are all too small,
- * and the caller retries as if the header lock had been busy. */
+ * If the result is MPQ_AGAIN, claim->need tells the caller what to do before it retries:
+ * - MPQ_NEED_SEGMENT: prepare segment claim->need_generation.
+ * - MPQ_NEED_NOTHING: map segment claim->need_generation, which already exists.
+ * - MPQ_NEED_LOCK: wait as if the header lock had been busy. The actual cause is that the next
+ *   ROLL_MAX segments are all too small. */
 static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
                                            const struct mpq_tail_snapshot *tail, uint64_t bytes,
                                            struct mpq_claim *claim,
@@ -446,8 +448,9 @@ static bool map_missing(struct mpq_queue *queue, uint64_t generation, uint64_t *
     return false;
 }
 
-/* Makes producers skip a preallocated segment file that is corrupt. It has no items, so nothing is
- * lost. The consumer deletes the file later. */
+/* Makes producers skip the preallocated segment of generation `corrupt`, whose file is corrupt.
+ * `entered` lists the segments that the tail passes through first, as from find_position(). The
+ * corrupt file has no items, so nothing is lost. The consumer deletes it later. */
 static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapshot *tail,
                                  uint64_t corrupt, const uint64_t *entered, uint64_t now_ns)
 {

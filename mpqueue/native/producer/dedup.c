@@ -435,9 +435,10 @@ void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 
 /* ---- releasing the keys of lost and purged items */
 
-/* Releases key `number` if it belongs to an item in [first, end), and increments dedup->lost so
- * that mpq_dedup_save_lost() saves the change. The counter is incremented even if the key is
- * already released, because an earlier consumer may have died between the two steps. */
+/* Releases key `number` if its item has a seq in [first, end), and increments dedup->lost so that
+ * mpq_dedup_save_lost() saves the change. The counter is incremented even if the key is already
+ * released, because an earlier consumer may have died after releasing the key but before
+ * incrementing the counter. */
 static void release_if_within(struct mpq_queue *queue, uint64_t number, uint64_t first,
                               uint64_t end)
 {

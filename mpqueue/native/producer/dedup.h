@@ -21,9 +21,9 @@ void mpq_dedup_add_claim(struct mpq_queue *queue, const struct mpq_claim *claim)
 void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t seq,
                       uint64_t position);
 
-/* Sleeps briefly if another producer is still writing an item with the same deduplication key, or
- * cancels that put if its producer has died. The caller holds no locks, and retries its own put
- * after MPQ_OK. Returns MPQ_LOCK_TIMEOUT if the wait times out. */
+/* Sleeps briefly if another producer is still writing an item with the same deduplication key. If
+ * that producer has died, cancels its put instead. The caller holds no locks, and retries its own
+ * put after MPQ_OK. Returns MPQ_LOCK_TIMEOUT if the wait times out. */
 mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                           const struct mpq_call *call, struct mpq_error *error);
 
@@ -45,14 +45,15 @@ struct mpq_lost_key {
     uint64_t seq, original_seq, hash[2];
 };
 
-/* Reads the corrupt frame of item `seq` to identify the item's deduplication key. `segment` is NULL
- * if the file is missing. */
+/* Reads the corrupt frame of item `seq`, at byte `offset` in `segment`, to identify the item's
+ * deduplication key. `segment` is NULL if the segment's file is missing. */
 struct mpq_lost_key mpq_dedup_identify(const struct mpq_queue *queue,
                                        const struct mpq_segment *segment, uint64_t offset,
                                        uint64_t seq);
 
-/* Release the deduplication key of one lost item, or the keys of the lost items [first, end). No
- * lock is needed. mpq_dedup_save_lost() makes the change durable. */
+/* These functions release the deduplication keys of lost items: the first for one item, and the
+ * second for the items with seqs in [first, end). No lock is needed. mpq_dedup_save_lost() makes
+ * the change durable. */
 void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost);
 void mpq_dedup_release_range(struct mpq_queue *queue, uint64_t first, uint64_t end);
 

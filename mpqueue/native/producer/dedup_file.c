@@ -37,9 +37,9 @@ static uint64_t file_bytes(const struct mpq_queue *queue)
     return MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
 }
 
-/* Returns how many of the newest keys are kept up to date in the `keys` file. The number exceeds
- * key_window because a power cut can lose the newest puts. Deduplication then needs the older keys
- * that those puts had displaced. */
+/* Returns how many of the newest keys have their records in the `keys` file kept up to date. The
+ * number exceeds key_window because a power cut can lose the newest puts. Older keys then return to
+ * the deduplication window, so the file must still show which of those keys were released. */
 static uint64_t lookback_of(const struct mpq_queue *queue)
 {
     return queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
@@ -76,7 +76,8 @@ static void build_record(struct mpq_queue *queue, uint64_t number, uint64_t save
                                       number % MPQ_DEDUP_SLOTS(queue->initial_options.key_window));
 }
 
-/* Writes the keys numbered [first, end), wrapping around at the end of the file. */
+/* Writes the keys numbered [first, end), wrapping around at the end of the file. `saved_end` is as
+ * for build_record(). Returns 0, or -1 with errno set. */
 static int write_slots(struct mpq_queue *queue, int fd, uint64_t first, uint64_t end,
                        uint64_t saved_end)
 {
@@ -183,7 +184,8 @@ mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int copy_fd, uint64
     return status;
 }
 
-/* Durably writes the keys numbered [first, end). Replaces the file if it is incomplete. */
+/* Durably writes the keys numbered [first, end). `saved_end` is as for build_record(). Replaces the
+ * whole file if it is missing or has the wrong size. */
 static mpq_status update_file(struct mpq_queue *queue, uint64_t first, uint64_t end,
                               uint64_t saved_end, struct mpq_error *error)
 {

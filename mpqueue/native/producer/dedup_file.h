@@ -41,8 +41,9 @@ bool mpq_dedup_file_is_complete(struct mpq_queue *queue);
  * because the control file's deduplication table is larger than the `keys` file. */
 #define MPQ_DEDUP_SAFETY_COPY MPQ_CONTROL_MEMBERS
 
-/* Writes a newly rebuilt table over the existing `keys` file, which needs no free disk space. A
- * crash during the overwrite could lose keys, so they are first written durably to `copy_fd` (see
+/* Overwrites the existing `keys` file with the deduplication table that recovery has just rebuilt.
+ * Writing in place needs no free disk space, but a crash during the write could lose keys. The keys
+ * are therefore first written durably to `copy_fd`, the previous control file (see
  * MPQ_DEDUP_SAFETY_COPY). `end` is as for mpq_dedup_write_file. */
 mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int copy_fd, uint64_t end,
                                     struct mpq_error *error);

@@ -166,9 +166,9 @@ static mpq_status attempt_dedup_put(struct mpq_queue *queue, struct mpq_dedup_ba
     return status;
 }
 
-/* Stores the sequence number of a successful put, and the number of the flush that it must wait
- * for. Returns MPQ_FLUSH if the caller must call mpq_put_flush(), either to flush or to prepare the
- * next segment, and otherwise MPQ_OK. */
+/* Reports a successful put. Stores the sequence number of its first item in *seq, and the number of
+ * the flush that the put must wait for, or 0, in *ticket. Returns MPQ_FLUSH if the caller must call
+ * mpq_put_flush(), either to flush or to prepare the next segment, and otherwise MPQ_OK. */
 static mpq_status put_result(const struct attempt *attempt, uint64_t *seq, uint64_t *ticket)
 {
     *seq = attempt->claim.first_seq;
@@ -276,7 +276,9 @@ static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
     return status == MPQ_NO_SPACE && mpq_segments_delete_kept(queue) ? MPQ_OK : status;
 }
 
-/* Records whether a put could allocate its segment, so that monitoring shows a full disk. */
+/* Records whether a put could allocate its segment, so that monitoring shows a full disk. `bytes`
+ * is the size of that segment. If `counted_full` is true, a failure does not increment the `full`
+ * statistic. */
 static void record_allocation(struct mpq_queue *queue, mpq_status status, uint64_t bytes,
                               bool counted_full, const struct mpq_error *error)
 {
@@ -325,9 +327,9 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         }
         struct mpq_error full;
         bool is_full = status == MPQ_FULL;
-        /* The steps below may need the lock on meta, which another process holds while it syncs
-         * that file. Allow at least MPQ_GRACE_NS for that wait, as for the header lock, so that a
-         * non-blocking put does not fail merely because of its timing. */
+        /* The steps below may need the lock on meta, which another process may be holding while it
+         * syncs that file. Allow at least MPQ_GRACE_NS for that wait, as for the header lock, so
+         * that a non-blocking put does not fail merely because it coincides with such a sync. */
         struct mpq_call extended = *call;
         if (status == MPQ_AGAIN && mpq_claim_adds_items(claim_kind) && !repeated && !uncounted)
             extended.deadline_ns =

@@ -29,8 +29,9 @@ static bool is_abandoned(struct mpq_queue *queue, const struct mpq_frame_iter *i
            atomic_load(mpq_frame_state((void *)(iter->segment->base + iter->offset))) == state;
 }
 
-/* Searches from `position`, and adds the abandoned items below the sequence number `end` to *count.
- * Returns the position at which the search ended, or UINT64_MAX if nothing is left to search. */
+/* Searches the frames from `position` on, and increments *count for each abandoned item whose
+ * sequence number is below `end`. Returns the position at which the search ended, or UINT64_MAX if
+ * nothing is left to search. */
 static uint64_t search(struct mpq_queue *queue, uint64_t position, uint64_t end, uint64_t *count)
 {
     const uint64_t tail = mpq_tail_position(queue->control);

@@ -147,7 +147,8 @@ static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
      * if that item was flushed. */
     (void)mpq_flush_now(queue, NULL);
     found.torn_items = queue->event_info.torn_items;
-    /* Let no retained item expire, because a stopped forwarder may have to resend it. */
+    /* Stop the clock for `retain` at the start of 1970, so that no retained item expires. A
+     * forwarder that is not running now may have to resend those items later. */
     mpq_limit_retention(queue, 1);
     if (mpq_consumer_open(queue, &now, &consumer, NULL) == MPQ_OK) {
         if (mpq_take_pending_loss(consumer, &loss))
@@ -258,7 +259,8 @@ static int remove_if_matching(void *argument, const char *name)
     struct removal *r = argument;
     if (!r->matches(name) || r->queue->io->unlink(r->queue->io, r->dirfd, name) == 0)
         return 0;
-    /* A directory that has the name of a queue file belongs to the user. */
+    /* Ignore EISDIR. A directory that has the name of a queue file was not created by mpqueue, so
+     * it is left in place. */
     if (errno != ENOENT && errno != EISDIR && r->status == MPQ_OK)
         r->status =
             mpq_fail_errno(r->error, "%s: cannot remove %s/%s", r->queue->path, r->directory, name);
@@ -358,8 +360,9 @@ static mpq_status remove_files(struct mpq_queue *queue, struct mpq_error *error)
     return MPQ_OK;
 }
 
-/* Reads a slot from the file `destroyed`, which is the renamed meta file. Returns MPQ_EMPTY if the
- * file has that name but was not written by mpqueue. */
+/* Reads one of the two meta slots from the file `destroyed`, which is the renamed meta file.
+ * Returns MPQ_EMPTY if neither slot has the magic number, which means that mpqueue did not write
+ * the file. */
 static mpq_status read_destroyed(struct mpq_queue *queue, int fd, struct mpq_meta_slot *slot,
                                  struct mpq_error *error)
 {

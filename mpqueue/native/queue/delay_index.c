@@ -97,8 +97,8 @@ static uint64_t skip_missing(struct pass *pass, uint64_t generation)
     return UINT64_MAX;
 }
 
-/* Calls `visit` for the unresolved frames from `position` up to `end`, until it returns false or
- * the budget is used up. Returns the position at which the pass stopped. */
+/* Calls `visit` for each unresolved frame from `position` up to the position `end`, until `visit`
+ * returns false or pass->budget is used up. Returns the position at which the walk stopped. */
 static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
                              bool (*visit)(struct pass *pass, const struct mpq_frame_iter *iter))
 {
@@ -130,7 +130,8 @@ static bool is_being_delayed(const struct mpq_frame_info *frame)
     return frame->code == MPQ_CLAIMED && (frame->header.flags & MPQ_FLAG_DELAYED) != 0;
 }
 
-/* Returns the last block, after adding one if it is full. Returns NULL if memory runs out. */
+/* Returns the last block if it has room for another frame, and otherwise appends and returns a new
+ * block. Returns NULL if memory runs out. */
 static struct block *block_with_space(mpq_io *io, struct mpq_delay_index *index)
 {
     if (index->count != 0 && index->blocks[index->count - 1]->count < BLOCK_FRAMES)
@@ -257,8 +258,8 @@ static void trim(mpq_io *io, struct mpq_delay_index *index, uint64_t from, uint6
 static void check_scanned(struct pass *pass, uint64_t read_position)
 {
     const uint64_t position = mpq_load(pass->queue->control->active_held_position);
-    /* No held item is ready or in flight, so search from the window start. The search is short,
-     * because the window start moves past delayed items. */
+    /* A position of 0 means that no held item is ready or in flight. In that case, search from the
+     * window start. The search is short, because the window start moves past delayed items. */
     if (position == 0) {
         (void)visit_frames(pass, pass->consumer->window_position, read_position, skip_if_delayed);
         return;

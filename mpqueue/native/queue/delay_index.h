@@ -11,8 +11,9 @@ struct mpq_delay_summary {
     bool unknown; /* The other fields are invalid, because reading stopped at `max_frames`. */
 };
 
-/* Summarizes the unresolved items, using `consumer` as the consumer record. `holder` is the
- * incarnation of the live consumer, or 0. The caller has armed a SIGBUS guard and holds no lock. */
+/* Summarizes the unresolved items, reading at most `max_frames` frames. `consumer` is a snapshot of
+ * the consumer record. `holder` is the incarnation of the live consumer, or 0. The caller has armed
+ * a SIGBUS guard and holds no lock. */
 struct mpq_delay_summary mpq_delays_summarize(struct mpq_queue *queue,
                                               const struct mpq_consumer_snapshot *consumer,
                                               uint64_t holder, uint64_t max_frames);

@@ -80,8 +80,9 @@ static mpq_status fail_no_queue(const struct mpq_queue *queue, const char *reaso
                     queue->path, reason);
 }
 
-/* Returns the name of the queue's directory relative to *parent. A nested queue is created through
- * the descriptor of its parent, because the parent may have been renamed. */
+/* Returns the name of the queue's directory relative to the descriptor that is stored in *parent. A
+ * nested queue (a dead-letter queue) is created relative to the descriptor of the main queue's
+ * directory, because that directory may have been renamed. */
 static const char *directory_name(const struct mpq_open_args *args, int *parent)
 {
     const bool relative = args->nested && args->create;
@@ -547,8 +548,8 @@ static mpq_status close_status(struct mpq_queue *queue, mpq_status status, bool 
 static void release(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
-    /* A forked child does not inherit the mapping that holds the membership lock. Do not unmap its
-     * address, which may now belong to another mapping. */
+    /* A forked child does not inherit the mapping that holds the membership lock. The child must
+     * not unmap that address range, because another mapping may now occupy it. */
     if (mpq_forked(queue))
         queue->member_lock.map = NULL;
     mpq_file_lock_release(queue, &queue->member_lock);
@@ -608,7 +609,7 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
         if (status == MPQ_OK)
             status = close_status(queue, flushed, already_reported);
         mpq_stats_get_bounded(queue, &queue->last_stats);
-    } else { /* In a forked child, the mutex may be held by a thread of the parent. */
+    } else { /* Reset the mutex, which another thread may have held when this process forked. */
         mpq_mutex_init(&queue->mutex);
     }
     mpq_mutex_lock(&queue->mutex);

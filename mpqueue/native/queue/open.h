@@ -4,7 +4,8 @@
 
 #include "include/mpq.h"
 
-/* Opens the directory and, unless directory_only is set, meta. Does not join the queue. */
+/* Creates a handle that does not join the queue. Opens the queue's directory and, unless
+ * `directory_only` is true, the meta file. Free the handle with mpq_free(). */
 mpq_status mpq_handle_open(const struct mpq_open_args *args, bool directory_only,
                            struct mpq_queue **queue, struct mpq_error *error);
 

@@ -78,8 +78,9 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
             MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
 }
 
-/* Estimates how many more bytes of frames fit within max_segments. `average` is the expected size
- * of a frame, and matters only if it exceeds the space in a segment. */
+/* Estimates how many more bytes of frames fit within max_segments. `window_position` and `tail` are
+ * the positions of the window start and the tail. `average` is the expected size of a frame in
+ * bytes, and matters only if such a frame is too large for a segment. */
 static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t window_position, uint64_t tail,
                                  uint64_t average)
 {
@@ -92,8 +93,8 @@ static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t window_positi
             mpq_excess(mpq_load(mpq_ring_at(queue, generation)->bytes) & ~MPQ_RING_CORRUPT, offset);
     if (!mpq_ring_has_space(queue, generation + 1))
         return bytes;
-    /* Resolved segments count as free, because the consumer reclaims them before they are
-     * needed. */
+    /* The segments before the window start count as free, unless they are detached, because the
+     * consumer reclaims them before producers need the space. */
     const uint64_t oldest =
         mpq_max64(mpq_load(queue->control->oldest_generation), MPQ_POSITION_GEN(window_position));
     const uint64_t unused =
