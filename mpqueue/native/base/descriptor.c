@@ -34,7 +34,7 @@ static bool is_ours(mpq_io *io, const struct mpq_descriptor *descriptor, int fd)
     if (fd < 0 || io->tag(io, fd, 0) != descriptor->tag)
         return false;
     /* The tag matches, but tags are not unique, so also compare the inode and device. If fstat
-     * failed, now or when the descriptor was stored, rely on the tag alone. */
+     * fails now, or failed when the descriptor was stored, rely on the tag alone. */
     return descriptor->inode == 0 || io->fstat(io, fd, &now) != 0 || same_file(descriptor, &now);
 }
 

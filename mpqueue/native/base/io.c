@@ -41,8 +41,8 @@ static int reserve_standard_streams(void)
             fd = open("/", O_PATH | O_CLOEXEC);
         if (fd < 0)
             return -1;
-        /* Another thread has opened something as the closed standard descriptor in the meantime, so
-         * open() returned a higher number, which is not needed. */
+        /* If open() returned a higher number, another thread has reused the closed standard
+         * descriptor in the meantime, so the new descriptor is not needed. */
         if (fd > STDERR_FILENO)
             close(fd);
     }
@@ -424,8 +424,8 @@ static uint64_t sys_wall_ns(MPQ_UNUSED mpq_io *io)
     return (uint64_t)now.tv_sec * NS + (uint64_t)now.tv_nsec;
 }
 
-/* This function is missing from musl and from glibc before 2.30. The reference is weak, so that a
- * wheel built for an older C library still uses the function where it exists. */
+/* sem_clockwait() is missing from musl and from glibc before 2.30. It is declared as a weak symbol,
+ * so that a wheel built for an older C library still uses the function where it exists. */
 extern int sem_clockwait(sem_t *, clockid_t, const struct timespec *) __attribute__((weak));
 
 static int sys_sem_wait(mpq_io *io, void *sem, uint64_t timeout_ns)

@@ -41,8 +41,8 @@ struct mpq_io {
     /* stat and fstat fill in only st_dev, st_ino, st_mode, st_nlink, st_size and st_blocks. */
     int (*stat)(mpq_io *io, int dirfd, const char *name, struct stat *out);
     int (*fstat)(mpq_io *io, int fd, struct stat *out);
-    /* Returns the file's ctime, or 0 if unknown. Tests that simulate I/O leave this pointer
-     * NULL. */
+    /* Returns the file's ctime in ns since 1970, or 0 if unknown. Tests that simulate I/O leave
+     * this function pointer NULL. */
     uint64_t (*ctime_ns)(mpq_io *io, int fd);
     int (*statfs)(mpq_io *io, int fd, struct statfs *out);
     int (*chmod)(mpq_io *io, int fd, mode_t mode);
@@ -53,7 +53,8 @@ struct mpq_io {
     ssize_t (*pread)(mpq_io *io, int fd, void *data, size_t bytes, uint64_t offset);
     ssize_t (*pwrite)(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset);
     /* Returns the offset at which the file's data ends and only holes (unwritten ranges) follow.
-     * The result is at least `from`, and is UINT64_MAX if the filesystem cannot tell. */
+     * The search starts at offset `from`, so the result is at least `from`. The result is
+     * UINT64_MAX if the filesystem cannot tell. */
     uint64_t (*data_end)(mpq_io *io, int fd, uint64_t from);
     /* Starts writing a range of the file to disk, and does not wait. This is only a hint, like the
      * kernel's own background writeback. A later sync reports any error. */
@@ -67,7 +68,8 @@ struct mpq_io {
     int (*msync)(mpq_io *io, void *address, size_t bytes);
     /* ---- open file description locks */
     int (*lock)(mpq_io *io, int fd, short type, uint64_t offset, uint64_t bytes); /* never waits */
-    /* Returns 1 if another open file description locks the byte, 0 if none does, or -1 on error. */
+    /* Returns 1 if another open file description has a lock on the byte at `offset`, 0 if none
+     * has, or -1 on error. */
     int (*locked)(mpq_io *io, int fd, uint64_t offset);
     /* ---- waiting, with relative timeouts */
     int (*futex_wait)(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64_t timeout_ns);

@@ -6,8 +6,9 @@
 
 #include "base/io.h"
 
-/* Returns the start time of a process (field 22 of /proc/<pid>/stat) and stores its state letter.
- * Returns 0 if the file cannot be read. */
+/* Returns the start time of a process in clock ticks since boot (field 22 of /proc/<pid>/stat), and
+ * sets *state to its state letter, such as 'Z' for a zombie. Returns 0 if the file cannot be
+ * read. */
 uint64_t mpq_process_start_time(mpq_io *io, uint64_t pid, char *state);
 
 /* Returns the inode number of this process's PID namespace, or 0 if it is unknown. */
@@ -47,7 +48,8 @@ void mpq_release_pages(mpq_io *io, void *address, size_t bytes);
  * create holes. */
 void mpq_release_blocks(mpq_io *io, int fd, uint64_t from, uint64_t file_bytes);
 
-/* Like mpq_release_blocks(), for the whole pages between two offsets of a writable mapping. */
+/* Like mpq_release_blocks(), for the whole pages between the byte offsets `from` and `to` of the
+ * writable file mapping that starts at `base`. */
 void mpq_release_mapped_blocks(mpq_io *io, uint8_t *base, uint64_t from, uint64_t to);
 
 /* Returns true if a memory access by this thread caused the SIGBUS. Async-signal-safe. */
@@ -56,7 +58,8 @@ bool mpq_signal_is_fault(const siginfo_t *info);
 /* Returns true if this process sent the signal to itself with raise(). Async-signal-safe. */
 bool mpq_signal_is_from_raise(const siginfo_t *info);
 
-/* Returns false if the meaning of `path` depends on a working directory or a file descriptor. */
+/* Returns false if the file that `path` names can depend on a working directory or a file
+ * descriptor. That is assumed for a relative path and for any path under /proc or /dev/fd. */
 bool mpq_path_is_fixed(const char *path);
 
 #endif

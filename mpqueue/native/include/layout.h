@@ -8,7 +8,8 @@
  *   cursor     The durable copy of the acks: two slots of MPQ_CURSOR_SLOT_BYTES.
  *   segment-N  Headers, roll records and frames. N is the generation in 12 decimal digits.
  *   keys       Deduplication keys, saved to outlast their frames. Exists only with key_window.
- *   forward    The forwarder's state, which Python writes. Its layout is not defined here.
+ *   forward    The forwarder's state. Python defines the layout of this file and of its other
+ *              state files (see base/names.c).
  *   corrupt/   Copies of corrupt data, kept for inspection.
  *   dead/      The dead-letter queue, which has this same layout.
  *
@@ -25,7 +26,7 @@
  *   ack window   The bitmap that records which of the most recently read items are resolved.
  *   window start The first sequence number in the ack window. Items below it are resolved or held.
  *   held         Not resolved, although the window start has passed it.
- *   mark         A frame's state word when it records whether the item is held or resolved.
+ *   mark         A value of a frame's `state` field that records that the item is held or resolved.
  *   watermark    The position below which all frames are complete and flushed.
  *   member       An open handle of the queue in some process.
  *   incarnation  The number that identifies a member.
@@ -159,8 +160,8 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 
 #define MPQ_SEGMENT_HEADER_A 0u
 #define MPQ_SEGMENT_HEADER_B 4096u
-/* A backup writes its UUID into each segment that it copies, at this offset from each static
- * header. */
+/* A backup writes its new UUID (own_uuid in meta) into each segment that it copies, at this offset
+ * from the start of each static header. */
 #define MPQ_SEGMENT_BACKUP_TAG 3584u
 #define MPQ_SEGMENT_ROLL_A 8192u
 #define MPQ_SEGMENT_ROLL_B 12288u
@@ -205,8 +206,8 @@ struct mpq_roll {
     uint64_t durable_position; /* the durable watermark when the tail moved into this segment */
     uint64_t entered_at; /* when the tail moved into this segment, in ns since 1970 */
     /* Set to 1 if this file is kept, for its held items or for reuse, while later segments may be
-     * deleted. For example, segment 3 may remain after segments 4 and 5 were deleted. If the cursor
-     * file is lost, this flag in segment 3 keeps recovery from reporting 4 and 5 as lost. */
+     * deleted. For example, segment 3 may remain after segments 4 and 5 were deleted. Even without
+     * a cursor file, this flag in segment 3 then tells recovery not to report 4 and 5 as lost. */
     uint64_t detached;
     /* Trimming frees the disk blocks of a segment's resolved frames. Afterward, only this many
      * bytes of the segment count toward max_segments. The value is 0 if the segment was never
@@ -232,8 +233,8 @@ _Static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes
 /* ---- meta ------------------------------------------------------------------------------------ */
 
 /* The meta file stores an upper bound on segment generations (generation_high_water). When a new
- * segment's generation reaches the bound, the bound is raised to that generation plus this value.
- * This happens only after the segment file is durable. */
+ * segment's generation reaches the bound, the bound is raised to that generation plus
+ * MPQ_GENERATION_BLOCK, but only after the segment file is durable. */
 #define MPQ_GENERATION_BLOCK 1024u
 
 #define MPQ_DURABILITY_NONE 0u
@@ -477,7 +478,7 @@ struct mpq_dedup_ring {
     _Atomic uint64_t count; /* number of the newest key */
     _Atomic uint64_t saved; /* the `keys` file is up to date through this key number */
     _Atomic uint64_t corrupt; /* number of corrupt records that the last rebuild found */
-    _Atomic uint64_t lost; /* how often the key of a lost item has been released */
+    _Atomic uint64_t lost; /* number of keys released because their items were lost */
     /* The value of `lost` when released keys were last saved. If the two differ, the `keys` file
      * does not yet record that the keys of some lost items were released. */
     _Atomic uint64_t lost_saved;
@@ -610,8 +611,8 @@ struct mpq_control {
     uint64_t epoch;
     uint64_t built_at; /* when this file was created, in ns since 1970 */
     uint64_t identity_hash; /* checksum of the preceding bytes, with seed 0 */
-    /* The value of mpq_files_stamp() after the last write to meta, or 0 if unknown. A mismatch
-     * shows that the files were restored from a copy. */
+    /* The value of mpq_files_stamp() after the last write to meta, or 0 if unknown. If that
+     * function later returns a different value, the files were restored from a copy. */
     _Atomic uint64_t files_stamp;
     uint8_t pad0[72];
 
@@ -656,7 +657,7 @@ struct mpq_control {
      * This is the total space by which the files in the ring fall short of segment_size, rounded
      * down to whole segments. The queue may use this many segments beyond max_segments. */
     _Atomic uint64_t extra_segments;
-    /* A segment whose file the last rebuild found missing at the end of the log, or 0. */
+    /* The generation of a segment that the last rebuild found missing at the log's end, or 0. */
     _Atomic uint64_t missing_generation;
     /* Options that can change while the queue is open. During a change, a reader may see a mixture
      * of old and new values. */
@@ -707,12 +708,12 @@ struct mpq_control {
      * or 0. */
     _Atomic uint64_t blocked_on_claim;
     _Atomic uint64_t cursor_writes;
-    _Atomic uint64_t unreclaimed; /* gauge: segments that an error kept from being reclaimed */
+    _Atomic uint64_t unreclaimed; /* gauge: number of segments whose reclamation an error blocks */
     _Atomic uint64_t corrupt_saved;
     _Atomic uint64_t corrupt_skipped;
     _Atomic uint64_t reserved_bytes; /* gauge: total extent of the items in flight */
     _Atomic uint64_t lost_segments; /* missing or unreadable files with unresolved items */
-    /* Gauge: the items that the consumer has scanned and that are delayed or being moved. */
+    /* Gauge: the number of scanned items that are delayed or being moved. */
     _Atomic uint64_t delayed_items;
     /* State shared by the members that flush. */
     /* Incarnation of the member that is flushing on behalf of all waiters, or 0. */
@@ -738,18 +739,20 @@ struct mpq_control {
     _Atomic uint32_t items_waiting;
     _Alignas(MPQ_LINE) _Atomic uint32_t space_event;
     _Atomic uint32_t space_waiting;
-    /* The size of the last segment that a put could not allocate on disk. A put that succeeds in
-     * allocating a segment resets this to 0. It is only used for diagnosis. */
+    /* The size in bytes of the last segment that a put could not allocate on disk. A put that
+     * succeeds in allocating a segment resets this field to 0. The field is only used for
+     * diagnosis. */
     _Atomic uint64_t refused_bytes;
     /* The sequence number of the last item that could not be dead-lettered, or 0. The item may have
-     * been resolved since. It is only used for diagnosis. */
+     * been resolved since. The field is only used for diagnosis. */
     _Atomic uint64_t refused_dead_seq;
     /* The monotonic time until which the consumer withholds ready items in order to retry one item
-     * alone (see retry/isolation.c), or 0. It is only used for diagnosis. */
+     * alone (see retry/isolation.c), or 0. The field is only used for diagnosis. */
     _Atomic uint64_t isolated_until_ns;
-    /* The waiting put that gets free space first (see producer/starvation.c). These fields change
-     * only under the header lock, and their times are monotonic. */
-    _Atomic uint64_t priority_items; /* 0 if no put has priority */
+    /* The priority put, which is the waiting put that gets free space first (see
+     * producer/starvation.c). These fields change only under the header lock. The *_ns fields are
+     * monotonic times. */
+    _Atomic uint64_t priority_items; /* the put's number of items; 0 if no put has priority */
     _Atomic uint64_t priority_bytes;
     _Atomic uint64_t priority_since_ns;
     _Atomic uint64_t priority_renewed_ns;
@@ -777,8 +780,8 @@ struct mpq_control {
     _Atomic uint64_t segments_reused;
     _Atomic uint64_t segments_removed;
     _Atomic uint64_t members_dead; /* member entries reused after their owner closed or died */
-    /* Every delayed item is stored before this position. When a put or a retry delays an item that
-     * is stored further on, the position is advanced past that item's frame. */
+    /* Every delayed item is stored before this position in the log. When a put or a retry delays an
+     * item whose frame is further on, this field is advanced past that frame. */
     _Atomic uint64_t delayed_end;
     struct mpq_member retired; /* accumulated counters of former members */
     struct mpq_member shared; /* counters of the members that did not fit in the table */

@@ -77,12 +77,12 @@ struct mpq_error {
     uint64_t generation, offset, lost_items, lost_bytes;
     uint64_t accepted; /* number of items that were put before the error */
     const char *fstype; /* for MPQ_FILESYSTEM, the type name as a static string */
-    char message[512]; /* the path, the failure and the remedy */
+    char message[512]; /* names the queue's path, what failed and how to fix it */
 };
 
 /* A special deadline for a caller that must not block its thread, such as a greenlet. The caller
  * first passes a deadline of 0. If the call times out, the caller sleeps outside the core and
- * retries with this value. It acts like 0, with two differences:
+ * retries with this value as the deadline. The value acts like 0, with two differences:
  * - A put counts as one that has already waited for space (see producer/starvation.c), and does not
  *   increment the `full` statistic again.
  * - mpq_reserve_wait() does its usual work after a sleep, such as flushing overdue items, before it
@@ -250,10 +250,10 @@ bool mpq_is_shut_down(const struct mpq_queue *queue);
  * only a hint, because the producer may have stopped waiting. */
 bool mpq_producer_blocked(const struct mpq_queue *queue);
 /* Removes the queue's own files, including its dead-letter queue and the data saved in corrupt/,
- * and then removes the directory if it is empty. Returns MPQ_ATTACHED and removes nothing if any
- * handle is open. Stores the name of the queue's semaphore in `semaphore_name`, so that the caller
- * can unlink the semaphore. If `confirm` is not NULL, its callback runs while no process can open
- * the queue, and can cancel the removal. Its deadline is ignored. */
+ * and then the directory if it is empty. Returns MPQ_ATTACHED and removes nothing if any handle is
+ * open. Stores the name of the queue's semaphore in `semaphore_name`, so that the caller can unlink
+ * it. If `confirm` is not NULL, confirm->check runs while no process can open the queue, and a
+ * nonzero result cancels the removal. confirm->deadline_ns is ignored. */
 MPQ_CHECKED mpq_status mpq_destroy(const char *path, const struct mpq_io *io,
                                    const struct mpq_call *confirm, char semaphore_name[48],
                                    struct mpq_error *error);
@@ -325,8 +325,8 @@ struct mpq_dedup_batch { /* the state of one mpq_put_dedup operation */
     /* The position of the newest original item that this batch duplicates and that may not be on
      * disk yet, or 0 if there is none. The put may have to wait until that item is flushed. */
     uint64_t newest;
-    /* The position of another put that uses one of this batch's keys and may not have finished.
-     * This batch must wait for the outcome of that put. */
+    /* The position of the first frame of another put that uses one of this batch's keys and may not
+     * have finished. This batch must wait for the outcome of that put. */
     uint64_t wait_position;
     struct mpq_dedup_slot *wait_slot; /* the slot that holds that put's key */
     uint64_t wait_since_ns, lost_generation;
@@ -366,14 +366,14 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
  * for the close, and the close would wait for the interrupted call to return. */
 MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
                                      const struct mpq_call *call, struct mpq_error *error);
-/* Both make all published items durable under any policy. mpq_flush adds this handle's acks. */
+/* Both flush all published items under any policy. mpq_flush also flushes this handle's acks. */
 MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                  struct mpq_error *error);
 MPQ_CHECKED mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
                                       struct mpq_error *error);
 /* Configures this thread's next blocking put. If `repeat` is true, the put is a retry and does not
- * increment the `full` statistic again, but it can still wait for space. If `yields` is true, it
- * leaves free space to a larger put that is waiting (see producer/starvation.c). */
+ * increment the `full` statistic again, but it can still wait for space. If `yields` is true, the
+ * put leaves free space to a larger put that is waiting (see producer/starvation.c). */
 void mpq_put_set_repeat(bool repeat, bool yields);
 /* Increments the `full` statistic. */
 void mpq_count_full(struct mpq_queue *queue);
@@ -404,9 +404,9 @@ struct mpq_buffer {
     uint8_t *data;
     size_t bytes;
     /* If the next item is too large for the buffer but has at most max_bytes bytes,
-     * mpq_reserve_into may leave it unreserved, store the required size in needed_bytes and return
-     * MPQ_TOO_LARGE. The caller can then retry with a buffer of that size, so that the item is
-     * copied and verified in one pass. */
+     * mpq_reserve_into may leave the item unreserved, store the required size in needed_bytes and
+     * return MPQ_TOO_LARGE. The caller can then retry with a buffer of that size, so that the item
+     * is copied and verified in one pass. */
     uint32_t max_bytes, needed_bytes;
 };
 
@@ -454,7 +454,7 @@ MPQ_CHECKED mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mp
 MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
                                    struct mpq_error *error);
 /* Sets the statistic unfinished_items, the number of acked items that are still being processed.
- * Add an item to `count` before acking it, or other processes may briefly see it as finished. */
+ * Include an item in `count` before acking it, or other processes may briefly think it is done. */
 MPQ_CHECKED mpq_status mpq_set_unfinished(struct mpq_consumer *consumer, uint64_t count,
                                           struct mpq_error *error);
 /* Reserves up to `count` items whose bodies total at most max_bytes (0 means no limit), and sets
@@ -492,13 +492,13 @@ bool mpq_grants_leases(const struct mpq_consumer *consumer);
 /* Returns the seq of an item whose lease has expired since the previous call, or 0. */
 uint64_t mpq_take_expiry(struct mpq_consumer *consumer);
 /* Returns the seq of the last item that was retried with no other item in flight (see
- * retry/isolation.c), so that the caller can log a warning. Returns 0 if there is no such item, or
- * if this function has already returned one for this consumer. Always returns 0 after mpq_supervise
- * or mpq_keep_order. */
+ * retry/isolation.c), so that the caller can log a warning. Returns 0 if there is no such item.
+ * Only one call per consumer returns a seq, and all later calls return 0. The result is always 0
+ * after mpq_supervise or mpq_keep_order. */
 uint64_t mpq_take_suspect(struct mpq_consumer *consumer);
-/* Returns true if the delivery has ended, which the caller takes to mean that its lease expired.
- * Call this only for a delivery that the application has not settled. The core does not remember
- * how a delivery ended, so the result can also be true after an ack or a nack. */
+/* Returns true if the delivery has ended. Call this only for a delivery that the application has
+ * not settled, so that true means that its lease expired. The core does not remember how a delivery
+ * ended, so the result can also be true after an ack or a nack. */
 bool mpq_lease_is_lost(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Makes the caller responsible for counting attempts. This is for a caller that knows when the
  * processing of each item starts and ends, such as a worker pool's supervisor.
@@ -534,9 +534,9 @@ MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *
 MPQ_CHECKED mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call *call,
                                         struct mpq_error *error);
 /* Sets *fd to a descriptor that is readable whenever a reserve might return an item or an error.
- * The descriptor stops being readable when a reserve or a peek finds no item. The first call
- * starts a thread that runs until the consumer is closed. After the consumer is closed, the
- * descriptor stays readable until mpq_consumer_free closes it. Do not read or close it. */
+ * The descriptor stops being readable when a reserve or a peek finds no item. The first call starts
+ * a thread that runs until the consumer is closed. The descriptor then stays readable until
+ * mpq_consumer_free closes it. The caller must not read from the descriptor or close it. */
 MPQ_CHECKED mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd,
                                        struct mpq_error *error);
 /* Reads the next ready item without reserving it. If the call encounters corrupt data, it returns
@@ -586,7 +586,7 @@ bool mpq_ack_needs_sync(struct mpq_consumer *consumer);
 MPQ_CHECKED mpq_status mpq_consumer_sync(struct mpq_consumer *consumer, struct mpq_error *error);
 /* Ends a delivery as a failed attempt and makes the item ready again without a delay. The item
  * keeps its seq, but after repeated failures other items may be delivered first (see
- * ack/fairness.c). An item that has reached max_attempts is dead-lettered later instead. */
+ * ack/fairness.c). If the item has reached max_attempts, a later call dead-letters it instead. */
 MPQ_CHECKED mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                 struct mpq_error *error);
 /* Nacks an item and delays its redelivery by `ns` nanoseconds. The item keeps its seq and needs no
@@ -607,9 +607,9 @@ enum mpq_nack_cause {
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    enum mpq_nack_cause cause, struct mpq_error *error);
 /* Dead-letters a nacked item at once if it has no attempts left. Errors are ignored, because a
- * later reserve retries the move. If the caller passes the item's contents in `item`, which may be
- * NULL, its deduplication key is released before the call returns. That happens even if the move
- * fails or is still running in another thread. May block. */
+ * later reserve retries the move. `item` is NULL or the item's contents. If it is given, the item's
+ * deduplication key is released before the call returns, even if the move fails or is still running
+ * in another thread. May block. */
 void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
                                   const struct mpq_item_in *item);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. If
@@ -634,7 +634,7 @@ MPQ_CHECKED mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq
  * such loop. If loop_seq is NULL, the check is skipped. */
 MPQ_CHECKED mpq_status mpq_release(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    uint64_t *loop_seq, struct mpq_error *error);
-/* Sets the delivery's lease, if it has one, to expire `ns` from now. An `ns` of 0 ends the
+/* Sets the delivery's lease, if it has one, to expire in `ns` nanoseconds. An `ns` of 0 ends the
  * delivery, even if it has no lease. Returns MPQ_STALE if the delivery has already ended. */
 MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         uint64_t ns, struct mpq_error *error);
@@ -644,7 +644,7 @@ bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t toke
 bool mpq_delivery_is_acked(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Returns true if any delivery is in flight. The consumer must be open. */
 bool mpq_any_in_flight(struct mpq_consumer *consumer);
-/* Returns true if mpq_record_failure stores descriptions, so that formatting one is useful. */
+/* Returns false if mpq_record_failure stores nothing, so the caller need not format a text. */
 bool mpq_records_failures(struct mpq_consumer *consumer);
 /* Records a UTF-8 description of why processing failed, which is included if the item becomes a
  * dead letter. Only the item's first and latest descriptions are kept. Does nothing if the number
@@ -674,7 +674,7 @@ MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t
  * that has had more than MPQ_BUSY_LOOP_ATTEMPTS attempts is delayed by the queue's backoff. */
 MPQ_CHECKED mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
                                   uint32_t *most_attempts, struct mpq_error *error);
-/* Discards all ready and delayed items below `seq`. An error does not undo earlier discards. */
+/* Discards all ready and delayed items whose seq is below `seq`. An error undoes no discards. */
 MPQ_CHECKED mpq_status mpq_discard_until(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t *dropped, struct mpq_error *error);
 /* Flushes items, writes both cursor slots, and reclaims all segments that are no longer needed. */
@@ -731,7 +731,7 @@ bool mpq_is_joined(const struct mpq_queue *queue);
 MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct mpq_call *call,
                                          struct mpq_error *error);
 void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats);
-/* Like mpq_stats_get(), but sets delays_unknown instead of reading a long backlog. */
+/* Like mpq_stats_get(), but sets delays_unknown if counting delayed items takes a long scan. */
 void mpq_stats_get_bounded(struct mpq_queue *queue, struct mpq_stats *stats);
 uint64_t mpq_depth(struct mpq_queue *queue);
 /* A put that fails after claiming its frames leaves them in the queue. They count toward the depth

@@ -41,9 +41,9 @@ mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slo
 bool mpq_control_can_overwrite(struct mpq_queue *queue);
 
 /* Prepares to overwrite the previous control file in place, by opening it and durably erasing its
- * header. The meta file must already have the new epoch. If the file cannot be overwritten in
- * place, returns MPQ_OK and sets *fd to -1. The caller must close any other value of *fd, even
- * after an error. */
+ * header. The meta file must already have the new epoch. If the control file cannot be overwritten
+ * in place, returns MPQ_OK and sets *fd to -1. Otherwise *fd is the open control file, which the
+ * caller must close even after an error. */
 mpq_status mpq_control_erase(struct mpq_queue *queue, int *fd, struct mpq_error *error);
 
 /* Makes the new control block the queue's control file. This can change queue->control. The meta
@@ -53,8 +53,9 @@ mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes,
                            struct mpq_error *error);
 void mpq_control_unmap(struct mpq_queue *queue);
 
-/* Opens the control file and reads its size and its header, which is not validated. Sets *out_fd to
- * -1 on failure, and also if the file is missing or too short, which is not an error. */
+/* Opens the control file, stores its size in *bytes and reads its header into *head without
+ * validating it. Sets *out_fd to the descriptor, or to -1 on failure. If the file is missing or too
+ * short, *out_fd is also -1, but the result is MPQ_OK. */
 mpq_status mpq_control_open(struct mpq_queue *queue, struct mpq_control *head, uint64_t *bytes,
                             int *out_fd, struct mpq_error *error);
 struct mpq_tail_snapshot mpq_tail_read(const struct mpq_control *control);
@@ -96,13 +97,14 @@ void mpq_consumer_record_write(struct mpq_control *control,
                                const struct mpq_consumer_snapshot *now);
 bool mpq_consumer_record_is_valid(const struct mpq_control *control);
 
-/* Verifies one half of a double-buffered record. The last of the `count` words is the checksum. */
+/* Verifies the checksum of one copy (half) of a double-buffered record (see control.c). The last of
+ * the `count` words is the checksum. */
 bool mpq_record_is_valid(const uint64_t *words, unsigned count);
 
 uint64_t mpq_dedup_table_bytes(const struct mpq_options *options);
 
-/* Returns the number of hash buckets in the deduplication table: the smallest power of two greater
- * than `window`, or 0 if deduplication is off. */
+/* Returns the number of hash buckets in the deduplication table. `window` is the key_window option.
+ * The result is the smallest power of two greater than `window`, or 0 if `window` is 0. */
 static inline uint64_t mpq_dedup_bucket_count(uint32_t window)
 {
     return window == 0 ? 0 : 1ULL << (64 - __builtin_clzll(window));

@@ -43,7 +43,8 @@ struct mpq_fork_page {
     _Atomic uint32_t joiners; /* threads that are joining the queue or waiting for that */
     _Atomic bool joins_stopped; /* set when mpq_close begins */
     /* Set once this process has run or waited for a flush. If it is set, closing the handle also
-     * syncs the record of how far the queue was flushed (see log/watermark.c). */
+     * syncs the watermark record, which stores how far the queue was flushed (see
+     * log/watermark.c). */
     _Atomic bool flushed;
     struct mpq_flush_timer timer;
 };
@@ -127,14 +128,15 @@ struct mpq_queue {
      * errno + 1 if it failed. */
     _Atomic uint32_t close_flush_result;
     _Atomic uint32_t removed; /* queue files were deleted or replaced, so claims fail */
-    /* A different queue was found at `path`. Each put checks whether that is still so. */
+    /* Set if a different queue was found at `path`. While it is set, each put checks the path
+     * again. */
     _Atomic bool replaced;
     _Atomic bool replacement_reported; /* a call has already failed because `replaced` is set */
     _Atomic uint32_t control_truncated; /* set if the control file was truncated; see sigbus.c */
     /* The value of control->consumer_select that this handle last wrote, or 0. See progress.h. */
     _Atomic uint64_t consumer_select;
     _Atomic uint32_t active_calls; /* number of blocking calls in progress */
-    /* How often the header lock was busy since the last sched_yield(). */
+    /* The number of times that the header lock was found busy since the last sched_yield(). */
     _Atomic uint32_t lock_contentions;
     _Atomic uint64_t quarantined; /* the number of files that this handle has saved in corrupt/ */
     bool published; /* this handle has put items, so mpq_close may have to flush them */
@@ -150,7 +152,7 @@ struct mpq_queue {
     uint64_t map_clock; /* counts lookups in `maps`; protected by `mutex` */
     void *control_buffer; /* the allocation that holds `control` during a rebuild in memory */
     struct mpq_delay_index *delay_index; /* see queue/delay_index.c; protected by `mutex` */
-    _Atomic uint32_t file_locks; /* the mpq_file_lock_kind of each lock that this handle holds */
+    _Atomic uint32_t file_locks; /* bit mask of the locks held (enum mpq_file_lock_kind) */
 };
 
 enum mpq_shutdown_mode { MPQ_SHUTDOWN_NONE, MPQ_SHUTDOWN_DRAIN, MPQ_SHUTDOWN_IMMEDIATE };
@@ -163,7 +165,8 @@ static inline bool mpq_input_closed(const struct mpq_queue *queue)
 
 void mpq_semaphore_name_from_meta(const struct mpq_meta_slot *meta, char name[48]);
 
-/* Copies the UUIDs and semaphore name from meta. They change when a backup is first opened. */
+/* Sets the handle's own_uuid, previous_uuids and semaphore name from `meta`. These values change
+ * when a backup is first opened. */
 void mpq_load_identity(struct mpq_queue *queue, const struct mpq_meta_slot *meta);
 
 void mpq_event_post(struct mpq_queue *queue, uint32_t event);
@@ -181,10 +184,11 @@ static inline bool mpq_forked(const struct mpq_queue *queue)
     return MPQ_UNLIKELY(mpq_load(queue->fork->incarnation) == 0);
 }
 
-/* Like mpq_dir_fd, for the meta file. */
+/* Returns the handle's descriptor of the meta file, reopening the file if other code has closed the
+ * descriptor. Returns -1 on failure. */
 int mpq_meta_fd(struct mpq_queue *queue);
-/* Stats the file `name` in the queue directory. `inode` is the inode number that the caller
- * expects. It is only a hint, which saves two system calls if it is correct. */
+/* Stats the file `name` in the queue directory. `inode` is the inode number that the caller expects
+ * the file to have. A correct number saves two system calls, and a wrong one does no harm. */
 int mpq_stat_own_file(struct mpq_queue *queue, const char *name, uint64_t inode, struct stat *out);
 /* Like mpq_meta_fd, for the file `name` whose descriptor is stored in `file`. */
 int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char *name);

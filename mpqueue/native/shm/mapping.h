@@ -15,9 +15,9 @@ struct mpq_segment {
     uint64_t bytes;
     uint64_t inode, device; /* identify the file, so that a reused file can keep its mapping */
     _Atomic uint32_t references;
-    /* Set once a flush through this mapping has succeeded. The first flush dirties the unflushed
-     * pages again, because a new mapping is not told if an earlier attempt to write them to disk
-     * failed. */
+    /* Set once a flush through this mapping has succeeded. Until then, a flush first marks the
+     * unflushed pages dirty again. An earlier attempt to write those pages to disk may have failed,
+     * and the kernel does not report such an earlier failure through a new mapping. */
     bool flushed_before;
     /* True if the file appeared to be newly created when it was mapped: its last page had never
      * been written, and producers had not moved on to a later segment. */

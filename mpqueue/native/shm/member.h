@@ -38,8 +38,8 @@ mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *c
 void mpq_stop_joins(struct mpq_queue *queue);
 
 /* Runs the call->check callback during a wait, and returns MPQ_INTERRUPTED if the callback asks to
- * stop. The callback may run a signal handler that forks. The child then joins as a new member and
- * continues the call. */
+ * stop. The callback may run a signal handler that forks. In the child, this function then joins
+ * the queue as a new member, so that the interrupted call can continue. */
 mpq_status mpq_call_check(struct mpq_queue *queue, const struct mpq_call *call,
                           struct mpq_error *error);
 void mpq_exit(struct mpq_queue *queue);
@@ -48,7 +48,8 @@ void mpq_exit(struct mpq_queue *queue);
  * chroot(). Called when the queue is opened. */
 void mpq_remember_root(struct mpq_queue *queue);
 /* Returns true, and makes later puts fail, if queue->path leads to another queue. Returns false if
- * the path is missing or inaccessible, or if chroot() has changed its meaning. */
+ * the path is missing or inaccessible, or if the process has changed its root directory with
+ * chroot() since the queue was opened. */
 bool mpq_detect_replacement(struct mpq_queue *queue);
 mpq_status mpq_fail_replaced(struct mpq_queue *queue, struct mpq_error *error);
 

@@ -111,8 +111,9 @@ static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *me
     return 0;
 }
 
-/* If the two slots differ, the previous writer may have died before it synced the newer one. Syncs
- * that slot, so that the other one can be overwritten (I2). */
+/* If the two slots have different write counters, the previous writer may have died before it
+ * synced the newer slot. In that case, syncs the file, so that the older slot can safely be
+ * overwritten (I2). */
 static int sync_interrupted_write(mpq_io *io, int fd)
 {
     const uint64_t at = offsetof(struct mpq_meta_slot, number);
@@ -122,8 +123,8 @@ static int sync_interrupted_write(mpq_io *io, int fd)
     return equal ? 0 : io->datasync(io, fd);
 }
 
-/* If only one slot is valid, durably copies it to the other. Otherwise an update could begin with
- * the only valid slot, and a power cut during that write would leave none (I2). */
+/* If only one slot is valid, durably copies it to the other. Otherwise an update could overwrite
+ * the only valid slot first, and a power cut during that write would leave no valid slot (I2). */
 static int restore_invalid_slot(mpq_io *io, int fd)
 {
     struct mpq_meta_slot slots[2];

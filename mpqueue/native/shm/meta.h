@@ -23,16 +23,17 @@ mpq_status mpq_meta_read_durable(struct mpq_queue *queue, struct mpq_meta_slot *
  * computed. It changes when the meta file is written or the control file is replaced. */
 uint64_t mpq_files_stamp(struct mpq_queue *queue);
 
-/* Returns true if `meta` belongs to a backup that has not been opened yet. A backup has no control
- * file, so any control file in its directory was left there by the queue that it replaced. */
+/* Returns true if `meta` belongs to a backup that has not been opened yet. A backup includes no
+ * control file. If its directory has one, the backup was copied over another queue, and the control
+ * file is left over from that queue. */
 static inline bool mpq_meta_is_unopened_backup(const struct mpq_meta_slot *meta)
 {
     return meta->previous_uuid_count != 0 &&
            meta->previous_uuids[meta->previous_uuid_count - 1].epoch == meta->epoch;
 }
 
-/* Writes and syncs both slots, and sets errno on failure. The caller holds MPQ_BYTE_META or has
- * exclusive access. */
+/* Writes and syncs both slots, and sets errno on failure. The caller holds the MPQ_BYTE_META lock
+ * or has exclusive access. */
 mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                           struct mpq_error *error);
 
@@ -45,7 +46,7 @@ mpq_status mpq_meta_update(struct mpq_queue *queue,
                            void (*change)(struct mpq_meta_slot *meta, void *arg), void *arg,
                            const struct mpq_call *call, struct mpq_error *error);
 
-/* Returns the value for mpq_meta_slot.directory_inode. */
+/* Returns the low 32 bits of the queue directory's inode number, or 0 if it is unknown. */
 uint32_t mpq_directory_inode(struct mpq_queue *queue);
 
 /* Generates a random UUID. Returns 0, or -1 with errno set. */
@@ -60,7 +61,8 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
 void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage);
 mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error);
 
-/* Returns MPQ_FLUSH_FAILED for a flush of `what` that failed and has poisoned the queue. */
+/* Fills in *error and returns MPQ_FLUSH_FAILED, after a failed flush has poisoned the queue. `what`
+ * names the flushed data in the message, for example "the meta file". */
 mpq_status mpq_fail_flush(struct mpq_queue *queue, const char *what, int failed_errno,
                           struct mpq_error *error);
 

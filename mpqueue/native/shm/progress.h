@@ -26,13 +26,14 @@ static inline void mpq_progress_remember(struct mpq_queue *queue)
         atomic_store_explicit(&queue->consumer_select, select, memory_order_release);
 }
 
-/* Records that the consumer has a new read position. The caller holds the consumer's mutex. */
+/* Increases control->consumer_select after the consumer has read further (I1), unless an older copy
+ * has replaced the control file (I2). The caller holds the consumer's mutex. */
 static inline void mpq_progress_note_read(struct mpq_queue *queue)
 {
     const uint64_t select = mpq_load(queue->control->consumer_select);
     if (MPQ_UNLIKELY(select < mpq_load(queue->consumer_select)))
         return;
-    /* Add 2, because the lowest bit selects the active copy of the consumer record. */
+    /* Add 2 to keep the lowest bit, which selects the active copy of the consumer record. */
     atomic_store_explicit(&queue->control->consumer_select, select + 2, memory_order_release);
     atomic_store_explicit(&queue->consumer_select, select + 2, memory_order_release);
 }

@@ -79,7 +79,8 @@ bool mpq_lock_try(struct mpq_queue *queue, const struct mpq_lock_wait *wait)
     return acquired;
 }
 
-/* Returns the low half of the owner word, which waiters without a semaphore use as a futex. */
+/* Returns a pointer to the low 32 bits of the owner word. Waiters that have no semaphore use those
+ * bits as a futex. */
 static _Atomic uint32_t *owner_half(struct mpq_queue *queue)
 {
     return (_Atomic uint32_t *)(uintptr_t)&queue->control->owner;

@@ -59,9 +59,9 @@ void mpq_wake_flush_waiters(struct mpq_queue *queue);
 
 /* Call this when flush `number` has completed. It wakes all threads that wait for that flush.
  *
- * It also wakes the threads that wait for the next flush, so that one of them runs it. If
- * `in_order` is true, it wakes only one of those threads. Pass true if flush `number` - 1 was the
- * previous one to complete. */
+ * It also wakes the threads that wait for the next flush, so that one of them runs that flush. If
+ * `in_order` is true, it wakes only one of those threads. Pass true if the highest-numbered flush
+ * that had completed before this one was `number` - 1. */
 void mpq_wake_flush_tickets(struct mpq_queue *queue, uint64_t number, bool in_order);
 
 #endif
