@@ -33,8 +33,8 @@ static int add_file(void *argument, const char *name)
     }
     /* A new segment briefly has both its temporary and its final name. Count it only once. */
     const bool duplicate = now.st_nlink > 1 && kind == MPQ_NAME_NEW_SEGMENT;
-    /* Count only a segment's allocated blocks, because those of resolved items may have been
-     * freed. */
+    /* Count only a segment's allocated blocks, because trimming may have freed the blocks of
+     * resolved items. */
     uint64_t generation;
     const uint64_t limit =
         mpq_segment_parse_name(name, &generation) ? (uint64_t)now.st_blocks * 512 : UINT64_MAX;

@@ -105,8 +105,8 @@ static bool is_reclaimed(struct mpq_queue *queue, uint64_t generation)
 }
 
 /* Turns an unpublished frame into a gap if its producer has died. Returns false if the producer is
- * alive. After true, the frame's state may have changed, so the caller must read its header
- * again. */
+ * alive. If the result is true, the frame's state may have changed, so the caller must read its
+ * header again. */
 static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segment,
                                uint64_t offset, uint64_t state)
 {
@@ -252,8 +252,9 @@ static mpq_status write_segment(struct mpq_queue *queue, struct mpq_segment *seg
     /* msync needs alignment to the host's page size, which is at most 64 KiB. */
     const uint64_t host_page = 65536;
     if (!segment->flushed_before) {
-        /* The first flush through a mapping also rewrites the segment header and any older
-         * unflushed pages, because a new mapping is not told about earlier write errors (I3). */
+        /* The first flush through a mapping also rewrites the segment header and the unflushed
+         * pages that had data before the mapping was created, because the kernel does not report
+         * earlier write errors to a new mapping (I3). */
         mpq_redirty(segment, 0, MPQ_SEGMENT_FIRST);
         mpq_redirty(segment, from & ~(uint64_t)(MPQ_PAGE - 1),
                     mpq_min64(to, segment->inherited_end));
@@ -519,9 +520,9 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
             status = flush_unless_done(queue, ticket, error);
         } else if (slept) {
             /* This thread has woken up, but must keep waiting. Check for signals here rather than
-             * directly after waking, because the check has to acquire the GIL. That could delay a
-             * thread that is about to lead the next flush, and so delay every put that waits for
-             * that flush. */
+             * directly after waking, because the check has to acquire Python's global interpreter
+             * lock (GIL). A check directly after waking could delay a thread that is about to lead
+             * the next flush, and so delay every put that waits for that flush. */
             slept = false;
             status = mpq_call_check(queue, call, error);
         } else {
@@ -680,8 +681,9 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
             MPQ_POSITION_OFF(tail.position) <= queue->segment_size &&
             !mpq_ring_ready(queue, next) && mpq_ring_has_space(queue, next) &&
             now >= queue->prepare_after_ns) {
-            /* The segment is not needed yet, so do not wait for the lock on meta, whose holder may
-             * be stopped. If the preparation fails, a later put tries again. */
+            /* The segment is not needed yet, so do not wait for the lock on meta, because the
+             * process that holds the lock may be suspended. If the preparation fails, a later put
+             * tries again. */
             const struct mpq_call nonblocking = {0, call->check, call->arg};
             if (mpq_segment_prepare(queue, next, queue->segment_size, &nonblocking, NULL) != MPQ_OK)
                 queue->prepare_after_ns = now + MPQ_WAIT_INTERVAL_NS;
@@ -709,8 +711,9 @@ mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call, struc
     return flush_published(queue, true, call, error);
 }
 
-/* Use this to make a copy durable before removing the original. With mpq_flush, a failure to save
- * unrelated acks would leave both, and each retry would add another copy. */
+/* Flushes puts but not acks. Use this to make the copy of an item durable before removing the
+ * original. mpq_flush would also fail if unrelated acks could not be saved. The caller would then
+ * keep the original although the copy exists, and each retry would add another copy. */
 mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
                           struct mpq_error *error)
 {

@@ -12,7 +12,8 @@
  * The caller must hold no locks. */
 mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error);
 
-/* Dirties pages without changing their contents, so that the next msync writes them again. */
+/* Dirties the segment's pages from offset `from` to offset `to` without changing their contents, so
+ * that the next msync writes them again. */
 void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to);
 
 /* Applies the durability policy to a put that has just published its frames. Returns the number of
@@ -21,7 +22,7 @@ void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to);
  * put. */
 uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after);
 
-/* Flushes the handle's remaining items during close, unless the queue is poisoned. Under the
+/* Flushes the handle's unflushed items during close, unless the queue is poisoned. Under the
  * interval policy, also flushes the items of other producers. No other call may be in progress. */
 mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error);
 

@@ -7,8 +7,8 @@
  * I2. The timer's state is in a page that fork zeroes, so a forked child starts without a timer.
  * I3. SIGTERM is postponed briefly, so that the timer can flush before the process dies. If the
  *     process dies without flushing, as with SIGKILL, the consumer's cursor writer thread flushes
- *     its items. If there is no consumer, the next put, open or close in any process flushes them.
- *     A process that exits with the queue open also flushes them. */
+ *     the items that the process put. If there is no consumer, the next put, open or close in any
+ *     process flushes them, and so does any process that exits with the queue open. */
 #include "log/flush_timer.h"
 
 #include <limits.h>
@@ -53,7 +53,7 @@ static bool timer_step(struct mpq_queue *queue, bool last)
 {
     struct mpq_flush_timer *timer = &queue->fork->timer;
     uint64_t sleep_ns = last || mpq_sigterm_pending() ? 0 : time_left_ns(queue);
-    /* If the path now leads to another queue, make the next put fail. */
+    /* If another queue has replaced this one at the same path, make the next put fail. */
     (void)mpq_detect_replacement(queue);
     /* Also flush if the policy is no longer "interval", because the items that were put under that
      * policy must still become durable in time. */
@@ -140,8 +140,8 @@ uint64_t mpq_interval_check_ns(struct mpq_queue *queue)
     if (mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL)
         return UINT64_MAX;
     /* Check again when the current flush interval ends. If it has already ended, the queue is idle,
-     * and the next put will flush its own items at once. No items can then become overdue for a
-     * whole interval, so wait that long.
+     * and the next put will flush its own items at once. That flush starts a new interval, so no
+     * item can become overdue until a whole interval from now. Wait that long.
      *
      * Never wait much longer than MPQ_WAIT_INTERVAL_NS, because another process may change the
      * options. */

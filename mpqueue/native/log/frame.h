@@ -39,9 +39,9 @@ static MPQ_INLINE void mpq_prefetch_frame(const uint8_t *at)
 }
 
 /* The fast path for reading a frame header into *header. Returns true if the frame has sequence
- * number `seq` and a valid header, is in state MPQ_READY, and does not extend past `end`. Padding,
- * delayed items and frames with a mark do not qualify. The body is not verified. If the result is
- * false, use mpq_frame_read to classify the frame. */
+ * number `seq` and a valid header, is in state MPQ_READY, and does not extend past offset `end`.
+ * Padding, delayed items and frames with a mark do not qualify. The body is not verified. If the
+ * result is false, use mpq_frame_read to classify the frame. */
 static MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
                                            const struct mpq_segment *segment, uint64_t offset,
                                            uint64_t end, uint64_t seq, struct mpq_frame *header)
@@ -106,7 +106,8 @@ struct mpq_frame_iter {
     uint64_t corrupt_from, corrupt_to; /* a range that includes all skipped corrupt bytes, or 0 */
 };
 
-/* Returns an iterator over the frames below `position`, which must not precede the segment. */
+/* Returns an iterator over the segment's frames that are stored before the log position `position`.
+ * That position must be in this segment or a later one. */
 struct mpq_frame_iter mpq_frames_below(const struct mpq_segment *segment, uint64_t position);
 
 /* Advances to the next frame with a valid header, skipping padding, holes and corrupt headers. The
@@ -115,16 +116,17 @@ struct mpq_frame_iter mpq_frames_below(const struct mpq_segment *segment, uint64
 bool mpq_frame_next(const struct mpq_queue *queue, struct mpq_frame_iter *iter);
 
 /* The two steps of mpq_frame_search. mpq_frame_next_candidate is a cheap filter that returns the
- * next offset below `before` with a plausible sequence number, or 0. mpq_frame_check_candidate
- * verifies the frame at the returned offset. */
+ * first offset in [offset, before) at which a header would have a plausible sequence number, or 0
+ * if there is none. mpq_frame_check_candidate verifies the frame at the returned offset. */
 uint64_t mpq_frame_next_candidate(const struct mpq_segment *segment, uint64_t offset,
                                   uint64_t before, uint64_t min_seq);
 bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                                struct mpq_frame_info *info);
 
-/* Finds consecutive padding frames that end exactly at `end`. Returns the offset of the first one
- * and stores its sequence number in *seq, or returns 0 if there are none.
+/* Searches from offset `from` for consecutive padding frames that end exactly at offset `end`.
+ * Returns the offset of the first one and stores its sequence number in *seq, or returns 0 if there
+ * are none.
  *
  * Code that skips corrupt data uses this to avoid counting a lost item twice. Recovery writes
  * padding over the items that it has already counted. For example, suppose that item 5 is corrupt,
@@ -133,9 +135,10 @@ bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_s
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
 
-/* Returns the sequence number that the item had when it was first put. This is `seq`, unless the
- * item has moved since, as in a requeue. If the item was first put into another queue, the result
- * is always `seq`. */
+/* Returns the sequence number that the item had when it was first put. `seq` is the item's current
+ * sequence number, and `ext` is its extension. The result is `seq`, unless the item has been moved
+ * to the tail, as in a requeue. If the item was first put into another queue, the result is always
+ * `seq`. */
 uint64_t mpq_original_seq(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
                           uint64_t seq);
 
@@ -166,7 +169,8 @@ static MPQ_INLINE void mpq_frame_header_write(const struct mpq_queue *queue,
 }
 
 /* Cancels a dead producer's unfinished put, including the rest of its batch, so that the consumer
- * skips it. Returns false and changes nothing if the producer finished the put before it died. */
+ * skips it. `offset` and `info` describe the put's first frame. Returns false and changes nothing
+ * if the producer finished the put before it died. */
 bool mpq_claim_to_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
                       const struct mpq_frame_info *info);
 

@@ -1,11 +1,12 @@
 /* mark.c - Encode and decode marks. include/layout.h describes their bits.
  *
- * A mark is one aligned word, so neither a crash nor a power cut can tear it. The frame's
- * checksums do not cover it, so it has its own check bits.
+ * A mark is one aligned word, so neither a crash nor a power cut can tear it. The frame's checksums
+ * do not cover it, so it has its own check bits.
  *
- * I1. A single-bit error in a mark never turns a resolved item into a held (unresolved) one. The
- *     opposite can happen, but only while the consumer is resolving the item anyway: after it has
- *     written the MPQ_MARK_RESOLVED mark, and before it has committed the mark's number.
+ * I1. A single-bit error in a mark never turns a resolved item into a held (unresolved) one. Such
+ *     an error can turn a held item into a resolved one, but only while the consumer is resolving
+ *     the item anyway: after writing the MPQ_MARK_RESOLVED mark, and before committing the mark's
+ *     number.
  * I2. If the check bits do not match, the attempts and the due time are ignored. A held item is
  *     then delivered early instead of being delayed indefinitely or dead-lettered. */
 #include "log/mark.h"
@@ -56,8 +57,8 @@ struct mpq_mark mpq_mark_decode(uint64_t state)
 
 uint64_t mpq_mark_held(uint16_t attempts, bool attributed, uint64_t due)
 {
-    /* Round the due time up to a whole unit. An exact multiple stays unchanged, so that decoding a
-     * mark and encoding it again does not postpone the item. */
+    /* Round the due time up to a whole unit of 2^MPQ_MARK_DUE_SHIFT ns. An exact multiple stays
+     * unchanged, so that decoding a mark and encoding it again does not postpone the item. */
     const uint64_t rounded = due == 0 ? 1 : ((due - 1) >> MPQ_MARK_DUE_SHIFT) + 1;
     const uint64_t units = attributed ? mpq_min64(rounded, DUE_MAX) : 0;
     return encode(MPQ_MARK_HELD, units << ATTEMPTS_BITS | attempts);

@@ -17,8 +17,8 @@ struct mpq_mark {
 unsigned mpq_mark_code(uint64_t state);
 struct mpq_mark mpq_mark_decode(uint64_t state);
 
-/* Return the mark of a held item and of a resolved item, respectively. The due time of a retry,
- * `due`, is stored only if `attributed` is true. */
+/* These functions return the state word that marks an item as held or as resolved, respectively.
+ * The due time of a retry, `due`, is stored only if `attributed` is true. */
 uint64_t mpq_mark_held(uint16_t attempts, bool attributed, uint64_t due);
 uint64_t mpq_mark_resolved(uint64_t number);
 

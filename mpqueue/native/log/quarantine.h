@@ -5,8 +5,9 @@
 #include "include/mpq.h"
 
 /* Copies the segment's bytes [from, to) into corrupt/. Older ranges there may be deleted to make
- * space. If the range is larger than 64 MiB or cannot be saved, increments corrupt_skipped.
- * Returns true if the bytes were saved. */
+ * space. If the range is larger than 64 MiB or cannot be saved, increments
+ * control->corrupt_skipped, as does each deletion of an older range. Returns true if the bytes were
+ * saved. */
 bool mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, uint64_t from,
                     uint64_t to);
 

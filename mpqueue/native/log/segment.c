@@ -22,8 +22,8 @@
 #include "shm/sigbus.h"
 
 #define BACKLOG_SEGMENTS 16u
-/* How long a written page is assumed to stay dirty in the page cache. Linux normally writes it to
- * disk after 30 s. */
+/* How long a written page is assumed to stay dirty in the page cache. This is a conservative
+ * estimate, since Linux normally writes a dirty page to disk after 30 s. */
 #define CACHED_NS (5000 * MPQ_MS)
 /* The limit on the total size of the segments that a handle keeps in its resident set. A queue
  * without a backlog cycles through four segment files, and at the default size all four fit. */
@@ -236,9 +236,9 @@ void mpq_segment_release(struct mpq_segment *segment)
     segment->io->free(segment->io, segment);
 }
 
-/* Segments are mapped with MADV_RANDOM, which disables automatic readahead, so this requests it
- * explicitly. MADV_WILLNEED does not create large folios (multi-page units of the page cache), so a
- * later store still dirties only one page. */
+/* Segments are mapped with MADV_RANDOM, which disables automatic readahead, so this function
+ * requests readahead explicitly. MADV_WILLNEED does not create large folios (multi-page units of
+ * the page cache), so a later store still dirties only one page. */
 void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint64_t to)
 {
     /* The kernel truncates a request to the device's readahead size, which defaults to 128 KiB. */
@@ -295,7 +295,7 @@ void mpq_segments_evict_freed(struct mpq_queue *queue)
 /* Releases the pages of the least recently used mappings until the others fit in RESIDENT_BYTES, so
  * that the resident set does not grow with the backlog. The mappings stay valid. The pages of
  * `in_use`, of the tail's segment and of later segments are never released, because those segments
- * can be in use even if `used_at` is old. */
+ * can be in use even if their `used_at` stamps show no recent use. */
 static void limit_resident(struct mpq_queue *queue, const struct mpq_segment *in_use)
 {
     const uint64_t tail =
@@ -409,9 +409,9 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
             return status;
     }
     /* If the file was used for an earlier segment, estimate whether its pages are still dirty in
-     * the page cache. Dirty pages are still writable. In contrast, the first store to a page that
-     * the kernel has written to disk causes a page fault, so such pages should be prefaulted again.
-     * Assume that they are on disk if the earlier segment was flushed, or is more than
+     * the page cache. A store to a dirty page causes no page fault. In contrast, the first store to
+     * a page that the kernel has written to disk does cause one, so such pages should be prefaulted
+     * again. Assume that the pages are on disk if the earlier segment was flushed, or is more than
      * BACKLOG_SEGMENTS generations old. */
     const bool dirty =
         mapping_reused &&
@@ -543,8 +543,8 @@ bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
 }
 
 /* The message lists the preallocated segments separately, to explain why the queue can be full
- * while some segments are empty. They count toward the limit even if they are too small for the
- * item. */
+ * while some segments are empty. Preallocated segments count toward max_segments even if they are
+ * too small for the item being put. */
 mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                               struct mpq_error *error)
 {

@@ -10,7 +10,8 @@
  * reused. */
 #define MPQ_RING_CORRUPT 1ULL
 
-/* Producers look for a reusable file among this many generations before the oldest one in use. */
+/* To find a reclaimed file that can be reused, a producer checks this many generations below
+ * control->oldest_generation. */
 #define MPQ_KEPT_RANGE 64u
 
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX]);
@@ -32,7 +33,8 @@ static inline struct mpq_segment *mpq_segment_mapped(struct mpq_queue *queue, ui
     return segment != NULL && segment->generation == generation ? segment : NULL;
 }
 
-/* For a smaller body or batch, prefetching saves too little to justify a system call. */
+/* The minimum size of a body or batch that is prefetched. Below this size, prefetching saves too
+ * little time to justify a system call. */
 #define MPQ_PREFETCH_MIN_BYTES (32u << 10)
 
 /* Starts reading the bytes [from, to) into the page cache. Without this, each page that is not
@@ -89,21 +91,25 @@ uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation)
  * value for a full-sized segment. */
 uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t bytes);
 
-/* Tells producers how much of max_segments the detached segments take up. `bytes` is the sum of
- * their mpq_detached_bytes() values, which this function rounds up to whole segments. */
+/* Sets control->held_segments, which tells producers how much the detached segments count toward
+ * max_segments. `bytes` is the sum of mpq_detached_bytes() over all detached segments. This
+ * function rounds that sum up to whole segments. */
 void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes);
 
 /* Returns the number of segments that count toward max_segments if `generation` is the newest. */
 uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation);
 
-/* Returns the limit on mpq_ring_used(), which is max_segments plus control->extra_segments. */
+/* Returns the limit on mpq_ring_used(), which is max_segments plus control->extra_segments. The
+ * extra segments compensate for files that recovery has shortened (see
+ * recovery/shorten_segment.c). */
 uint64_t mpq_ring_limit(const struct mpq_queue *queue);
 
 /* Recomputes control->extra_segments. Only recovery and reclamation may call this. */
 void mpq_ring_count_extra(struct mpq_queue *queue);
 
-/* Returns MPQ_FULL because max_segments has been reached. `generation` and `bytes` are the number
- * and size of the segment that the put needs. */
+/* Fills in *error to report that max_segments has been reached, and returns MPQ_FULL. `generation`
+ * and `bytes` describe the segment that the put needs. `bytes` may be 0, in which case the message
+ * does not mention the size. */
 mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                               struct mpq_error *error);
 

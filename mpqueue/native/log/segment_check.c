@@ -1,9 +1,10 @@
 /* segment_check.c - Detect preallocated segment files that were truncated, overwritten or replaced
  * before their first use.
  *
- * Such a file contains no items. A process that opens an otherwise unused queue removes the file,
- * so that it is created again. While the queue is open, producers skip the segment instead (see
- * producer/claim.c), because other processes may already have mapped the file.
+ * Such a file contains no items. A process that opens the queue while no other process has it open
+ * quarantines the file, so that the segment is created again. While the queue is open, producers
+ * skip the segment instead (see producer/claim.c), because other processes may already have mapped
+ * the file.
  *
  * I1. A file that cannot be read is never reported as corrupt. */
 #include "log/segment_check.h"

@@ -61,8 +61,8 @@ static int remove_if_orphaned(void *argument, const char *name)
     return 0;
 }
 
-/* Renames a file that was kept for reuse to `name`. Returns its descriptor, or -1 if none is
- * usable. */
+/* Finds a reclaimed segment file of `bytes` bytes that was kept for reuse, and renames it to
+ * `name`. Returns its descriptor, or -1 if no such file is usable. */
 static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *name)
 {
     struct mpq_control *control = queue->control;
@@ -153,8 +153,8 @@ failed:;
     return status;
 }
 
-/* Writes the headers through a mapping, so that msync can flush only these pages. A reused file
- * may have many other dirty pages with obsolete data. */
+/* Writes and syncs both copies of the segment header. This uses a mapping and msync, because fsync
+ * would flush the whole file, and a reused file may have many dirty pages with obsolete data. */
 static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *header,
                         const struct mpq_meta_slot *meta)
 {
@@ -180,9 +180,9 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
 /* Writes the header, links the file to its final name, and sets *installed_bytes to the size of the
  * file with that name.
  *
- * If this process is slow, others may already have created, used and reclaimed the same segment.
- * The new file is then obsolete, and *installed_bytes is 0. The obsolete file cannot be left
- * behind, whichever side acts first. This function links the file and then checks
+ * If this process is slow, other processes may already have created, used and reclaimed the same
+ * segment. The new file is then obsolete, and *installed_bytes is 0. An obsolete file is always
+ * deleted, even if reclamation runs concurrently. This function links the file and then checks
  * oldest_generation, whereas reclamation advances oldest_generation and then looks for the file. At
  * least one of them therefore notices the file and deletes it. */
 static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generation, uint64_t bytes,

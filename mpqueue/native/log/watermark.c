@@ -78,8 +78,8 @@ int mpq_watermark_write(struct mpq_queue *queue, bool sync)
     if (segment == NULL)
         return 0; /* The record is optional, so this is not an error (see I3). */
     /* Writers take no lock, so this store may overwrite a newer record from another process. To
-     * correct that, read the watermark again after storing, and repeat the store if it has
-     * changed. */
+     * correct that, read the control file's watermark again after storing, and repeat the store if
+     * the watermark has changed. */
     uint64_t stored;
     do {
         store(segment, &watermark);

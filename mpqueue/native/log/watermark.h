@@ -11,9 +11,9 @@ struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
                                         const struct mpq_segment *segment);
 
 /* Writes the current durable watermark into the segment that contains that position, and syncs the
- * record if `sync` is set. Returns 0, or the errno of a failed sync. The record is optional, so the
- * result is also 0 if nothing was written, for example because the segment was reclaimed or cannot
- * be mapped. */
+ * record if `sync` is set. Returns 0, or the errno of a failed sync. Recovery can work without the
+ * record, so the result is also 0 if nothing was written, for example because the segment was
+ * reclaimed or cannot be mapped. */
 int mpq_watermark_write(struct mpq_queue *queue, bool sync);
 
 #endif

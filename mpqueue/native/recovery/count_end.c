@@ -44,7 +44,7 @@ static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq
         return false;
     while (mpq_segment_has_successor(r->queue, mpq_rebuild_borrow(r, newest)))
         newest++;
-    /* If the file was truncated and an earlier repair has dealt with it, that repair placed the
+    /* If the file was truncated and an earlier repair has counted the loss, that repair placed the
      * tail at the file's new end. Do not count the same loss again. */
     const struct mpq_segment *file = mpq_rebuild_borrow(r, newest);
     const uint64_t tail = ((const struct mpq_cursor_slot *)(void *)r->slots[0])->durable_position;
@@ -108,8 +108,9 @@ void mpq_rebuild_count_end(struct mpq_rebuild_state *r, const struct mpq_meta_sl
     for (int i = 0; i < r->valid; i++) {
         const struct mpq_cursor_slot *slot = (void *)r->slots[i];
         accepted = mpq_max64(accepted, slot->durable_items);
-        /* A backup's last segment is generation_high_water - 1. If that file is missing or invalid,
-         * count every claimed item as accepted, because a backup has no unflushed items. */
+        /* The last segment of a backup is numbered generation_high_water - 1. If that file is
+         * missing or invalid, count every claimed item as accepted, because a backup has no
+         * unflushed items. */
         if (mpq_meta_is_unopened_backup(meta) && !is_intact(r, meta->generation_high_water - 1))
             accepted = mpq_max64(accepted, slot->claimed_items);
     }
@@ -121,15 +122,15 @@ void mpq_rebuild_count_end(struct mpq_rebuild_state *r, const struct mpq_meta_sl
     uint64_t count = 0;
     if ((r->valid != 0 || r->bounds.resolved_known) && accepted > resolved + r->accounted)
         count = accepted - resolved - r->accounted;
-    /* If the cursor file is lost, the scan cannot tell which items were acked. It counts an acked
-     * item in r->accounted although `resolved` includes it too, which makes `count` too low.
-     * Compute a second estimate from the sequence numbers. */
+    /* If the cursor file is lost, the scan cannot tell which items were acked. Acked items are then
+     * included in both r->accounted and `resolved`, so they were subtracted twice above, and
+     * `count` is too low. Compute a second estimate from the sequence numbers. */
     if (r->valid == 0 && r->bounds.resolved_known && r->bounds.window_start == 0) {
         const uint64_t window = r->queue->initial_options.window_items;
         count = mpq_max64(count, mpq_loss_bounds_items_from(&r->bounds, r->next, window));
     }
     /* An interrupted rebuild may have removed the evidence of a loss. Use the number of accepted
-     * items that it saved in the intent record beforehand. */
+     * items that the interrupted rebuild saved in the intent record beforehand. */
     if (r->resumed.accepted != 0)
         count = mpq_max64(count, mpq_excess(r->resumed.accepted, mpq_rebuild_items_counted(r)));
     else if (count == 0 && (all_segments_missing(r, meta) ||
@@ -149,8 +150,8 @@ void mpq_rebuild_count_end(struct mpq_rebuild_state *r, const struct mpq_meta_sl
         return;
     }
     r->missing_end = count;
-    /* Record the name of the missing file for the consumer's error message. A position at offset 0
-     * does not prove that its generation ever had a file. */
+    /* Record the generation of the missing file for the consumer's error message. A position at
+     * offset 0 does not prove that its generation ever had a file. */
     const uint64_t end = mpq_max64(r->durable, r->bounds.position);
     const bool known = count != 0 && end > r->scanned && MPQ_POSITION_OFF(end) != 0 &&
                        !is_intact(r, MPQ_POSITION_GEN(end));

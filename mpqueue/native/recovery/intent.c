@@ -65,8 +65,9 @@ static mpq_status scan_and_discard(struct mpq_rebuild_state *r, const struct mpq
     r->discarding = true;
     const mpq_status status = scan(r, found, meta, error);
     /* Keep the first scan's count of torn items. Before it found that a batch was torn, the first
-     * scan may have published some frames that the producer had not. The second scan would wrongly
-     * count those frames as torn items too. */
+     * scan may have changed some of the batch's frames from CLAIMED to READY. When a batch is
+     * discarded, its READY frames count as torn items, so the second scan would wrongly count those
+     * frames too. */
     r->torn = meta->intent.torn_items;
     return status;
 }

@@ -22,13 +22,16 @@ struct mpq_loss_bounds {
     uint64_t first_seq, end_seq, skipped_from, skipped_to;
 };
 
-/* Estimates how many accepted items are at or after both `next` and the window start.
+/* Estimates how many accepted items have a sequence number that is at least `next` and at least the
+ * window start. `window` is the size of the ack window, in items.
  *
  * The estimate counts sequence numbers. Every rebuild skips a range of numbers, but only the range
  * that the last rebuild skipped is known. The numbers are therefore counted in two parts:
  * - Each number after the skipped range counts as one item.
  * - Each number before the range also counts as one item, if there are at most `window` of them. A
- *   longer series may include a range that an older rebuild skipped, so it adds only 1 in total. */
+ *   longer series may include a range that an older rebuild skipped, so it adds only 1 in total.
+ *
+ * The result never exceeds the number of items that were accepted but not resolved. */
 uint64_t mpq_loss_bounds_items_from(const struct mpq_loss_bounds *bounds, uint64_t next,
                                     uint64_t window);
 

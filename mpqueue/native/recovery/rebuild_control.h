@@ -2,8 +2,11 @@
  *
  * 1. rebuild_control.c loads the cursor.
  * 2. count_held.c, scan_frames.c and count_end.c account for the unresolved items.
- * 3. write_files.c makes the result durable. It calls restore_dedup.c for the deduplication
- *    keys, and shorten_segment.c to free the unused end of the last segment. */
+ * 3. write_files.c makes the result durable. It calls restore_dedup.c for the deduplication keys,
+ *    and shorten_segment.c to free the unused end of the last segment.
+ *
+ * In all steps, the argument `found` lists the generations of the segment files in the queue's
+ * directory, in ascending order. */
 #ifndef MPQ_RECOVERY_REBUILD_CONTROL_H
 #define MPQ_RECOVERY_REBUILD_CONTROL_H
 
@@ -35,14 +38,15 @@ struct mpq_rebuild_state {
     int cursor_fd;
     uint64_t cursor_missing_bytes; /* the disk space that the cursor file still needs */
     uint64_t window_start, window_position, durable;
-    /* The seq that follows the last frame that a repair has kept. If the repair discards items
-     * after that frame, `next` advances past them but this value does not. The consumer is told
-     * that the log ends here, so that it does not count those items as lost again. */
+    /* The sequence number after that of the last frame that a repair has kept. If the repair
+     * discards items after that frame, `next` advances past them but this value does not. The
+     * consumer is told that the log ends at this number, so that it does not count those items as
+     * lost again. */
     uint64_t kept_end;
     uint64_t next; /* seq expected next */
     uint64_t last_epoch; /* the epoch that this rebuild ends */
-    uint64_t last; /* number of the segment that contains the last item found, or 0 */
-    uint64_t end; /* offset just past the last frame */
+    uint64_t last; /* generation of the segment that contains the last item found, or 0 */
+    uint64_t end; /* offset just past the last frame in segment `last` */
     uint64_t scanned; /* position after the last scanned frame or padding */
     uint64_t unresolved, unresolved_bytes;
     uint64_t delayed_end; /* All delayed items are stored before this position. */
@@ -56,9 +60,9 @@ struct mpq_rebuild_state {
      * finding their frames or by counting them as missing. */
     uint64_t accounted;
     /* How many of the numbers in `accounted` may never have belonged to an item. Every rebuild
-     * skips a range of sequence numbers, which can look like missing items. If a missing range is
-     * longer than the ack window, it may be such a range, so only one of its numbers is taken to be
-     * a certain loss (see ack/corruption.c). */
+     * skips a range of sequence numbers, which can look like missing items. A series of missing
+     * numbers that is longer than the ack window may have been skipped in this way, so only one of
+     * its numbers is taken to be a certain loss (see ack/corruption.c). */
     uint64_t uncertain;
     /* The number of items that are missing after the last frame. The consumer reports them as
      * lost. */
@@ -148,8 +152,8 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
 mpq_status mpq_rebuild_shorten(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                struct mpq_error *error);
 
-/* Returns true if item `seq` was resolved before this rebuild. Do not use this for a held item.
- * Those are below the window start, so they would be reported as resolved. */
+/* Returns true if item `seq` was resolved before this rebuild. Do not use this for a held item. A
+ * held item is below the window start, so it would be reported as resolved. */
 static inline bool mpq_rebuild_is_resolved(const struct mpq_rebuild_state *r, uint64_t seq)
 {
     return seq < r->window_start || mpq_is_acked(r->queue, seq);
@@ -171,8 +175,8 @@ static inline uint64_t mpq_rebuild_items_counted(const struct mpq_rebuild_state 
     return head->totals.resolved_items + r->lost + r->unresolved - r->report->gaps;
 }
 
-/* Clears the intent record in the meta file, but keeps it in *meta in case the rebuild has to be
- * repeated because the disk is full. */
+/* Clears the intent record in the meta file, but keeps the record in *meta in case the rebuild has
+ * to be repeated because the disk is full. */
 mpq_status mpq_rebuild_clear_intent(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
                                     struct mpq_error *error);
 

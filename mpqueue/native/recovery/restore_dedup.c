@@ -210,9 +210,10 @@ static mpq_status gather(struct mpq_rebuild_state *r, struct key_list *key_list,
     return status;
 }
 
-/* Durably writes the keys numbered [1, end) to the `keys` file. If the disk is too full for a new
- * file during a rebuild in memory, overwrites the existing file in place. The previous control file
- * is then erased to hold the safety copy. */
+/* Durably writes the deduplication keys numbered [1, end) to the `keys` file. Keys are numbered in
+ * the order in which they were added to the table. If the disk is too full for a new file during a
+ * rebuild in memory, overwrites the existing file in place. The previous control file is then
+ * erased to hold the safety copy. */
 static mpq_status save_keys(struct mpq_queue *queue, uint64_t end, struct mpq_error *error)
 {
     mpq_io *io = queue->io;

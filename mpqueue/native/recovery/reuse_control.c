@@ -2,9 +2,10 @@
  *
  * Each member (an open handle) locks one byte of a range in the meta file. The caller has locked
  * that whole range, so no other member is alive. The control file is current if it belongs to this
- * queue and this boot, its checksums are valid, and no valid item or ack exists after its tail. The
- * page cache then contains every write, and no scan is needed. Otherwise, and also if the queue is
- * poisoned or was restored from a copy, rebuild_control.c creates a new control file.
+ * queue and this boot, its checksums are valid, and neither the segments nor the cursor file show
+ * an item beyond its tail. The page cache then contains every write, and no scan is needed.
+ * Otherwise, and also if the queue is poisoned or was restored from a copy, rebuild_control.c
+ * creates a new control file.
  *
  * I1. The result of recovery is durable before any process joins the queue. */
 #include "recovery/reuse_control.h"
@@ -200,8 +201,8 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
         const struct mpq_cursor_slot *head = (void *)slot;
         oldest = mpq_min64(oldest, rc == 0 ? MPQ_POSITION_GEN(head->window_position) : 0);
         *any_held |= rc == 0 && head->held_items != 0;
-        /* Restore the count of items that power cuts left partly written. The newest saved value is
-         * up to date, because only recovery changes it. */
+        /* Restore the count of items that power cuts left partly written. The value in the newest
+         * cursor slot is up to date, because only recovery changes the count. */
         if (rc == 0 && head->number >= newest) {
             newest = head->number;
             mpq_store(queue->control->torn_items, head->totals.torn_items);
@@ -322,7 +323,7 @@ static void remove_preallocated(struct mpq_queue *queue, const struct mpq_genera
 
 /* Called if the segment that producers were appending to is missing or truncated. Makes puts
  * continue in a new segment, and removes the preallocated ones. The consumer records the loss when
- * it gets there. */
+ * it reaches the missing data. */
 static void skip_missing_active(struct mpq_queue *queue, const struct mpq_generations *found)
 {
     struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
@@ -351,9 +352,9 @@ static void sync_interrupted_changes(struct mpq_queue *queue, const struct mpq_g
 {
     mpq_io *io = queue->io;
     const uint64_t active = MPQ_POSITION_GEN(mpq_tail_read(queue->control).position);
-    /* A rebuild or a write to meta sets files_stamp only after it has synced its changes, so 0
-     * suggests that one was interrupted. A segment file that is not yet flagged as ready shows that
-     * its creation was interrupted. */
+    /* files_stamp is 0 during a rebuild or a write to meta, and is set only after the changes are
+     * synced. A value of 0 therefore suggests that one of those operations was interrupted. If a
+     * segment file after the tail is not flagged as ready, its creation was interrupted. */
     bool interrupted = mpq_load(queue->control->files_stamp) == 0;
     for (uint32_t i = 0; i < found->count; i++)
         interrupted |= found->list[i] > active && !mpq_ring_ready(queue, found->list[i]);
@@ -470,8 +471,9 @@ static mpq_status reuse_or_rebuild(struct mpq_queue *queue, struct mpq_meta_slot
     const bool current = usable && control_is_current(queue, found, &active_gone, &status, error);
     if (status != MPQ_OK)
         return status;
-    /* Check for a restore before removing the temporary files. One of them can be a hard link to
-     * meta. Removing it changes the ctime of meta, which would look like a restore. */
+    /* Call was_restored() before removing the temporary files, because one of them can be a hard
+     * link to meta. Removing that link changes the ctime of meta, which would look like a
+     * restore. */
     const bool restored = current && was_restored(queue);
     (void)queue->io->list(queue->io, mpq_dir_fd(queue), remove_temporary, queue);
     if (current && !rebuild_options.poisoned && !meta->intent.active && !restored)
@@ -483,8 +485,8 @@ static mpq_status reuse_or_rebuild(struct mpq_queue *queue, struct mpq_meta_slot
     if (status != MPQ_FLUSH_FAILED || !current || !rebuild_options.poisoned)
         return status;
     /* The disk is still failing, so open the queue with its old control file. Items can then be
-     * read, but puts are refused. That file is no longer usable if the rebuild has already written
-     * a new epoch to meta, and the open then fails with the flush error. */
+     * read, but puts are refused. The old control file is no longer usable if the rebuild has
+     * already written a new epoch to meta, and the open then fails with the flush error. */
     struct mpq_error ignored;
     if (open_control(queue, meta, boot_id, &usable, &ignored) != MPQ_OK || !usable)
         return status;

@@ -113,9 +113,11 @@ static void drop_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment)
     r->batch_seq = 0;
 }
 
-/* Called when corruption has destroyed the items of a batch just before sequence number `upto`.
- * Unlike a torn write, corruption does not invalidate the rest of the batch, so its intact items
- * are kept. However, if the producer never published the batch, the whole batch is discarded. */
+/* Keeps the intact items of the partly scanned batch. Called when the scan reaches corrupt data or
+ * the end of the segment, at a position that a power cut cannot have torn. Unlike a torn write,
+ * corruption does not invalidate the rest of a batch. However, if the producer never published the
+ * batch, the whole batch is discarded. `upto` is the sequence number at which the batch may
+ * continue. */
 static void keep_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t upto)
 {
     if (memchr(r->batch_ready, false, r->batch_count) != NULL) {
@@ -142,8 +144,8 @@ static void count_frame(struct mpq_rebuild_state *r, const struct mpq_frame_info
 
 /* Keeps batches atomic after a crash. Called for each item that may not have been flushed, this
  * discards the item's whole batch if part of it is missing. A batch with a resolved item is always
- * kept, because the consumer could have received that item only after the whole batch was
- * written. */
+ * kept, because the consumer could have received that item only after the whole batch was written.
+ * `item` is false if the frame is a gap. */
 static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                         const struct mpq_frame_info *info, bool item)
 {
@@ -184,8 +186,8 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
  * Torn items are counted from this number on, so that the numbers that the last rebuild skipped are
  * not mistaken for items.
  *
- * Use the estimate only if the roll record, which has the exact value, is unreadable. The estimate
- * is too high if a put was still in progress when later items were flushed. */
+ * The roll record has the exact value, so use the estimate only if that record is unreadable. The
+ * estimate is too high if a put was still in progress when later items were flushed. */
 static uint64_t first_unflushed_seq(const struct mpq_rebuild_state *r)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
@@ -209,10 +211,10 @@ static uint64_t first_torn_seq(const struct mpq_rebuild_state *r, const struct m
     return mpq_max64(r->next, mpq_min64(first, upto));
 }
 
-/* Counts the unresolved items in [first, upto) as missing, and returns their number. `guaranteed`
- * means that a power cut cannot explain their absence. A repair then counts them as lost, and
- * normal recovery leaves them for the consumer to report. Without `guaranteed`, they count as torn
- * writes, up to a limit of MPQ_SEQ_BLOCK items. */
+/* Counts the unresolved items with sequence numbers in [first, upto) as missing, and returns how
+ * many it counted. `guaranteed` means that a power cut cannot explain their absence. A repair then
+ * counts them as lost, and normal recovery leaves them for the consumer to report. Without
+ * `guaranteed`, they count as torn writes, up to a limit of MPQ_SEQ_BLOCK items. */
 static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t first,
                               uint64_t upto)
 {
@@ -235,9 +237,9 @@ static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint
     return count;
 }
 
-/* Counts the items [r->next, upto), which were stored in the unreadable bytes [from, to), as
- * missing. Torn bytes are replaced with padding. Corrupt bytes are replaced only during a repair.
- * Otherwise they stay in place, so that the consumer reports the loss. */
+/* Counts the items with sequence numbers in [r->next, upto) as missing. They were stored in the
+ * unreadable bytes [from, to). Torn bytes are replaced with padding. Corrupt bytes are replaced
+ * only during a repair. Otherwise they stay in place, so that the consumer reports the loss. */
 static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                            uint64_t to, uint64_t upto)
 {
@@ -448,9 +450,9 @@ static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segme
     quarantine_torn(r, segment);
 }
 
-/* Returns the index of the segment at which the scan starts if the cursor is lost: the one after
- * the newest detached segment, or 0 if none is detached. The files after a detached segment may
- * have been reclaimed, so starting earlier would report them as lost. */
+/* Returns the index in found->list at which the scan starts if the cursor is lost. That is the
+ * index after the newest detached segment, or 0 if no segment is detached. The files after a
+ * detached segment may have been reclaimed, so starting earlier would report them as lost. */
 static uint32_t first_in_ring(struct mpq_rebuild_state *r, const struct mpq_generations *found)
 {
     for (uint32_t i = found->count; i > 0; i--) {
@@ -542,8 +544,8 @@ static uint64_t infer_base_seq(struct mpq_rebuild_state *r, struct mpq_segment *
     return complete ? first_torn_seq(r, segment, first_seq) : first_seq;
 }
 
-/* Builds a replacement for an unreadable roll record. On failure, returns false, and
- * mpq_rebuild_check() reports the error.
+/* Builds a replacement for the unreadable roll record of a segment that starts at sequence number
+ * `first_seq`. On failure, returns false, and mpq_rebuild_check() reports the error.
  *
  * The record needs the epoch in which the segment was written. Every rebuild flushes the segments
  * that it keeps, so an unflushed segment must be from the latest epoch. For an older segment, the
@@ -577,8 +579,8 @@ static void restore_torn_roll(struct mpq_rebuild_state *r, struct mpq_segment *s
 }
 
 /* Rewrites the roll record of segment `to` to say that the preceding items ended at sequence number
- * `next`. Recovery has already counted the missing items from there on, and this keeps the consumer
- * or a later recovery from counting them again. */
+ * `next`. Recovery has already counted the missing items from `next` on, and the change keeps the
+ * consumer or a later recovery from counting them again. */
 static void resolve_before(struct mpq_rebuild_state *r, struct mpq_segment *to, uint64_t next,
                            uint64_t first_seq)
 {
@@ -636,8 +638,8 @@ static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_gene
 }
 
 /* Counts the items that are missing between the last scanned frame and segment found->list[i],
- * whose first item is `first_seq`. `open` is the index of the first segment for which
- * close_segment() has not been called. */
+ * which starts at sequence number `first_seq`. `open` is the index in found->list of the first
+ * segment for which close_segment() has not been called. */
 static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                 uint32_t open, uint32_t i, uint64_t first_seq,
                                 struct mpq_error *error)
@@ -662,9 +664,9 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
          * disappeared. A power cut cannot cause that, so they count as lost rather than torn.
          *
          * The exception is a rebuild that follows one that found no items. The earlier rebuild
-         * placed the window start in a generation that has no file. If this segment directly
-         * follows that generation, `here` is true: the missing items were at the start of this
-         * segment, and a power cut may have torn them. */
+         * placed the window start in a generation that has no file. `here` is true if this segment
+         * directly follows that generation. In that case, the missing items were at the start of
+         * this segment, and a power cut may have torn them. */
         const bool here = r->last == 0 && r->window_position == MPQ_POSITION(found->list[i] - 1, 0);
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
         const uint64_t first = here ? first_torn_seq(r, segment, ended) : r->next;

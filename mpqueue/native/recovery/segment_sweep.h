@@ -4,8 +4,9 @@
 
 #include "log/generations.h"
 
-/* Removes the segment files numbered below `oldest`. Files listed in `held` are still needed and
- * stay. Up to `keep` others stay for reuse. */
+/* Removes the segment files in `found` whose generation is below `oldest`, except for those listed
+ * in `held`, which are still needed. Up to `keep` of the unneeded files are kept for reuse instead
+ * of being removed. */
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
                         const struct mpq_generations *held, uint64_t oldest, uint32_t keep);
 

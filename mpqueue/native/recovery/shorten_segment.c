@@ -2,9 +2,10 @@
  *
  * Every epoch starts a new segment. A backlog that grows by a few items in each boot would
  * therefore use one whole segment per boot, and soon reach max_segments. To prevent that, a rebuild
- * replaces the last segment with a shorter copy, and the saved space is added to the limit (see
- * mpq_ring_limit()). Truncating the file in place would be unsafe. The header records the file's
- * size, so a crash could leave the two in conflict, and a reader may have the file mapped.
+ * replaces the last segment with a shorter copy, and the queue may exceed max_segments by the space
+ * saved (see mpq_ring_limit()). Truncating the file in place would be unsafe. The header records
+ * the file's size, so a crash could leave a header that does not match the file. A reader may also
+ * have the file mapped.
  *
  * I1. The copy has the same items at the same offsets, and is durable before it replaces the file.
  * I2. No position that is stored on disk lies beyond the end of the copy.
@@ -40,7 +41,8 @@ static bool write_copy(struct mpq_rebuild_state *r, const struct mpq_segment *se
     return io->sync(io, fd) == 0;
 }
 
-/* If this fails, for example on a full disk, the segment just keeps its size. */
+/* Replaces the last segment with a copy that is `bytes` bytes long. If that fails, for example on a
+ * full disk, the segment keeps its size. */
 static void replace_with_copy(struct mpq_rebuild_state *r, const struct mpq_segment *segment,
                               uint64_t bytes)
 {

@@ -33,8 +33,8 @@ _Static_assert(offsetof(struct mpq_control, consumer_select) == 768 &&
                "the offsets of format 1");
 
 /* Returns the consumer record of a format 1 control file if it is at least as recent as the cursor
- * slot, and otherwise NULL. The epoch is compared with that of the slot, because an interrupted
- * upgrade has already changed the epoch in meta. */
+ * slot, and otherwise NULL. The control file's epoch is compared with the slot's rather than with
+ * meta's, because an interrupted upgrade may already have changed the epoch in meta. */
 static const struct mpq_consumer_record *current_record(const struct mpq_rebuild_state *r,
                                                         const struct mpq_control *old,
                                                         uint64_t bytes, const char *boot_id)

@@ -20,13 +20,14 @@
 #include "recovery/rebuild_control.h"
 #include "recovery/segment_sweep.h"
 
-/* When a rebuild keeps old segments for the `retain` option, it leaves this much of max_segments
- * unused: one segment for the tail, one preallocated segment and one for compaction. */
+/* When a rebuild keeps old segments for the `retain` option, it stays this many segments below
+ * max_segments. That leaves room for one segment for the tail, one preallocated segment and one for
+ * compaction. */
 #define RETAIN_MARGIN 3u
 
 /* Dirties the segment's unflushed pages, so that the next sync writes them. This is needed if the
- * control file is lost, because it may have been the only record of a failed flush. After such a
- * failure, the kernel treats the unwritten pages as clean, and a sync would skip them. */
+ * control file is lost, because that file may have been the only record of a failed flush. After
+ * such a failure, the kernel treats the unwritten pages as clean, and a sync would skip them. */
 static void redirty_unflushed(const struct mpq_rebuild_state *r, struct mpq_segment *segment)
 {
     const uint64_t generation = segment->generation;
@@ -449,8 +450,8 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
      * the consumer reports the loss.
      *
      * If the queue was new or an earlier rebuild found no items, that file may never have existed
-     * (`no_file`). Its absence is then no loss in itself, so include it only if the scan found that
-     * items are missing before the first frame. */
+     * (`no_file`). The file's absence is then no loss in itself, so include its generation only if
+     * the scan found that items are missing before the first frame. */
     const bool no_file =
         window_generation == 0 || r->window_position == MPQ_POSITION(oldest - 1, 0);
     if (r->last != 0 && window_generation < oldest && (!no_file || r->missing_head))
