@@ -269,18 +269,9 @@ static mpq_status snapshot_guarded(struct mpq_consumer *consumer, struct mpq_err
     return status;
 }
 
-/* Records that the acks are still not durable after a failed write, and returns `status`. */
-static mpq_status keep_dirty(struct mpq_consumer *consumer, mpq_status status)
-{
-    mpq_mutex_lock(&consumer->mutex);
-    consumer->cursor_dirty = true;
-    mpq_mutex_unlock(&consumer->mutex);
-    return status;
-}
-
 /* Overwrites the older of the two cursor slots with the current acks and counters, and syncs the
  * file. The caller holds cursor_mutex. */
-static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *error)
+static mpq_status try_write_slot(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_PTHREAD_LOCKED(&consumer->cursor_mutex);
     struct mpq_queue *queue = consumer->queue;
@@ -302,34 +293,31 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
      * checked, because it may have changed since the move. */
     if (head->moved_items != consumer->moves_flushed &&
         (status = mpq_flush_now(queue, error)) != MPQ_OK)
-        return keep_dirty(consumer, status);
+        return status;
     if ((status = mpq_held_sync(consumer, error)) != MPQ_OK ||
         (status = mpq_dedup_save_lost(queue, error)) != MPQ_OK)
-        return keep_dirty(consumer, status);
+        return status;
     const int fd = mpq_file_fd(queue, &consumer->cursor_file, "cursor");
     if (fd < 0) {
         errno = EBADF;
-        return keep_dirty(
-            consumer,
-            mpq_fail_errno(
-                error, "%s: cannot write the cursor file (recent acks will not survive a reboot)",
-                queue->path));
+        return mpq_fail_errno(
+            error, "%s: cannot write the cursor file (recent acks will not survive a reboot)",
+            queue->path);
     }
     const uint64_t bytes = mpq_cursor_finalize(queue, consumer->cursor_buffer);
     /* The queue stays usable after a failed write, because the other cursor slot is intact, and the
      * next write replaces the corrupt one. */
     if (mpq_io_write(io, fd, consumer->cursor_buffer, bytes, (uint64_t)slot * slot_bytes(queue)) !=
         0)
-        return keep_dirty(
-            consumer, mpq_fail_errno(
-                          error,
-                          "%s: cannot save acks in the cursor file (recent acks will not survive a "
-                          "reboot until a later write succeeds)",
-                          queue->path));
+        return mpq_fail_errno(
+            error,
+            "%s: cannot save acks in the cursor file (recent acks will not survive a "
+            "reboot until a later write succeeds)",
+            queue->path);
     if (io->datasync(io, fd) != 0) {
         const int failed = errno;
         mpq_poison(queue, failed, MPQ_STAGE_CURSOR);
-        return keep_dirty(consumer, mpq_fail_acks_unsynced(queue, failed, error));
+        return mpq_fail_acks_unsynced(queue, failed, error);
     }
     /* The acks are not durable if the queue's files have been deleted. */
     if (mpq_check_files_exist(queue, error) == MPQ_REMOVED)
@@ -341,6 +329,19 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     consumer->slot_position[slot] = head->window_position;
     mpq_counter_add(queue->control->cursor_writes, 1);
     return MPQ_OK;
+}
+
+/* Calls try_write_slot(). After any failure the acks count as unsaved again, so that the next sync
+ * cannot succeed without writing them. */
+static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    const mpq_status status = try_write_slot(consumer, error);
+    if (status != MPQ_OK) {
+        mpq_mutex_lock(&consumer->mutex);
+        consumer->cursor_dirty = true;
+        mpq_mutex_unlock(&consumer->mutex);
+    }
+    return status;
 }
 
 mpq_status mpq_cursor_write(struct mpq_consumer *consumer, struct mpq_error *error)
@@ -486,8 +487,9 @@ static bool serve_requests(struct mpq_consumer *consumer)
     consumer->held.emptied |= reclaim && status != MPQ_OK;
     /* Retry a failed write without waiting for the next ack. That ack may never come if producers
      * are waiting for the space that the write would free. */
-    const bool retry =
-        status != MPQ_OK && consumer->cursor_dirty && mpq_load(queue->control->poison_errno) == 0;
+    const bool retry = status != MPQ_OK && status != MPQ_REMOVED &&
+                       mpq_load(queue->control->fault) == 0 &&
+                       mpq_load(queue->control->poison_errno) == 0;
     consumer->writer_sync_requested |= retry;
     consumer->writer_reclaim_requested |= retry;
     /* Another thread may have requested reclamation while the cursor was being written. Cancel

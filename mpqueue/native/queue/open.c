@@ -585,10 +585,19 @@ mpq_status mpq_close_at_exit(struct mpq_queue *queue, const struct mpq_call *cal
     return close_status(queue, flushed, already_reported);
 }
 
+/* Waits until the thread that is closing the handle has finished flushing it. */
+static mpq_status wait_for_close(struct mpq_queue *queue)
+{
+    while (atomic_load(&queue->close_finished) == 0)
+        queue->io->pause(queue->io, MPQ_MS);
+    return MPQ_OK;
+}
+
 mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
 {
+    /* A forked child must not wait, because the closing thread may belong to the parent. */
     if (atomic_load(&queue->closing) != 0)
-        return MPQ_OK;
+        return mpq_forked(queue) ? MPQ_OK : wait_for_close(queue);
     mpq_status status = MPQ_OK;
     mpq_stop_joins(queue);
     const bool joined = !mpq_forked(queue);
@@ -597,12 +606,8 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
         mpq_mutex_lock(&queue->mutex);
         const bool other = atomic_exchange(&queue->close_started, 1) != 0;
         mpq_mutex_unlock(&queue->mutex);
-        /* If another thread is closing the handle, wait until it has finished flushing. */
-        if (other) {
-            while (atomic_load(&queue->close_finished) == 0)
-                queue->io->pause(queue->io, MPQ_MS);
-            return MPQ_OK;
-        }
+        if (other)
+            return wait_for_close(queue);
         status = close_consumer(queue, error);
         already_reported = mpq_load(queue->removed) != 0;
         const mpq_status flushed = last_flush(queue, call, status == MPQ_OK ? error : NULL);

@@ -1,9 +1,12 @@
 /* test_failures.c - Check what a failed call reports, and what it leaves behind. */
 #include <errno.h>
 #include <fcntl.h>
+#include <pthread.h>
+#include <sched.h>
 
 #include "shm/control.h"
 #include "shm/handle.h"
+#include "shm/member.h"
 #include "shm/meta.h"
 #include "log/segment.h"
 
@@ -169,6 +172,64 @@ static void test_a_failed_stat_is_not_mistaken_for_a_linked_copy(void)
     stop(queue);
 }
 
+static void test_every_sync_fails_after_the_queue_is_deleted(void)
+{
+    struct mpq_queue *queue = start();
+    struct mpq_consumer *consumer = open_consumer(queue);
+    CHECK(unlinkat(mpq_dir_fd(queue), "meta", 0) == 0);
+    for (int attempt = 0; attempt < 2; attempt++)
+        CHECK_STATUS(mpq_consumer_sync(consumer, &error), MPQ_REMOVED, error);
+    close_consumer(consumer);
+    stop(queue);
+}
+
+static _Thread_local bool is_second;
+static _Atomic enum { SECOND_RUNS, SECOND_WAITS, SECOND_RETURNED } second_state;
+
+static void *close_first(void *queue)
+{
+    CHECK_EQ(mpq_close(queue, &FOREVER, NULL), MPQ_OK);
+    return NULL;
+}
+
+static void *close_second(void *queue)
+{
+    is_second = true;
+    close_first(queue);
+    second_state = SECOND_RETURNED;
+    return NULL;
+}
+
+static void note_wait(mpq_io *io, uint64_t ns)
+{
+    if (is_second)
+        second_state = SECOND_WAITS;
+    mpq_io_system.pause(io, ns);
+}
+
+/* A call in progress keeps the first close from reaching its final flush. */
+static void test_a_second_close_waits_for_the_final_flush(void)
+{
+    fixture_make(&fixture);
+    struct mpq_io table = mpq_io_system;
+    table.pause = note_wait;
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
+    args.io = &table;
+    struct mpq_queue *queue = open_queue(&args);
+    pthread_t first, second;
+    CHECK_STATUS(mpq_enter(queue, &FOREVER, &error), MPQ_OK, error);
+    CHECK(pthread_create(&first, NULL, close_first, queue) == 0);
+    while (queue->closing == 0)
+        sched_yield();
+    CHECK(pthread_create(&second, NULL, close_second, queue) == 0);
+    while (second_state == SECOND_RUNS)
+        sched_yield();
+    CHECK(second_state == SECOND_WAITS);
+    mpq_exit(queue);
+    CHECK(pthread_join(first, NULL) == 0 && pthread_join(second, NULL) == 0);
+    stop(queue);
+}
+
 int main(void)
 {
     RUN(test_a_peek_quarantines_nothing);
@@ -177,5 +238,7 @@ int main(void)
     RUN(test_an_unknown_process_is_not_named);
     RUN(test_a_failed_rebuild_unmaps_every_segment);
     RUN(test_a_failed_stat_is_not_mistaken_for_a_linked_copy);
+    RUN(test_every_sync_fails_after_the_queue_is_deleted);
+    RUN(test_a_second_close_waits_for_the_final_flush);
     return 0;
 }
