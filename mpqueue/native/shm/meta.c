@@ -181,15 +181,30 @@ mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
     return mpq_fail_errno(error, "%s: cannot write the meta file", queue->path);
 }
 
+/* Records a failed flush in the control file, and wakes the waiters so that they notice it. Returns
+ * false if the queue was already poisoned. */
+static bool poison_in_memory(struct mpq_queue *queue, int failed_errno, uint32_t stage)
+{
+    struct mpq_control *control = queue->control;
+    uint32_t none = 0;
+    const uint32_t latch = failed_errno == 0 ? EIO : (uint32_t)failed_errno;
+    if (mpq_load(control->poison_errno) == 0)
+        mpq_store(control->poison_stage, stage);
+    if (!atomic_compare_exchange_strong(&control->poison_errno, &none, latch))
+        return false;
+    mpq_wake_flush_waiters(queue);
+    mpq_wake(queue, &control->space_event, &control->space_waiting);
+    mpq_wake(queue, &control->items_event, &control->items_waiting);
+    return true;
+}
+
 mpq_status mpq_meta_write_or_poison(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                                     struct mpq_error *error)
 {
     if (mpq_meta_write(queue, meta, error) == MPQ_OK)
         return MPQ_OK;
     const int failed = errno;
-    uint32_t none = 0;
-    if (atomic_compare_exchange_strong(&queue->control->poison_errno, &none, (uint32_t)failed))
-        mpq_store(queue->control->poison_stage, MPQ_STAGE_META);
+    (void)poison_in_memory(queue, failed, MPQ_STAGE_META);
     return mpq_fail_flush(queue, "the meta file", failed, error);
 }
 
@@ -298,20 +313,12 @@ static void set_poison(struct mpq_meta_slot *meta, void *arg)
 
 void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage)
 {
-    struct mpq_control *control = queue->control;
-    uint32_t none = 0;
-    uint32_t latch = failed_errno == 0 ? EIO : (uint32_t)failed_errno;
-    if (mpq_load(control->poison_errno) == 0)
-        mpq_store(control->poison_stage, stage);
-    if (!atomic_compare_exchange_strong(&control->poison_errno, &none, latch))
-        return; /* The queue is already poisoned. */
-    mpq_wake_flush_waiters(queue);
-    mpq_wake(queue, &control->space_event, &control->space_waiting);
-    mpq_wake(queue, &control->items_event, &control->items_waiting);
+    if (!poison_in_memory(queue, failed_errno, stage))
+        return;
     /* Also record the failure in the meta file. If that write fails too, recovery is still
      * triggered by poison_errno in the control file or, after a reboot, by the changed boot id. The
      * wait for the meta lock is limited so that the caller can report its error promptly. */
-    struct poison poison = {latch, stage};
+    struct poison poison = {mpq_load(queue->control->poison_errno), stage};
     struct mpq_call call = {queue->io->monotonic_ns(queue->io) + 1000 * MPQ_MS, NULL, NULL};
     (void)mpq_meta_update(queue, set_poison, &poison, &call, NULL);
 }
