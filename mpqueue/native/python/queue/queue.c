@@ -508,7 +508,7 @@ static PyMethodDef queue_methods[] = {
      "put_many($self, /, items, *, atomic=True, block=True, timeout=None, keys=None, "
      "delay=None)\n"
      "--\n\n"
-     "Append several items, with at most one wait for the disk.\n\n"
+     "Append several items, with at most one wait for the disk per atomic batch.\n\n"
      "The whole iterable is read before any item is added. Durability and errors are the\n"
      "same as for :meth:`put`. An exception's `accepted` attribute is the number of items\n"
      "that were added despite the error, or recognized as duplicates.\n\n"
@@ -532,8 +532,8 @@ static PyMethodDef queue_methods[] = {
      "    seqs = queue.put_many([b\"first\", b\"second\"])"},
     {"_claim", queue_claim, METH_VARARGS,
      "Publish an encoded body without waiting for its flush.\n\n"
-     "The arguments are body, headers, timeout, and optionally key, delay and metadata. Returns\n"
-     "(seq, ticket). Pass the ticket to _await_flush() unless it is None.\n\n"
+     "The arguments are body, headers, timeout, and optionally key, delay, metadata and\n"
+     "import_key. Returns (seq, ticket). Pass the ticket to _await_flush() unless it is None.\n\n"
      "A timeout of None means that the call must not block. Such a call puts nothing and returns\n"
      "None if it would have to wait, the queue is full, or the body exceeds 64 KiB.\n\n"
      "For an import, pass the item's metadata instead of a delay. If an imported item is a\n"
