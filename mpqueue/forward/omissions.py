@@ -103,8 +103,8 @@ class OmissionList:
         if after < (start := min(self.saved.start, until)):
             self.ranges.add((after, start))
         self._is_unused = not last
-        # `records_reboots` is false for logd, whose list is not exact. If logd cannot identify the lost
-        # records, it lists every record that it has written.
+        # `records_reboots` is false for logd, whose list is not exact. If logd cannot identify the
+        # lost records, it lists every record that it has written.
         if self.records_reboots:
             exact = self.saved.ranges[self.is_full :]
             self._exact.update(Omissions(0, exact).between(after, until))
@@ -129,9 +129,9 @@ class OmissionList:
     def record_reboot(self, epoch: int) -> None:
         """Store in the sink's list that the forwarder has accepted this server in `epoch`.
 
-        `epoch` began with a reboot, which may have rolled the queue's disk back. Without this entry,
-        later connections would not trust the server to have the items that were unconfirmed at that
-        reboot.
+        `epoch` began with a reboot, which may have rolled the queue's disk back. Without this
+        entry, later connections would not trust the server to have the items that were unconfirmed
+        at that reboot.
         """
         self._save(self.saved._replace(epoch=epoch))
 
