@@ -60,7 +60,8 @@ class _ExactFields(_Fields, forbid_unknown_fields=True):
 _STANDARD = tuple(name for name in _Fields.__struct_fields__ if not name.startswith("extra"))
 _NUMBERS = ("levelno", "created", "msecs", "relativeCreated")
 _IDS = ("lineno", "process", "thread")
-_KNOWN = frozenset(vars(logging.makeLogRecord({}))) | {*_STANDARD, "asctime", "msg"}
+# Bypass the application's record factory, because the attributes that it adds are not standard.
+_KNOWN = frozenset({*vars(logging.LogRecord("", 0, "", 0, "", None, None)), *_STANDARD, "asctime"})
 
 _plain = logging.Formatter()
 

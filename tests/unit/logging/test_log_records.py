@@ -19,7 +19,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from conftest import OpenQueue
+from conftest import OpenQueue, RunPython
 from mpqueue.logging import QueueHandler, decode, encode
 
 
@@ -289,3 +289,21 @@ def test_an_enum_member_is_restored_if_its_class_is_known(base: type) -> None:
     _namesake = base(base.__name__, "AUDIT", module="this")
     assert type(decode(body).top) is stored
     assert "this" not in sys.modules
+
+
+def test_the_attributes_of_a_record_factory_are_kept(run_python: RunPython) -> None:
+    script = """
+import logging
+
+def factory(*args, **kwargs):
+    record = logging.LogRecord(*args, **kwargs)
+    record.request_id = "r7"
+    return record
+
+logging.setLogRecordFactory(factory)
+from mpqueue.logging import decode, encode
+
+record = logging.root.makeRecord("app", logging.INFO, "", 1, "m", (), None)
+print(decode(encode(record)).request_id)
+"""
+    assert run_python(script).strip() == "r7"
