@@ -215,7 +215,7 @@ async def _wait(result: object) -> object:
             errors.append(value)
             continue
         try:
-            outcome = await _result_of(value)
+            outcome = await _result_of(value, errors)
             work += _find_work(outcome)
             if value is result:
                 result = outcome
@@ -226,15 +226,15 @@ async def _wait(result: object) -> object:
     return result
 
 
-async def _result_of(value: object) -> object:
+async def _result_of(value: object, errors: list[BaseException]) -> object:
     import asyncio
 
     if inspect.isawaitable(value):
         return await value
     if isinstance(value, Future):
-        return await asyncio.to_thread(_result_or_error, value.result)
+        return await asyncio.to_thread(_call_saving_error, value.result, errors)
     if isinstance(value, AsyncResult):
-        return await asyncio.to_thread(_result_or_error, value.get)
+        return await asyncio.to_thread(_call_saving_error, value.get, errors)
     # Dead-letter the job instead of retrying it. A retry would repeat the job's side effects, and
     # the handler would again return an object that cannot be waited for.
     raise Reject(
@@ -243,13 +243,14 @@ async def _result_of(value: object) -> object:
     )
 
 
-def _result_or_error(get: Callable[[], object]) -> object:
+def _call_saving_error(get: Callable[[], object], errors: list[BaseException]) -> object:
     try:
         return get()
     except BaseException as error:
-        # Return the exception instead of raising it, because an asyncio future rejects some
+        # Save the exception instead of raising it, because an asyncio future rejects some
         # exception types, such as StopIteration.
-        return error
+        errors.append(error)
+        return None
 
 
 async def _wait_without_tasks(result: object) -> object:

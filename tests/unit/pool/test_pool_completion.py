@@ -11,6 +11,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -41,11 +42,16 @@ def test_the_returned_value_decides_the_outcome(rig: Rig) -> None:
     async def async_generator() -> Any:
         yield
 
+    def raise_warning() -> None:
+        with warnings.catch_warnings(action="error"):
+            warnings.warn("data was truncated", stacklevel=1)
+
     results = {
         "plain": lambda: [cycle, sqlite3.connect(":memory:").execute("SELECT 1")],
         "finished": lambda: [ThreadPoolExecutor().submit(int), asyncio.sleep(0)],
         "unwanted": lambda: mpqueue.Reject("unwanted"),
         "ZeroDivisionError": lambda: {"a": [ThreadPoolExecutor().submit(divmod, 1, 0)]},
+        "UserWarning": lambda: ThreadPoolExecutor().submit(raise_warning),
         "KeyError": lambda: asyncio.sleep(0, [fail()]),
         "type map": lambda: map(str, [1]),
         "type function": lambda: lambda: cycle,
