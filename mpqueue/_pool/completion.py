@@ -89,6 +89,9 @@ def finish(
     If `tasks` is true, also wait for the asyncio tasks and executor calls that the awaitables
     start. Return `result`, or its final value if it is an awaitable or a future.
     """
+    if _find_work(result):
+        wait = _wait_with_tasks(result, shared_loop) if tasks else _wait_without_tasks(result)
+        result = run(wait)
     # Reject the job if the result is a closure, a partial or a bound method, because the handler
     # presumably meant to call that object and its work has not been done. Skip this check for an
     # initializer (`tasks` is false), which may end with `return signal.signal(...)` and so return
@@ -100,9 +103,7 @@ def finish(
             f"the function returned {name}, an object of type {type(result).__name__}, instead of "
             "calling it; check whether a call or a decorator lacks its parentheses, or return None"
         )
-    if not _find_work(result):
-        return result
-    return run(_wait_with_tasks(result, shared_loop) if tasks else _wait_without_tasks(result))
+    return result
 
 
 def _find_work(result: object) -> list[object]:

@@ -57,6 +57,7 @@ def test_the_returned_value_decides_the_outcome(rig: Rig) -> None:
         "type function": lambda: lambda: cycle,
         "type partial": lambda: functools.partial(int, 1),
         "type method": lambda: Path().touch,
+        "returned Path.mkdir": lambda: asyncio.sleep(0, Path().mkdir),
         "type _GeneratorContextManager": contextlib.contextmanager(lambda: (yield)),
         "type _AsyncGeneratorContextManager": contextlib.asynccontextmanager(async_generator),
         "Reject": lambda: mpqueue.Reject,
