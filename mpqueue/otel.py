@@ -283,9 +283,11 @@ class Traced:
         self._settle("nack", item, item.nack)
 
     def _exit_item(self, item: mpqueue.Item, error: BaseException | None) -> None:
-        """Settle the item at the end of a `process` block, unless it is already settled."""
-        if not item.settled:
-            raised = (type(error), error, error.__traceback__) if error is not None else (None,) * 3
+        """End the item's `with` block, and record a span if that settles the item."""
+        raised = (type(error), error, error.__traceback__) if error is not None else (None,) * 3
+        if item.settled:
+            item.__exit__(*raised)  # This reports an expired lease.
+        else:
             self._settle("ack" if error is None else "nack", item, lambda: item.__exit__(*raised))
 
     def _settle(self, name: str, item: mpqueue.Item, operation: Callable[[], object]) -> None:

@@ -388,3 +388,15 @@ def test_a_put_does_not_read_a_long_backlog(open_queue: OpenQueue) -> None:
     q.put_many([b""] * 20_000, atomic=False, delay=3600)
     otel.Traced(q, tracer_provider=Recorder().tracers).put(b"x")
     assert q._bounded_stats()["delays_unknown"]
+
+
+def test_process_warns_if_the_item_was_redelivered(
+    open_queue: OpenQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    q = open_queue(lease_timeout=0.05)
+    q.put(b"a")
+    with q.consumer() as c:
+        item = c.reserve()
+        with otel.Traced(q).process(item):
+            c.reserve().ack()  # This waits until the lease has expired.
+    assert "ended without an ack or nack" in caplog.text
