@@ -171,7 +171,7 @@ class _Snapshot:
         self._control: Control
         self._end = self._claimed = self._listed = 0
         self._segments_missing = False
-        self._inbox_files: dict[str, bytes] = {}
+        self._contents: dict[str, bytes] = {}  # The files `keys` and `inbox-*`, by name.
         self._uuid = uuid4().bytes  # The copy's own UUID.
 
     def close(self) -> None:
@@ -206,7 +206,7 @@ class _Snapshot:
         # then includes the transaction of every acked item.
         for name in filter(INBOX_NAME.fullmatch, os.listdir(self._directory)):
             with contextlib.suppress(FileNotFoundError, FormatError):  # Copy only regular files.
-                self._inbox_files[name] = read_file(self._directory / name)
+                self._contents[name] = read_file(self._directory / name)
 
     def lock_segments(self) -> bool:
         """Record where the last item ends, and lock the segment files that are not locked yet.
@@ -235,6 +235,10 @@ class _Snapshot:
         self._segments_missing = bool(missing)
         for generation in [number for number in self._files if not self._is_needed(number, window)]:
             os.close(self._files.pop(generation))
+        # Read the deduplication keys now. The file `keys` already has those of the reclaimed
+        # segments, and newer keys can overwrite them while the other segments are being copied.
+        if self._meta.options["key_window"]:
+            self._contents["keys"] = read_file(self._directory / "keys")
         return True
 
     def _lock(self, generations: Iterable[int]) -> None:
@@ -304,9 +308,7 @@ class _Snapshot:
                     self._clear_detached(generation, out)
                     if attempts:
                         self._mark_attempts(target, generation, out, attempts)
-        if self._meta.options["key_window"]:
-            self._write_file(target / "keys", read_file(self._directory / "keys"))
-        for name, data in self._inbox_files.items():
+        for name, data in self._contents.items():
             self._write_file(target / name, data)
         if with_forward_state:
             self._write_file(target / forward_file.NAME, self._forwarded())

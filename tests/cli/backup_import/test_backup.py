@@ -213,6 +213,25 @@ def before_step(monkeypatch: pytest.MonkeyPatch, which: int, act: Callable[[], o
         monkeypatch.setattr(backup._Snapshot, name, stepping(getattr(backup._Snapshot, name)))
 
 
+def test_later_puts_do_not_displace_the_deduplication_keys_of_a_backup(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with mpqueue.Queue(spool, **SMALL, key_window=100) as queue, queue.consumer() as consumer:
+
+        def put_and_ack(numbers: range, size: int) -> None:
+            for number in numbers:
+                queue.put(bytes(size), key=str(number))
+                consumer.reserve().ack()
+                if number % 50 == 0:
+                    consumer.checkpoint()
+
+        put_and_ack(range(1, 101), 5000)
+        before_step(monkeypatch, 2, lambda: put_and_ack(range(101, 5001), 500))
+        mpqueue.backup(spool, tmp_path / "copy")
+    with mpqueue.Queue(tmp_path / "copy") as copy:
+        assert [copy.put(b"", key=str(number)) for number in range(1, 101)] == [*range(1, 101)]
+
+
 def test_segments_reclaimed_during_a_backup_are_copied_intact(
     spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
