@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import errno
 import operator
 import threading
@@ -17,7 +18,7 @@ from mpqueue._checks.uncommitted import puts_started, record_append
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._native import process_key
 from mpqueue._util.deadlines import monotonic
-from mpqueue.exceptions import Closed, LockTimeout, Poisoned, TooLarge
+from mpqueue.exceptions import Closed, LockTimeout, MpqueueError, Poisoned, TooLarge
 
 T = TypeVar("T", default=bytes)
 # A pending item: its body, deduplication key and delay.
@@ -53,6 +54,7 @@ class Batch(Generic[T]):
         self._committed = [0]  # puts_started() as of the start of the last successful commit.
         self._process = process_key()
         self._committing = threading.RLock()
+        self._failure: MpqueueError | None = None  # The last error that emptied the batch.
         self.seqs: range | list[int] | None = None
 
     @overload
@@ -100,8 +102,9 @@ class Batch(Generic[T]):
         Durability, limits and errors are those of `Queue.put_many()`. If the call fails or is
         interrupted before it puts the items, they stay in the batch for another attempt. However,
         the batch is always empty after TooLarge, Poisoned and FlushFailed. If another thread is
-        committing the batch, this call first waits for that commit to end. The wait counts toward
-        the batch's timeout, and can exceed it by up to 250 ms.
+        committing the batch, this call first waits for that commit to end, and raises the same
+        error if that commit fails and empties the batch. The wait counts toward the batch's
+        timeout, and can exceed it by up to 250 ms.
 
         Returns:
             The sequence numbers as a range, or as a list if any item has a deduplication key. A
@@ -120,7 +123,7 @@ class Batch(Generic[T]):
         self._check_process()
         results: list[range | list[int]] = []
         locked: list[bool] = []
-        timeout, started = self._timeout, monotonic()
+        timeout, started, earlier_failure = self._timeout, monotonic(), self._failure
         wait = -1 if timeout is None else min(float(timeout) + _LOCK_GRACE_S, threading.TIMEOUT_MAX)
         try:
             # Wait for any other thread's commit, which may be putting the items that this thread
@@ -133,6 +136,8 @@ class Batch(Generic[T]):
                     f"{self._queue.path}: another thread was still committing this batch after "
                     f"{wait:g} s; commit again, or use a separate batch in each thread",
                 )
+            if self._failure and self._failure is not earlier_failure:
+                raise copy.copy(self._failure)
             if not (even_if_empty or self._entries or self.seqs is None):
                 return self.seqs
             if timeout is not None:
@@ -159,6 +164,8 @@ class Batch(Generic[T]):
                 accepted = count if results else getattr(error, "accepted", 0)
                 if not accepted and not isinstance(error, TooLarge | Poisoned):
                     self._entries[:0] = entries
+                elif isinstance(error, MpqueueError):
+                    self._failure = copy.copy(error)  # The copy has no traceback to keep alive.
                 raise
             self.seqs, self._committed[0] = results[0], appends
         finally:

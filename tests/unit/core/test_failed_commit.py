@@ -95,6 +95,26 @@ def test_a_commit_does_not_return_while_another_thread_is_putting_its_items(q: A
     assert depths == [1]
 
 
+@pytest.mark.parametrize("error", [mpqueue.TooLarge, mpqueue.FlushFailed])
+def test_a_commit_fails_if_the_commit_that_it_waited_for_discarded_the_items(
+    q: Any, error: type[Exception]
+) -> None:
+    (batch := q.batch()).append(b"x")
+    lock = batch._committing
+
+    def acquire_after_another_commit(*args: Any) -> Any:
+        batch._committing = lock
+        with mock.patch.object(q, "_put_encoded", side_effect=error("failed")):
+            assert isinstance(other.submit(batch.commit).exception(), error)
+        return lock.acquire(*args)
+
+    batch._committing = mock.Mock(acquire=acquire_after_another_commit)
+    with ThreadPoolExecutor() as other, pytest.raises(error):
+        batch.commit()
+    batch.append(b"y")
+    assert len(batch.commit()) == 1
+
+
 def test_a_commit_times_out_behind_another_thread_and_keeps_its_items(q: Any) -> None:
     (batch := q.batch(timeout=0)).append(b"a")
 
