@@ -100,11 +100,12 @@ class SettleMixin(InFlight[T], Generic[T]):
         queue = self.queue
         if not seqs:
             return
+        durable = durable or queue.durability == "sync"
         try:
             if durable and queue._poison:
                 raise copy(queue._poison[0])
             ops = [*chain.from_iterable(map(self._removal, seqs)), *also]
-            queue._commit_or_raise(ops, durable or queue.durability == "sync")
+            queue._commit_or_raise(ops, durable)
         except BaseException:
             self._abort_commit(seqs)
             raise
@@ -212,8 +213,8 @@ class SettleMixin(InFlight[T], Generic[T]):
             ops += attempts.writes(queue, [item.seq])
             self._begin_commit([item.seq])
         try:
-            if ops:
-                queue._commit_or_raise(ops, None if delay else False)
+            if ops:  # A poisoned queue still accepts nacks, but cannot make them durable.
+                queue._commit_or_raise(ops, None if delay and not queue._poison else False)
         except BaseException as error:
             # On a full store, the nack fails only if the caller passed a delay. Otherwise it
             # succeeds, and the backoff delay is kept only in memory.

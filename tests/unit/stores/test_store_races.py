@@ -156,6 +156,47 @@ def test_a_failed_dead_letter_commit_poisons_the_queue() -> None:
             q.put(b"next")
 
 
+def test_a_put_that_waited_for_a_failed_commit_does_not_succeed(start: Start) -> None:
+    puts = []
+
+    def fail() -> None:
+        puts.append(start(q, lambda: q.put(b"second")))
+        raise OSError(errno.EIO, "I/O error")
+
+    with StoreQueue(store := HookedStore()) as q:
+        store.hooks.append(fail)
+        with pytest.raises(FlushFailed):
+            q.put(b"first")
+        assert isinstance(puts[0].exception(), FlushFailed)
+
+
+@pytest.mark.parametrize("call", ["flush", "seal", "ack"])
+def test_a_durable_call_fails_if_a_concurrent_commit_has_failed(call: str) -> None:
+    with StoreQueue(store := HookedStore()) as q, q.consumer() as c, ThreadPoolExecutor(1) as pool:
+        q.put_many([b"a", b"b"])
+        first, second = c.reserve_many(2)
+        store.hooks += [
+            lambda: pool.submit(first.ack, durable=True).exception(),
+            mock.Mock(side_effect=OSError(errno.EIO, "I/O error")),
+        ]
+        with pytest.raises(FlushFailed):
+            second.ack(durable=True) if call == "ack" else getattr(q, call)()
+
+
+def test_a_poisoned_queue_refuses_sync_acks_but_accepts_nacks() -> None:
+    with StoreQueue(store := HookedStore(), durability="sync", backoff=[60]) as q:
+        q.put(b"job")
+        with q.consumer() as c:
+            [item] = c.reserve_many(1)
+            store.hooks.append(mock.Mock(side_effect=OSError(errno.EIO, "I/O error")))
+            for expected in (FlushFailed, Poisoned):
+                with pytest.raises(expected) as raised:
+                    item.ack()
+                assert raised.type is expected
+            item.nack()
+        assert q.stats().delayed_items == 1
+
+
 @pytest.mark.parametrize("method", ["ack", "nack"])
 def test_the_wrong_consumer_does_not_strand_an_item(method: str) -> None:
     with StoreQueue(MemoryStore()) as q, q.consumer() as c, StoreQueue(MemoryStore()) as other:
