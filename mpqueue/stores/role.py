@@ -588,10 +588,11 @@ class Role(SettleMixin[T], Generic[T]):
     def _read_for_keys(self, seqs: list[int]) -> Iterator[StoreItem[T]]:
         """Load and yield the items `seqs`, so that their deduplication keys can be released.
 
-        Yield nothing if deduplication is disabled.
+        Yield nothing if the store has no keys, or for dead letters, which hold no keys.
         """
         queue = self.queue
-        for seq in () if queue._dedup.window is None else seqs:
+        has_keys = queue._prefix == entries.ITEMS and entries.last_seq(queue.store, entries.KEYS)
+        for seq in seqs if has_keys else ():
             if (value := queue.store.get(key_of(queue._prefix, seq))) is not None:
                 yield StoreItem(self, seq, entries.unpack(value), 0, None)
 

@@ -334,3 +334,22 @@ def test_a_requeued_item_does_not_release_the_key_of_a_newer_item(boot: Boot) ->
         consumer.requeue(old)
         consumer.reserve().dead_letter()
     assert (q.put(b"new", key="k"), len(q)) == (newer, 0)
+
+
+def test_purge_releases_the_keys_of_a_store_that_was_opened_without_key_window() -> None:
+    with StoreQueue(store := MemoryStore(), key_window=10) as q:
+        assert is_accepted(q)
+    with StoreQueue(store) as q:
+        assert q.purge() == 1
+    with StoreQueue(store, key_window=10) as q:
+        assert is_accepted(q)
+
+
+def test_purging_a_dead_letter_keeps_the_key_of_its_resubmitted_item(boot: Boot) -> None:
+    q = boot()
+    assert is_accepted(q)
+    fail_next(q)
+    q = boot()
+    assert is_accepted(q)  # A store reuses the sequence number of the first put.
+    assert q.dead.queue.purge() == 1
+    assert not is_accepted(boot())
