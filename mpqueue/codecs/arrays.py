@@ -83,6 +83,8 @@ class Numpy(Base):
         dtype, shape, order, size = self._layout(header)
         if len(body) != len(header) + size:
             raise ValueError(f"expected {size} bytes of array data, got {len(body) - len(header)}")
+        if dtype.names:  # Copy the cached dtype, because the application can rename its fields.
+            dtype = dtype.newbyteorder("|")
         array: Array = self._np.ndarray(shape, dtype, body, len(header), order=order)
         array.flags.writeable = False
         return array

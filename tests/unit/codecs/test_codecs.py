@@ -155,6 +155,14 @@ def test_numpy_rejects_values_other_than_plain_arrays(value: Any) -> None:
         codecs.Numpy().encode(value)
 
 
+def test_renaming_the_fields_of_a_decoded_array_does_not_affect_later_items() -> None:
+    codec, array = codecs.Numpy(), numpy.zeros(1, [("a", ">i4"), ("b", [("c", "<i2")], 2)])
+    first = codec.decode(body := codec.encode(array))
+    first.dtype["b"].base.names = ("z",)
+    first.dtype.names = ("x", "y")
+    assert codec.decode(body).dtype.descr == array.dtype.descr
+
+
 @pytest.mark.parametrize("bad", [-1, float("nan")])
 def test_invalid_max_size_is_rejected(bad: Any) -> None:
     with pytest.raises(ValueError, match="max_size must be"):
