@@ -253,7 +253,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         Raises:
             NoSpace: The store is full.
             FlushFailed: The commit failed, and its outcome is unknown.
-            Poisoned: An earlier commit failed. Close and reopen the queue.
+            Poisoned: An earlier commit failed. Close and reopen the queue and its store.
             Closed: The consumer or the queue is closed.
         """
         self._role.checkpoint()

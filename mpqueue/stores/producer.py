@@ -146,7 +146,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             Sealed: The queue is sealed or shut down.
             NoSpace: The store is full. Nothing was put.
             FlushFailed: The commit failed, and its outcome is unknown.
-            Poisoned: An earlier commit failed. Close and reopen the queue.
+            Poisoned: An earlier commit failed. Close and reopen the queue and its store.
         """
         check_timeout(timeout)
         if on_full not in ("raise", "drop"):
@@ -205,7 +205,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             Sealed: The queue is sealed or shut down.
             NoSpace: The store is full. Nothing was put.
             FlushFailed: The commit failed, and its outcome is unknown.
-            Poisoned: An earlier commit failed. Close and reopen the queue.
+            Poisoned: An earlier commit failed. Close and reopen the queue and its store.
         """
         return self.put(item, False, on_full=on_full, headers=headers, key=key, delay=delay)
 
@@ -240,7 +240,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             Sealed: The queue is sealed or shut down.
             NoSpace: The store is full. If `atomic` is true, nothing was put.
             FlushFailed: The commit failed, and its outcome is unknown.
-            Poisoned: An earlier commit failed. Close and reopen the queue.
+            Poisoned: An earlier commit failed. Close and reopen the queue and its store.
         """
         bodies = _native.bodies_of(items, self._encode)
         wait = timeout if block else 0
@@ -571,7 +571,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         except BaseException as error:
             text = f"{self.path}: a commit failed: {error}"
             code = errno_of(error)
-            self._poison[:] = [Poisoned(code, f"{text}; close and reopen the queue to recover")]
+            self._poison[:] = [Poisoned(code, f"{text}; close and reopen the queue and its store")]
             failure = FlushFailed(code, f"{text}; its outcome is unknown")
             failure.__cause__ = error
             return failure if isinstance(error, Exception) else error

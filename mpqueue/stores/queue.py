@@ -342,7 +342,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         Raises:
             NoSpace: The store is full.
             FlushFailed: The commit failed, and its outcome is unknown.
-            Poisoned: An earlier commit failed. Close and reopen the queue.
+            Poisoned: An earlier commit failed. Close and reopen the queue and its store.
             Closed: The queue is closed.
         """
         own = self._own_consumer()
@@ -488,7 +488,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         Raises:
             NoSpace: The store is full.
             FlushFailed: The commit failed, and its outcome is unknown.
-            Poisoned: An earlier commit failed. Close and reopen the queue.
+            Poisoned: An earlier commit failed. Close and reopen the queue and its store.
             Closed: The queue is closed.
         """
         self.flush()
@@ -503,7 +503,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         Raises:
             NoSpace: The store is full.
             FlushFailed: The commit failed, and its outcome is unknown.
-            Poisoned: An earlier commit failed. Close and reopen the queue.
+            Poisoned: An earlier commit failed. Close and reopen the queue and its store.
             Closed: The queue is closed.
         """
         self._set_sealed(True)
@@ -514,7 +514,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         Raises:
             NoSpace: The store is full.
             FlushFailed: The commit failed, and its outcome is unknown.
-            Poisoned: An earlier commit failed. Close and reopen the queue.
+            Poisoned: An earlier commit failed. Close and reopen the queue and its store.
             Closed: The queue is closed.
         """
         self._set_sealed(False)

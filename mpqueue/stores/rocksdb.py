@@ -88,6 +88,7 @@ class RocksdbStore:
         options.set_max_log_file_size(1 << 20)
         options.set_keep_log_file_num(2)
         self._compaction_paused = True
+        self._write_failed = False
         self._headroom = headroom = Headroom(
             self.path,
             os.path.join(self.path, "mpqueue-headroom"),
@@ -266,12 +267,22 @@ class RocksdbStore:
                 self._has_garbage = True
             else:
                 batch.put(key, value)
-        self._db.write(batch, self._options[durable])
+        try:
+            self._db.write(batch, self._options[durable])
+        except Exception:
+            self._write_failed = True
+            raise
 
     def close(self) -> None:
         """Close the database and release its lock. This method is idempotent."""
-        with self._guard:
-            self._database.close()
+        try:
+            with self._guard:
+                self._database.close()
+        except Exception:
+            # RocksDB repeats the error of a failed write in every later write, and in its close.
+            # That error was already reported, and reopening the store is the only remedy.
+            if not self._write_failed:
+                raise
 
     def __repr__(self) -> str:
         return f"<RocksdbStore {self.path!r}>"

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import re
+import resource
 import shutil
 import sqlite3
 import subprocess
@@ -304,3 +305,23 @@ def test_rocksdb_diagnostic_logs_do_not_accumulate(tmp_path: Path) -> None:
     for _ in range(4):
         RocksdbStore(tmp_path / "store").close()
     assert len(list(tmp_path.glob("store/LOG*"))) <= 2
+
+
+@pytest.mark.parametrize("kind", ON_DISK)
+def test_reopening_the_store_recovers_from_a_failed_commit(kind: str, tmp_path: Path) -> None:
+    with StoreQueue(store := ON_DISK[kind](tmp_path / "store")) as queue:
+        queue.put(b"kept")
+        limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1, limits[1]))
+        try:
+            with pytest.raises(mpqueue.FlushFailed):
+                queue.put(b"unknown")
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+        with pytest.raises(mpqueue.Poisoned, match="reopen the queue and its store"):
+            queue.put(b"refused")
+    store.close()
+    with contextlib.closing(ON_DISK[kind](tmp_path / "store")) as store, StoreQueue(store) as queue:
+        queue.put(b"next")
+        with queue.consumer() as consumer:
+            assert [item.body for item in consumer.drain(ack="on_read")] == [b"kept", b"next"]
