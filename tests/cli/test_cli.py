@@ -137,6 +137,33 @@ def test_full_blocks_fails_or_drops(run: Run, path: str) -> None:
         assert queue.stats().items_dropped >= 1
 
 
+def test_the_timeout_of_put_applies_to_each_item(
+    path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The consumer frees one slot for each call that waits, as a slow consumer would."""
+    source, received = tmp_path / "input", []
+    source.write_bytes(b"1\n2\n3\n4\n5\n6\n")
+
+    def consume_during(name: str) -> None:
+        original = getattr(mpqueue.Queue, name)
+
+        def put(self: Any, body: Any, block: bool, timeout: Any = None, **options: Any) -> Any:
+            if block and queue.full():
+                with consumer.reserve() as item:
+                    received.append(item.value)
+            return original(self, body, block=block, timeout=timeout, **options)
+
+        monkeypatch.setattr(mpqueue.Queue, name, put)
+
+    with mpqueue.Queue(path, capacity=2) as queue, queue.consumer() as consumer:
+        consume_during("put")
+        consume_during("put_many")
+        with source.open() as stdin:
+            monkeypatch.setattr(sys, "stdin", stdin)
+            assert main(["put", path, "--timeout", "10ms"]) == 0
+    assert received + bodies(path) == source.read_bytes().split()
+
+
 def test_seal_rejects_puts_and_ends_get_follow(run: Run, path: str) -> None:
     run("put", path, stdin=b"a\nb\n")
     run("seal", path)

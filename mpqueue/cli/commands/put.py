@@ -32,7 +32,7 @@ from mpqueue.cli.support import (
     stdin_pipe,
 )
 from mpqueue.cli.support.watchdog import discard
-from mpqueue.exceptions import Full, NotAQueue
+from mpqueue.exceptions import Full, LockTimeout, NotAQueue
 
 EXAMPLES = """
 echo hello | mpqueue put jobs
@@ -97,6 +97,8 @@ class _BatchWriter:
         self._codec = queue.options.codec
         self._block = args.on_full == "block" or args.timeout is not None
         self._timeout = args.timeout
+        # A batch never waits with a timeout, because the timeout would cover all of its items.
+        self._block_batch = self._block and args.timeout is None
         self._drop = args.on_full == "drop"
         self._delay = args.delay
         self._print = args.print_seq
@@ -124,11 +126,7 @@ class _BatchWriter:
 
     def _put_batch(self, entries: list[framing.Entry]) -> list[Sequence[int]]:
         bodies = [entry.body for entry in entries]
-        options = {
-            "block": self._block and not self._drop,
-            "timeout": self._timeout,
-            "delay": self._delay,
-        }
+        options = {"block": self._block_batch, "delay": self._delay}
         if entries[0].key is None:
             return [*self._queue.put_many(bodies, atomic=False, **options)]
         keys = [entry.key for entry in entries]
@@ -138,15 +136,15 @@ class _BatchWriter:
         rest, wait = entries, self._block
         # If put_many() fails midway, it does not report the sequence numbers of the accepted items.
         # --print-seq needs them, so put the items one at a time if a full queue can fail the put.
-        may_fail = self._drop or not self._block or self._timeout is not None
-        if len(entries) > 1 and not (self._print and may_fail):
+        if len(entries) > 1 and (self._block_batch or not self._print):
             try:
                 ranges = self._put_batch(entries)
             except BaseException as error:
                 accepted = getattr(error, "accepted", 0)
                 self.accepted += accepted
-                if isinstance(error, ValueError) and accepted < len(entries):
-                    # One invalid item fails the whole batch. Bisect the batch, so that the items
+                may_wait = wait and not self._block_batch and isinstance(error, Full | LockTimeout)
+                if (may_wait or isinstance(error, ValueError)) and accepted < len(entries):
+                    # Bisect the batch to isolate the item that is invalid or must wait. The items
                     # before that one are put.
                     middle = (accepted + len(entries)) // 2
                     self._put_plain(entries[accepted:middle])
@@ -155,7 +153,7 @@ class _BatchWriter:
                 if not isinstance(error, Full):
                     raise
                 # The batch did not fit, so put its remaining items one at a time.
-                rest, wait = entries[accepted:], wait and self._drop
+                rest, wait = entries[accepted:], False
             else:
                 for seqs in ranges:
                     self._record_accepted(seqs)
