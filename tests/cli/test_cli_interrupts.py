@@ -175,6 +175,19 @@ def _running_members(group: int) -> list[linux.Process]:
     return [each for each in linux.processes() if each.group == group and each.state not in "ZX"]
 
 
+def test_a_put_that_stops_while_waiting_has_printed_every_accepted_item(tmp_path: Path) -> None:
+    source = tmp_path / "input"
+    source.write_bytes(b"x\n" * 9)
+    with mpqueue.Queue(tmp_path / "full", capacity=3) as q, source.open() as stdin:
+        command = [*MPQUEUE, "put", q.path, "--print-seq"]
+        process = forked.Popen(command, stdin=stdin, stdout=subprocess.PIPE)
+        while not q.full() and process.poll() is None:
+            time.sleep(0.01)
+        q.seal()
+        printed, _ = process.communicate()
+    assert (process.returncode, printed) == (3, b"1\n2\n3\n")
+
+
 def test_interrupted_put_reports_the_exact_item_count(path: str) -> None:
     lines = b"".join(b"%d\n" % number for number in range(100_000))
     with mpqueue.Queue(path) as q:

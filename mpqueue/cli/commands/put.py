@@ -97,8 +97,9 @@ class _BatchWriter:
         self._codec = queue.options.codec
         self._block = args.on_full == "block" or args.timeout is not None
         self._timeout = args.timeout
-        # A batch never waits with a timeout, because the timeout would cover all of its items.
-        self._block_batch = self._block and args.timeout is None
+        # Let a batch wait only if that is the same as waiting for each item. A timeout would cover
+        # the whole batch, and --print-seq makes the batch atomic, so it would need room for all.
+        self._block_batch = self._block and args.timeout is None and not args.print_seq
         self._drop = args.on_full == "drop"
         self._delay = args.delay
         self._print = args.print_seq
@@ -126,17 +127,17 @@ class _BatchWriter:
 
     def _put_batch(self, entries: list[framing.Entry]) -> list[Sequence[int]]:
         bodies = [entry.body for entry in entries]
-        options = {"block": self._block_batch, "delay": self._delay}
-        if entries[0].key is None:
-            return [*self._queue.put_many(bodies, atomic=False, **options)]
-        keys = [entry.key for entry in entries]
-        return [self._queue.put_many(bodies, atomic=False, keys=keys, **options)]
+        keys = None if entries[0].key is None else [entry.key for entry in entries]
+        # If put_many() fails midway, it does not report the sequence numbers of the accepted items.
+        # --print-seq needs them, so it uses atomic batches.
+        seqs: Any = self._queue.put_many(
+            bodies, atomic=self._print, block=self._block_batch, keys=keys, delay=self._delay
+        )
+        return [seqs] if keys or self._print else seqs
 
     def _put_plain(self, entries: list[framing.Entry]) -> None:
         rest, wait = entries, self._block
-        # If put_many() fails midway, it does not report the sequence numbers of the accepted items.
-        # --print-seq needs them, so put the items one at a time if a full queue can fail the put.
-        if len(entries) > 1 and (self._block_batch or not self._print):
+        if len(entries) > 1:
             try:
                 ranges = self._put_batch(entries)
             except BaseException as error:
@@ -144,8 +145,8 @@ class _BatchWriter:
                 self.accepted += accepted
                 may_wait = wait and not self._block_batch and isinstance(error, Full | LockTimeout)
                 if (may_wait or isinstance(error, ValueError)) and accepted < len(entries):
-                    # Bisect the batch to isolate the item that is invalid or must wait. The items
-                    # before that one are put.
+                    # The batch is too large to be atomic, or an item is invalid or must wait.
+                    # Bisect the batch, so that the items before that one are put.
                     middle = (accepted + len(entries)) // 2
                     self._put_plain(entries[accepted:middle])
                     self._put_plain(entries[middle:])
