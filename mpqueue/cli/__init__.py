@@ -53,9 +53,7 @@ def _dispatch(words: list[str]) -> int:
     # Report unknown arguments here, because parse_args() would print the top-level usage instead of
     # the subcommand's.
     parser.subcommands[args.subcommand].check(args, rest)
-    # Find out whether the output may be decrypted data. Only the subcommands that can print such
-    # data have the option --allow-plaintext, so the default for the others is True.
-    secret = not getattr(args, "allow_plaintext", True) and args.key_file
+    secret = "prints_decrypted" in args and args.key_file and not args.allow_plaintext
     if not (secret and (reader := stdout_pipe.Reader()).is_pipe):
         return int(args.run(args))
     pipe_format.announce_decrypted(reader.descriptor)

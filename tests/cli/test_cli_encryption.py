@@ -120,6 +120,16 @@ def test_dead_letters_are_not_imported_as_plaintext_or_ciphertext(
         assert problem in run("import", "other", stdin=shown, code=2).stderr
 
 
+def test_the_messages_of_import_are_not_treated_as_decrypted_items(
+    path: str, keys: str, tmp_path: Path
+) -> None:
+    log = str(tmp_path / "log")
+    script = '"$0" -Pm mpqueue import "$1" --key-file "$2" 2>&1 | "$0" -Pm mpqueue put "$3"'
+    command = ["sh", "-c", script, sys.executable, path, keys, log]
+    subprocess.run(command, input=b'{"body": "secret"}\n', check=True)
+    assert bodies(log)[-1].endswith(b"1 item was put")
+
+
 def test_key_file_is_rejected_for_an_unencrypted_queue(run: Run, path: str, keys: str) -> None:
     run("put", path, stdin=b"plain\n")
     done = run("put", path, "--key-file", keys, stdin=b"secret\n", code=7)

@@ -49,6 +49,7 @@ def add_key_file(parser: argparse.ArgumentParser) -> None:
 
 def add_allow_plaintext(parser: argparse.ArgumentParser) -> None:
     """Add the --allow-plaintext option of the subcommands that print decrypted data."""
+    parser.set_defaults(prints_decrypted=True)
     parser.add_argument(
         "--allow-plaintext",
         action="store_true",
