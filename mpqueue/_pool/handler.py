@@ -186,6 +186,8 @@ def _run_jobs(
         try:
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
+            if os.getpid() != pid:  # Only the worker may report the job and take the next one.
+                sys.exit()
             # Drop the result now. If it is the last reference to an unclosed file, Python closes
             # the file here, and a write error fails this job.
             result = None

@@ -404,6 +404,24 @@ def test_a_job_can_terminate_a_child_that_it_has_just_forked(
     assert run_python(script, tmp_path / "spool") == f"{signal.SIGTERM:d} set()\n"
 
 
+def test_a_forked_child_that_returns_from_the_handler_exits_with_status_0(
+    tmp_path: Path, run_python: RunPython
+) -> None:
+    script = """
+        import os, sys, mpqueue
+
+        def handle(value):
+            if child := os.fork():
+                print(os.waitpid(child, 0)[1])
+
+        with mpqueue.Queue(sys.argv[1]) as q:
+            q.put(b"job")
+            mpqueue.WorkerPool(q, handle, processes=1, start_method="fork").run(until_empty=True)
+        mpqueue.destroy(sys.argv[1])
+        """
+    assert run_python(script, tmp_path / "spool") == "0\n"
+
+
 @pytest.mark.parametrize("moment", ["during the fork", "later"])
 @pytest.mark.extended
 def test_a_forked_child_of_the_supervisor_has_the_handlers_of_the_application(
