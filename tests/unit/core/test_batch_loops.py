@@ -142,3 +142,15 @@ def test_only_the_outermost_block_acks_a_batch(c: mpqueue.Consumer) -> None:
             pass
         assert len(c.queue) == 2
     assert len(c.queue) == 0
+
+
+def test_a_refused_block_returns_its_batch_to_the_queue(c: mpqueue.Consumer) -> None:
+    def bodies() -> Iterator[bytes]:
+        with batch:
+            yield from batch
+
+    batch = c.reserve_buffer(2)
+    with pytest.raises(mpqueue.UnsettledItem, match="yields inside"):
+        next(bodies())
+    assert batch.settled
+    assert (len(c.queue), c.queue.stats().items_nacked) == (2, 2)

@@ -446,6 +446,8 @@ static PyObject *reserved_nack(PyObject *object, PyObject *args, PyObject *kwarg
     Py_RETURN_NONE;
 }
 
+static PyObject *settle_on_exit(PyObject *object, PyObject *args);
+
 static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct reserved_object *self = (struct reserved_object *)object;
@@ -454,8 +456,10 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (is_stale(self) &&
         block_throttle_retry(self->role, seq_of(self, 0), false, &self->refusals) < 0)
         return NULL;
-    if (refuse_settled(self, "enter") || block_entry_check(self->role->state) < 0)
+    if (refuse_settled(self, "enter"))
         return NULL;
+    if (block_entry_check(self->role->state) < 0)
+        return block_fail(object, settle_on_exit);
     if (self->blocks++ == 0)
         self->entered = block_events(self->role->state);
     return Py_NewRef(object);
