@@ -484,6 +484,7 @@ static bool serve_requests(struct mpq_consumer *consumer)
     if (status == MPQ_OK && reclaim)
         mpq_reclaim(consumer);
     mpq_mutex_lock(&consumer->mutex);
+    consumer->writer_failed |= status == MPQ_FLUSH_FAILED;
     consumer->held.emptied |= reclaim && status != MPQ_OK;
     /* Retry a failed write without waiting for the next ack. That ack may never come if producers
      * are waiting for the space that the write would free. */

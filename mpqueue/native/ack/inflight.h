@@ -224,6 +224,7 @@ struct mpq_consumer {
     pthread_t writer_thread;
     bool writer_started, writer_stop, writer_sync_requested, writer_reclaim_requested;
     bool writer_asleep;
+    bool writer_failed; /* A background flush of the acks failed, which the close must report. */
     /* The writer thread checks for ended leases and delays no later than this time. */
     uint64_t writer_deadline;
     uint64_t writer_retry_ns; /* when to try again to start the writer thread, or 0 */

@@ -210,7 +210,9 @@ static mpq_status release_role(struct mpq_consumer *consumer, struct mpq_error *
     /* If this fails, the next consumer treats the items in flight as if this one had crashed. */
     (void)commit_on_close(consumer);
     mpq_status status = MPQ_OK;
-    if (mpq_load(queue->control->poison_errno) == 0)
+    /* A poisoned queue cannot save acks. That is an error here only if the failed flush ran in the
+     * background, where no caller could be told. */
+    if (mpq_load(queue->control->poison_errno) == 0 || consumer->writer_failed)
         status = mpq_cursor_sync_on_close(consumer, error);
     if (status == MPQ_REMOVED) /* The queue was deleted, so the acks no longer matter. */
         status = MPQ_OK;

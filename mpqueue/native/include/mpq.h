@@ -415,7 +415,7 @@ struct mpq_buffer {
 MPQ_CHECKED mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *call,
                                          struct mpq_consumer **consumer, struct mpq_error *error);
 /* Makes the acks durable, unless the queue is poisoned, and releases the consumer role. Items in
- * flight become ready again. Idempotent. */
+ * flight become ready again. Idempotent. Fails if a background flush of the acks failed. */
 mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *error);
 void mpq_consumer_free(struct mpq_consumer *consumer);
 /* Fetches the MPQ_CORRUPT error for lost items that the consumer has detected but not yet reported.

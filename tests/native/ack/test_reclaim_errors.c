@@ -1,4 +1,4 @@
-/* test_reclaim_errors.c - Segments are freed although a system call fails. */
+/* test_reclaim_errors.c - System calls fail while acks are saved or segments are freed. */
 #include <errno.h>
 #include <sched.h>
 
@@ -14,6 +14,13 @@ static ssize_t faulty_pwrite(mpq_io *io, int fd, const void *data, size_t bytes,
     if (!atomic_exchange(&fail_write, false))
         return mpq_io_system.pwrite(io, fd, data, bytes, offset);
     errno = ENOSPC;
+    return -1;
+}
+
+static int failing_datasync(mpq_io *io, int fd)
+{
+    (void)io, (void)fd;
+    errno = EIO;
     return -1;
 }
 
@@ -65,6 +72,20 @@ static void test_a_failed_cursor_write_is_retried_without_another_ack(void)
     end();
 }
 
+static void test_close_reports_a_failed_flush_of_the_writer_thread(void)
+{
+    start(4, 0);
+    for (int i = 0; i < 20; i++) /* These items need two segments. */
+        PUT(0, 4000, 0);
+    table.datasync = failing_datasync;
+    consume(20); /* The writer thread saves the acks in order to free the first segment. */
+    while (mpq_load(queue->control->poison_errno) == 0)
+        sched_yield();
+    CHECK_STATUS(mpq_consumer_close(consumer, &error), MPQ_POISONED, error);
+    CHECK_EQ(error.os_errno, EIO);
+    end();
+}
+
 static void test_a_consumer_that_cannot_start_a_thread_frees_segments(void)
 {
     start(4, 0);
@@ -100,6 +121,7 @@ static void test_a_file_that_cannot_be_reused_is_not_leaked(void)
 int main(void)
 {
     RUN(test_a_failed_cursor_write_is_retried_without_another_ack);
+    RUN(test_close_reports_a_failed_flush_of_the_writer_thread);
     RUN(test_a_consumer_that_cannot_start_a_thread_frees_segments);
     RUN(test_a_file_that_cannot_be_reused_is_not_leaked);
     return 0;

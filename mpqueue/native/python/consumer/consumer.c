@@ -609,7 +609,8 @@ static PyMethodDef consumer_methods[] = {
      "Items in flight are delivered again to the next consumer. A delivery does not count as an\n"
      "attempt unless processing has started; see :class:`Item`. Closing twice has no effect.\n\n"
      "Raises:\n"
-     "    FlushFailed: The acks could not be written to disk. The consumer is still closed."},
+     "    FlushFailed: The acks could not be written to disk. The consumer is still closed.\n"
+     "    Poisoned: A background flush of the acks failed. The consumer is still closed."},
     {"__class_getitem__", Py_GenericAlias, METH_O | METH_CLASS, "Consumer[T], for type checkers."},
     {NULL, NULL, 0, NULL},
 };
