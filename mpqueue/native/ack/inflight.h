@@ -161,9 +161,10 @@ struct mpq_consumer {
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
     bool compacting; /* A thread is copying delayed items out of an old segment to free it. */
-    /* The number of items that compaction has moved to the tail since the last delivery. It limits
-     * how long compaction delays a reserve: a reserve of n items stops compacting once this count
-     * reaches n. Each batch of moves counts as BATCH_ITEMS, even if it was smaller. */
+    /* The number of items that compaction has moved to the tail since a reserve last delivered an
+     * item or found none. It limits how long compaction delays a reserve: a reserve of n items
+     * stops compacting once this count reaches n. Each batch of moves counts as BATCH_ITEMS, even
+     * if it was smaller. */
     uint64_t compacted;
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t open_first, open_end; /* bounds on the seqs that can be acked; see deliveries.h */

@@ -250,8 +250,7 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_ra
         return MPQ_EMPTY;
     const bool moves_due = mpq_dead_letter_due(consumer);
     const bool defer_moves =
-        (MPQ_UNLIKELY(consumer->dead_letters != NULL) && mpq_reserve_take_overdue(consumer)) ||
-        (moves_due && wanted == 0 && !consumer->ordered);
+        mpq_reserve_take_overdue(consumer) || (moves_due && wanted == 0 && !consumer->ordered);
     if (!defer_moves && (moves_due || must_compact(consumer, wanted)))
         return MPQ_AGAIN;
     if (MPQ_UNLIKELY(consumer->writer_retry_ns != 0) && wanted != 0 && !defer_moves &&
@@ -355,9 +354,11 @@ static mpq_status empty_or_sealed(struct mpq_consumer *consumer, const struct mp
             return status;
         if (consumer->notify_started)
             mpq_notify_arm(consumer);
-        const bool has_work = mpq_compaction_due(consumer) || mpq_head_orphaned(consumer, false) ||
-                              mpq_cursor_writer_retry_due(consumer);
-        return has_work ? MPQ_AGAIN : MPQ_EMPTY;
+        if (must_compact(consumer, 1) || mpq_head_orphaned(consumer, false) ||
+            mpq_cursor_writer_retry_due(consumer))
+            return MPQ_AGAIN;
+        consumer->compacted = 0; /* The next reserve continues the compaction. */
+        return MPQ_EMPTY;
     }
     return mpq_fail(error, MPQ_SEALED, "%s: %s; no more items will arrive", queue->path,
                     mpq_load(queue->shutdown) == MPQ_SHUTDOWN_NONE ? "sealed and drained"

@@ -336,9 +336,9 @@ bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer)
     return overdue;
 }
 
-/* Called after an item was moved to the dead-letter queue. Returns MPQ_TIMEOUT if the call's
- * deadline has passed, so that the remaining moves are left to later calls. The deadline is ignored
- * in two cases:
+/* Called after a step of dead-lettering or compaction. Returns MPQ_TIMEOUT if the call's deadline
+ * has passed, so that the remaining moves are left to later calls. The deadline is ignored in two
+ * cases:
  * - The call is non-blocking, as in drain().
  * - The consumer has called mpq_keep_order(). An item whose move fails is delivered again, and
  *   would be out of order if later items had been delivered in the meantime. */
@@ -359,9 +359,9 @@ mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call
     mpq_status status = mpq_consumer_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    if (mpq_dead_letter_run(consumer))
+    if (mpq_dead_letter_run(consumer) || mpq_compaction_run(consumer))
         status = check_move_deadline(consumer, call);
-    else if (!mpq_compaction_run(consumer) && !mpq_cursor_writer_retry(consumer))
+    else if (!mpq_cursor_writer_retry(consumer))
         status = wait_with_others(consumer, call, error);
     mpq_exit(consumer->queue);
     return status;

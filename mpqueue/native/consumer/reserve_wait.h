@@ -29,9 +29,9 @@ mpq_status mpq_check_replaced(struct mpq_consumer *consumer, struct mpq_error *e
  * thread that sees an item but does not take it must call this. */
 void mpq_reserve_wake_another(struct mpq_consumer *consumer);
 
-/* Returns true if mpq_reserve_wait() timed out in this thread while moving items to the dead-letter
- * queue, and clears that state. The reserve then looks for a ready item one last time, without
- * first moving the remaining dead letters. */
+/* Returns true if mpq_reserve_wait() timed out in this thread while dead-lettering or compacting
+ * items, and clears that state. The reserve then looks for a ready item one last time, without
+ * first moving the remaining items. */
 bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer);
 
 #endif

@@ -12,8 +12,8 @@
  * I1. Compaction cannot go on forever. It selects only segments whose copies fill at most half of a
  *     segment, so each compacted segment frees more space than its copies take.
  * I2. There is space for the copies, because they may use spare segments that producers cannot use.
- * I3. If an item is ready, compaction delays a reserve by at most one batch of moves for every
- *     BATCH_ITEMS items that the caller requested. */
+ * I3. If an item is ready or the reserve is non-blocking, compaction delays the reserve by at most
+ *     one batch of moves for every BATCH_ITEMS items that the caller requested. */
 #include "retry/compaction.h"
 
 #include "log/flush.h"

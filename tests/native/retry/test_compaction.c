@@ -12,7 +12,11 @@ static bool put_with_help(uint32_t id, uint64_t delay)
         if (try_put(id, LENGTH, delay) == MPQ_OK)
             return true;
         CHECK_STATUS(error.status, MPQ_FULL, error);
-        CHECK_EMPTY();
+        uint64_t moved;
+        do { /* Each non-blocking reserve moves one batch. */
+            moved = stats().moved_items;
+            CHECK_EMPTY();
+        } while (stats().moved_items != moved);
         checkpoint();
     }
     return false;
@@ -72,6 +76,45 @@ static void compaction_works_in_a_full_queue(void)
     for (uint32_t id = 0; id < PER_SEGMENT; id++)
         CHECK(put_with_help(id, DELAY));
     CHECK_EQ(stats().delayed_items, (count + 7) / 8 + PER_SEGMENT);
+    end();
+}
+
+/* Leaves several batches of delayed items to be compacted, and no ready item. */
+static void start_with_compaction_due(void)
+{
+    start(16, 0);
+    uint32_t count = 0;
+    while (try_put(count, LENGTH, count % 4 == 0 ? DELAY : 0) == MPQ_OK)
+        count++;
+    static uint64_t seqs[16 * 2 * PER_SEGMENT], tokens[16 * 2 * PER_SEGMENT];
+    uint32_t taken = 0;
+    for (uint32_t id = 0; id < count; id++)
+        if (id % 4 != 0) {
+            const struct delivery delivery = take(id);
+            seqs[taken] = delivery.seq;
+            tokens[taken++] = delivery.token;
+        }
+    CHECK_STATUS(mpq_ack_many(consumer, seqs, tokens, taken, NULL, &error), MPQ_OK, error);
+    checkpoint();
+}
+
+static void compaction_does_not_outlast_a_reserve(void)
+{
+    start_with_compaction_due();
+    uint64_t moved = stats().moved_items;
+    CHECK_EMPTY(); /* A non-blocking reserve moves one batch, which is one item here. */
+    CHECK_EQ(stats().moved_items, ++moved);
+    const struct mpq_call expired = {.deadline_ns = monotonic};
+    CHECK_STATUS(mpq_reserve_wait(consumer, &expired, &error), MPQ_TIMEOUT, error);
+    CHECK_EQ(stats().moved_items, ++moved);
+    /* The last try after the timeout delivers a ready item, however many the caller wants. */
+    static struct mpq_item items[1000];
+    uint32_t taken;
+    PUT(0, 4, 0);
+    CHECK_STATUS(mpq_reserve_many_into(consumer, NULL, items, 1000, 0, false, &taken, &error),
+                 MPQ_OK, error);
+    for (uint32_t i = 0; i < taken; i++)
+        mpq_segment_release(items[i].segment);
     end();
 }
 
@@ -185,6 +228,7 @@ int main(void)
 {
     RUN(the_queue_is_full_only_if_its_segments_are_dense);
     RUN(compaction_works_in_a_full_queue);
+    RUN(compaction_does_not_outlast_a_reserve);
     RUN(a_moved_suspect_is_not_dead_lettered);
     RUN(items_with_one_due_time_stay_in_order);
     RUN(slow_items_do_not_fill_the_smallest_queue);
