@@ -14,9 +14,9 @@ def major_version(info: dict[str, Any]) -> int:
 
 def refuse_weak(eviction_policy: str, info: dict[str, Any]) -> None:
     """Raise SinkRefused if the server may evict the stream or cannot reveal missing entries."""
-    if not eviction_policy:
+    if not (eviction_policy and info):
         raise SinkRefused(
-            "cannot read maxmemory-policy to check that the server does not evict keys; "
+            "cannot check the server's role, version and maxmemory-policy; "
             "permit the INFO command, or pass --allow-weak"
         )
     if eviction_policy.startswith("allkeys"):

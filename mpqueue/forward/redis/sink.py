@@ -750,6 +750,8 @@ class RedisStream(BaseSink):
             self._rollback_risk = "a power cut, because appendfsync is everysec"
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
         self.unverified = []
+        if not info:
+            self.unverified.append("whether the server is a primary, because INFO is not permitted")
         if not policy:
             self.unverified.append("whether the server evicts keys, because INFO is not permitted")
         if "appendfsync" not in settings:

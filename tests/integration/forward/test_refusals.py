@@ -76,6 +76,8 @@ def test_redis_settings_are_checked_without_the_config_command(
         client.config_set("maxmemory-policy", "noeviction")
         client.execute_command("ACL SETUSER limited -info")
         assert "permit the INFO command" in forward_once(url, code=7)
+        client.execute_command("ACL SETUSER limited +config")  # CONFIG does not show the role.
+        assert "permit the INFO command" in forward_once(url, code=7)
 
 
 def test_check_fails_on_a_redis_replica(redis: Redis, q: mpqueue.Queue) -> None:
