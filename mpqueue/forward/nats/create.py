@@ -7,6 +7,7 @@ from typing import Any
 from nats.js import api
 from nats.js import errors as js_errors
 
+from mpqueue.forward.nats.retention import BATCH_OWNER
 from mpqueue.forward.sink import SinkUnavailable
 
 STREAM = "mpq"
@@ -14,15 +15,16 @@ STREAM = "mpq"
 
 _TOO_FEW_SERVERS = (10005, 10023)
 _NOT_CLUSTERED = 10074
+_NAME_IN_USE = 10058
 
 
-async def create_stream(js: Any, replicas: int, version: tuple[int, ...]) -> str:
-    """Create the shared stream, and return its name."""
+async def create_stream(js: Any, replicas: int, version: tuple[int, ...], uuid: str) -> str:
+    """Create the shared stream and return its name. The queue `uuid` may send it atomic batches."""
     config = api.StreamConfig(
         name=STREAM, subjects=["mpq.>"], discard=api.DiscardPolicy.NEW, num_replicas=replicas
     )
-    if version >= (2, 12):  # An older server may reject the setting.
-        config.allow_atomic = True
+    if version >= (2, 12):  # An older server may reject these settings.
+        config.allow_atomic, config.metadata = True, {BATCH_OWNER: uuid}
     try:
         await js.add_stream(config)
     except js_errors.APIError as error:
@@ -31,8 +33,11 @@ async def create_stream(js: Any, replicas: int, version: tuple[int, ...]) -> str
                 f"cannot create the stream {STREAM} with 3 replicas ({error.description}); "
                 "start three servers with JetStream, or create the stream yourself"
             ) from error
+        name_in_use = error.err_code == _NAME_IN_USE
+        if name_in_use and (await js.stream_info(STREAM)).config.subjects == config.subjects:
+            return STREAM  # Another queue has just created the stream, with other metadata.
         if error.err_code != _NOT_CLUSTERED:
             raise
         # The server is not in a cluster after all. A single leaf node also reports a cluster name.
-        await create_stream(js, 1, version)
+        await create_stream(js, 1, version, uuid)
     return STREAM

@@ -100,6 +100,22 @@ class Messages:
             message, end = await self.get(seq=link.seq), link.seq  # A reader may have removed it.
         return message
 
+    async def check_not_diverted(self, seqs: list[int]) -> None:
+        """Raise SinkRefused if one of the newly confirmed messages `seqs` has another subject.
+
+        A subject mapping in the server's configuration has this effect, and the server's response
+        to a publish does not show it. Messages that readers have already removed are ignored.
+        """
+        next_link = self.scan()
+        for seq in seqs:
+            link = await next_link(seq)
+            message = None if link and link.seq == seq else await self.get(seq=seq)
+            if message and message.subject != self._subject:
+                raise SinkRefused(
+                    f"the server stored a message for {self._subject} under the subject "
+                    f"{message.subject}; remove the mapping from the server's configuration"
+                )
+
     async def next_link(self, seq: int) -> Link | None:
         """Return the subject's first message at or after a sequence number."""
         return await self.scan()(seq)

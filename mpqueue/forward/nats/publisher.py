@@ -23,15 +23,13 @@ Conditional publishing cannot replace atomic batches, as tests with NATS 2.15.3 
 The rejection of a batch does not identify the record at fault. The publisher then sends the first
 record as an ordinary message, and doubles the batch size after each success.
 
-A write is divided into several atomic batches, called *parts*, if it exceeds the size limit from
-`nats.batch_size`.
+Only one queue may send atomic batches to a stream. See `retention.find_batch_obstacle()`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import math
 import re
 import secrets
 from collections.abc import Mapping, Sequence
@@ -40,7 +38,6 @@ from typing import Any
 
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import retention
-from mpqueue.forward.nats.batch_size import BatchSize
 from mpqueue.forward.nats.errors import NO_RESPONDER, count_accepted
 from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, Messages
 from mpqueue.forward.nats.receipt import Receipt, hash_offset
@@ -50,7 +47,7 @@ from mpqueue.forward.sink import RecordRefused, SinkUnavailable
 _ATOMIC_VERSION = (2, 15)  # The oldest version whose atomic batches were tested.
 _ATOMIC_MAX = 1000  # The server's default limit. Clients cannot read the configured one.
 _BATCH_TOO_LARGE = 10199
-# A write that sends its records in several parts returns after this fraction of its timeout.
+# A write that sends its records one at a time returns after this fraction of its timeout.
 _SERIAL_SHARE = 0.1
 # The client writes to its socket only when the event loop runs. Yielding to the loop after this
 # many messages lets the server process them while the rest of the batch is encoded.
@@ -94,8 +91,7 @@ class Publisher:
         self._client, self._stream, self._subject = client, stream, subject
         self._messages = messages
         self._clustered = self._atomic = False
-        # The size limit of an atomic batch, or 0 if the stream's settings rule out atomic batches.
-        self._part_bytes = math.inf
+        self._serial = False  # Whether the stream's settings rule out atomic batches.
         # The maximum number of records in an atomic batch, and the limit to which it may grow.
         self._size = self._size_max = _ATOMIC_MAX
         # Whether the cluster may have rejected the next record earlier, and still remember its id.
@@ -113,22 +109,16 @@ class Publisher:
         await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
 
     def configure(
-        self,
-        settings: Mapping[str, Any],
-        version: tuple[int, ...],
-        clustered: bool,
-        size: BatchSize,
+        self, settings: Mapping[str, Any], version: tuple[int, ...], clustered: bool
     ) -> str | None:
         """Choose how to publish. Return a warning if the stream makes publishing slow."""
         self._clustered, self._atomic = clustered, clustered and version >= _ATOMIC_VERSION
         reason = retention.find_batch_obstacle(settings, self._subject) if self._atomic else None
-        self._part_bytes = 0 if reason else size.limit
-        if reason:
-            return (
-                "forwarding is slow, because items must be sent one at a time to stay in order: "
-                f"{reason}"
-            )
-        return size.warning if self._atomic else None
+        self._serial = bool(reason)
+        return reason and (
+            "forwarding is slow, because items must be sent one at a time to stay in order: "
+            f"{reason}"
+        )
 
     def limit(self, batch: Sequence[Record], offered: Offset) -> Sequence[Record]:
         """Return the leading records that can be sent together.
@@ -150,51 +140,39 @@ class Publisher:
         RecordRefused if the first record is too large, and SinkUnavailable for other failures.
         """
         self._may_be_rejected = False
-        send = self._send_in_parts if self._atomic else self._send_ordinary
-        acks = await send(batch, after, timeout_s)
+        if self._serial:
+            acks = await self._send_serially(batch, after, timeout_s)
+        elif self._atomic and len(batch) > 1:
+            acks = await self._send_atomic(batch, after)
+            acks = acks or await self._send_ordinary(batch[:1], after, timeout_s)
+        else:
+            acks = await self._send_ordinary(batch, after, timeout_s)
         self._size = min(2 * self._size, self._size_max)
         return acks
 
-    async def _send_in_parts(
+    async def _send_serially(
         self, batch: Sequence[Record], after: list[str], timeout_s: float
     ) -> list[Any]:
-        """Send each part after the previous one is stored, and stop well before the timeout."""
+        """Send each record after the previous one is stored, and stop well before the timeout."""
         acks: list[Any] = []
         deadline = monotonic() + _SERIAL_SHARE * timeout_s
-        while (start := len(acks)) < len(batch):
-            end = self._end_of_part(batch, start)
-            if end - start > 1:
-                acks += await self._send_atomic(batch[:end], after, start)
-            if len(acks) == start:
-                try:
-                    acks += await self._send_ordinary(batch[: start + 1], after, timeout_s, start)
-                except RecordRefused:
-                    if not acks:
-                        raise
-            # Return the acks so far if the part has failed. The next write sends the rest.
-            if len(acks) < end or self._may_be_rejected or monotonic() >= deadline:
+        for number in range(len(batch)):
+            try:
+                acks += await self._send_ordinary(batch[: number + 1], after, timeout_s, number)
+            except RecordRefused:
+                if not acks:
+                    raise
+                break  # The next write begins with this record, and raises the error again.
+            if self._may_be_rejected or monotonic() >= deadline:
                 break
         return acks
 
-    def _end_of_part(self, batch: Sequence[Record], start: int) -> int:
-        """Return the index after the part that begins at `start`. A part is never empty."""
-        if self._part_bytes == math.inf:
-            return len(batch)
-        size = 0
-        for number in range(start, len(batch)):
-            size += retention.message_size(batch[number])
-            if size > self._part_bytes:
-                return max(number, start + 1)
-        return len(batch)
-
-    async def _send_atomic(
-        self, batch: Sequence[Record], after: list[str], start: int
-    ) -> list[Any]:
-        """Send `batch[start:]` atomically. Return a response for each record, or [] if rejected."""
-        batch_id, count = secrets.token_hex(8), len(batch) - start
+    async def _send_atomic(self, batch: Sequence[Record], after: list[str]) -> list[Any]:
+        """Send an atomic batch. Return a response for each record, or [] if it is rejected."""
+        batch_id, count = secrets.token_hex(8), len(batch)
         inbox = self._expect(1)
-        for number, record in enumerate(batch[start:]):
-            fields, reply = self._headers(batch, start + number, after, 0), ""
+        for number, record in enumerate(batch):
+            fields, reply = self._headers(batch, number, after, 0), ""
             fields |= {"Nats-Batch-Id": batch_id, "Nats-Batch-Sequence": str(number + 1)}
             # Request a response only for the last message, which commits the batch. The commit
             # fails if any earlier message has failed.

@@ -32,6 +32,9 @@ In 2.10 and 2.12, a restarted replica can apply an old purge or limit to newer m
 versions cannot sync every write.
 """
 
+BATCH_OWNER = "mpqueue-batches"
+"""The key in a stream's metadata whose value is the UUID of the queue that may send batches."""
+
 _DEFAULTS: tuple[object, ...] = (None, 0, -1, "", "none", "default", [])  # 0 also matches False.
 """The values with which the server reports that a setting is unused or unlimited."""
 
@@ -153,7 +156,14 @@ def find_obstacle(config: Mapping[str, Any], subject: str, limit: tuple[int, str
 
 
 def find_batch_obstacle(config: Mapping[str, Any], subject: str) -> str | None:
-    """Describe why the sink cannot send atomic batches, and the remedy, or return None."""
+    """Describe why the sink cannot send atomic batches, and the remedy, or return None.
+
+    In NATS 2.15, overlapping atomic batches can make a replica discard confirmed messages. If one
+    Raft log entry contains the end of a batch and the start of another, the server can take a
+    snapshot just before that entry. A replica that loads the snapshot counts the end of the first
+    batch as rejected, and skips that many later messages. A queue waits for each batch before it
+    sends the next, so the fault cannot occur if only one queue sends batches to the stream.
+    """
     stream, republish = config["name"], config.get("republish")
     if republish and _matches(republish.get("src") or ">", subject):
         return (
@@ -164,7 +174,14 @@ def find_batch_obstacle(config: Mapping[str, Any], subject: str) -> str | None:
         return (
             f"the stream {stream} lacks allow_atomic; run nats stream edit {stream} --allow-batch"
         )
-    return None
+    uuid, owner = subject.rpartition(".")[2], (config.get("metadata") or {}).get(BATCH_OWNER)
+    if owner == uuid or config["subjects"] == [subject]:
+        return None
+    rule = f"only one queue may send atomic batches to the stream {stream}"
+    if owner:
+        return f"{rule}, and that is the queue {owner}; use a separate stream for each busy queue"
+    command = f"nats stream edit {stream} --metadata {BATCH_OWNER}={uuid}"
+    return f"{rule}; to choose this queue, run {command}"
 
 
 def find_weakness(

@@ -30,7 +30,6 @@ from nats.js import errors as js_errors
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
-from mpqueue.forward.nats.batch_size import BatchSize
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, end_of_chain
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import create_stream
@@ -100,7 +99,7 @@ class NatsSubject(BaseSink):
         self._leader = ""  # The name and election time of the stream's leader on this connection.
         self._running: Servers
         self._limits: dict[str, int] = {}
-        self._size = BatchSize()
+        self._count = 0  # The number of messages in the subject when the settings were last read.
         self._removed = 0  # The stream's total of removed messages, modulo REMOVED_MODULUS.
         self._stored = 0  # The number of messages in the subject when `_removed` was read.
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
@@ -237,15 +236,15 @@ class NatsSubject(BaseSink):
         self._optional = OptionalChecks(self._request)
         self._running = Servers(self._client, self._options.timeout_s)
         await self._topology.connect(self._client, self._subject, on_error, closed_cb=stop_waiting)
-        self._js = self._client.jetstream(timeout=self._options.timeout_s)
+        js = self._js = self._client.jetstream(timeout=self._options.timeout_s)
         try:
-            self._stream = await self._js.find_stream_name_by_subject(self._subject)
+            self._stream = await js.find_stream_name_by_subject(self._subject)
         except js_errors.NotFoundError:
             if not self._options.create:
                 text = f"no stream matches the subject {self._subject}; pass --create to create one"
                 raise self._refusal(text, SinkUnavailable)._with_offset(None) from None
             replicas = 3 if self._client._server_info.get("cluster") else 1
-            self._stream = await create_stream(self._js, replicas, self._running.version)
+            self._stream = await create_stream(js, replicas, self._running.version, self._uuid)
         self._messages = Messages(
             self._client, self._stream, self._subject, self._uuid, self._options.timeout_s
         )
@@ -262,8 +261,8 @@ class NatsSubject(BaseSink):
         """
         await self._topology.check()
         asked_at = monotonic()
-        found, self._created, leader, raw = await self._stream_info()
-        settings = raw["config"]
+        found, self._created, leader, raw = await self._stream_info(subjects_filter=self._subject)
+        settings, self._count = raw["config"], sum((raw["state"].get("subjects") or {}).values())
         if not retention.stores_subject(settings, self._subject):
             raise SinkUnavailable(f"the subject was removed from the stream {self._stream}")
         self.receipt = for_stream(self.receipt, self._created)
@@ -303,8 +302,7 @@ class NatsSubject(BaseSink):
             if risk := retention.find_weakness(settings, self._subject, version, self._clustered):
                 raise self._refusal(f"{risk}, or pass --allow-weak")
             self._running.check_answered()
-        self._size.update(raw["state"].get("num_subjects", 0), has_written=self._has_written)
-        if warning := self._publisher.configure(settings, version, self._clustered, self._size):
+        if warning := self._publisher.configure(settings, version, self._clustered):
             self._warn_once(warning)
         weak = self._options.allow_weak and not self._in_doubt
         self._trusts_removals = weak and self._readers_remove
@@ -331,14 +329,14 @@ class NatsSubject(BaseSink):
         refusal._distrust = partial(without_survivor, None if self.receipt else self._created)
         return refusal
 
-    async def _check_nothing_discarded(self, seq: int) -> None:
-        """Raise if the stream may have discarded the newly confirmed batch that starts at `seq`.
+    async def _check_nothing_discarded(self, seqs: list[int]) -> None:
+        """Raise if the stream may have discarded or diverted the newly confirmed messages `seqs`.
 
         After a power cut, NATS 2.9 can restart its numbering at 1 and be unable to read new
         messages. The stream's counters show this fault only until the next publish by any client.
         Each connection therefore reads back the first message that it sends.
         """
-        created, first = self._created, self._state.first_seq
+        created, first, count, seq = self._created, self._state.first_seq, self._count, min(seqs)
         readable = self._has_written or await self._messages.get(seq=seq)
         self._has_written = True
         await self._check_settings()
@@ -348,6 +346,8 @@ class NatsSubject(BaseSink):
         if seq < first or (not readable and seq in stored and len(stored) == self._state.messages):
             text = f"the stream {self._stream} confirmed message {seq} but cannot read it"
             raise self._refusal(f"{text}; {RESTART}")
+        if self._count < count + len(seqs) and self._settings["subjects"] != [self._subject]:
+            await self._messages.check_not_diverted(seqs)
 
     async def _request(self, operation: str, consumer: str = "", **arguments: Any) -> Any:
         """Return the raw response to a request, because older clients drop its creation times."""
@@ -787,7 +787,7 @@ class NatsSubject(BaseSink):
         after = predecessors(batch, self._last, self.receipt, self._state.last_seq, resent)
         work = self._publisher.send(batch, after, self.write_timeout)
         acks = await unless_stalled(self._client, work, self.write_timeout)
-        await self._check_nothing_discarded(min(ack["seq"] for ack in acks))
+        await self._check_nothing_discarded([ack["seq"] for ack in acks])
         fresh = sum(not ack.get("duplicate") for ack in acks)
         self._baselines[self._subject] = self._baselines[self._subject].after_send(fresh)
         self._last = self._confirmed = batch[len(acks) - 1].offset

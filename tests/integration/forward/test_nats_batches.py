@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -103,7 +104,8 @@ def network(nats: Nats, clustered: None, monkeypatch: pytest.MonkeyPatch) -> Net
     async def request(sink: Any, operation: str, **arguments: Any) -> Any:
         response = await original(sink, operation, **arguments)
         if operation == "STREAM.INFO":
-            response["config"].setdefault("allow_atomic", network.settings.get("allow_atomic"))
+            for name in "allow_atomic", "metadata":
+                response["config"].setdefault(name, network.settings.get(name))
         return response
 
     original, network = NatsSubject._request, Network(Client.publish)
@@ -220,70 +222,50 @@ def test_batches_stay_below_the_limit_of_the_server(
     assert [size for size in network.commits if size > BATCH_MAX] == [39]
 
 
-def use_other_subjects(nats: Nats, number: int) -> None:
-    create_stream(nats, allow_atomic=True)
-    for subject in range(number):
-        nats.call(lambda js, subject=subject: js.publish(f"mpq.other.{subject}", b""))
-
-
-@pytest.mark.parametrize(("others", "commits"), [(0, [9]), (3, [5, 4]), (6, [3, 3, 3])])
-def test_atomic_batches_are_smaller_if_more_queues_use_the_stream(
-    nats: Nats,
-    network: Network,
-    open_queue: OpenQueue,
-    forward_once: ForwardOnce,
-    others: int,
-    commits: list[int],
+def test_only_the_queue_that_created_a_stream_sends_it_atomic_batches(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
-    """Large batches from several queues can make a replica discard confirmed messages."""
-    q, items = open_queue(), [item * 20_000 for item in ITEMS]
-    use_other_subjects(nats, others)
-    q.put_many(items)
-    forward_once(nats.url, *NO_RETRY)
-    assert bodies(nats, q) == items
-    assert network.commits == commits
+    """Overlapping batches can make a replica discard confirmed messages."""
+    assert "slow" not in forward_once(nats.url, "--create", *NO_RETRY)
+    assert network.commits == [9]
+    warnings: list[str] = []
+    with mpqueue.Queue(tmp_path / "other") as other:
+        other.put_many(ITEMS)
+        network.drop = ITEMS[4]
+        Forwarder(other, open_sink(nats.url, create=True, on_warning=warnings.append)).run(
+            once=True
+        )
+        assert (bodies(nats, other), network.commits) == (ITEMS, [9])
+    assert sum(f"that is the queue {q.uuid}" in text for text in warnings) == 1
 
 
-def test_atomic_batches_stay_small_after_readers_have_removed_the_other_queues_messages(
-    nats: Nats, network: Network, open_queue: OpenQueue
+@pytest.mark.parametrize("stream", ["shared", "shared, with metadata", "separate"])
+def test_a_shared_stream_receives_atomic_batches_only_if_its_metadata_names_the_queue(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, stream: str
 ) -> None:
-    q, items = open_queue(), [item * 20_000 for item in ITEMS]
-    use_other_subjects(nats, 6)
-    forwarder = Forwarder(q, open_sink(nats.url))
-    forwarder.run(once=True)
-    nats.call(lambda js: js.purge_stream("mpq"))
-    q.put_many(items)
-    forwarder.run(once=True)
-    assert network.commits == [3, 3, 3]
+    config = {
+        "shared": {},
+        "shared, with metadata": {"metadata": {"mpqueue-batches": q.uuid}},
+        "separate": {"subjects": [f"mpq.spool.{q.uuid}"]},
+    }[stream]
+    create_stream(nats, allow_atomic=True, **config)
+    text = forward_once(nats.url, *NO_RETRY)
+    assert bodies(nats, q) == ITEMS
+    assert network.commits == ([9] if config else [])
+    assert (f"--metadata mpqueue-batches={q.uuid}" in text) == (not config)
 
 
-def test_only_the_first_write_to_an_empty_stream_assumes_another_queue(
-    nats: Nats, network: Network, open_queue: OpenQueue, forward_once: ForwardOnce
+def test_a_queue_uses_the_stream_that_another_queue_has_just_created(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
-    use_other_subjects(nats, 0)
-    open_queue().put_many([bytes(100_000)] * 10, atomic=False)
-    forward_once(nats.url, "--batch", 5, *NO_RETRY)
-    assert network.commits == [2, 2, 4]
+    from nats.js import JetStreamContext, errors
 
-
-@pytest.mark.parametrize("others", [27, 28])
-def test_a_stream_with_too_many_subjects_causes_a_warning(
-    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, others: int
-) -> None:
-    use_other_subjects(nats, others)
-    assert ("more than 28 subjects" in forward_once(nats.url, *NO_RETRY)) == (others == 28)
-
-
-@pytest.mark.parametrize("dropped", [3, 4, 5])
-def test_a_later_part_of_a_write_does_not_overtake_a_dropped_message(
-    nats: Nats, network: Network, open_queue: OpenQueue, forward_once: ForwardOnce, dropped: int
-) -> None:
-    q, items = open_queue(), [item * 20_000 for item in ITEMS]
-    use_other_subjects(nats, 6)
-    q.put_many(items)
-    network.drop = items[dropped]
-    forward_once(nats.url)
-    assert (bodies(nats, q), network.drop) == (items, b"")
+    create_stream(nats, description="differs from the stream that --create requests")
+    with mock.patch.object(
+        JetStreamContext, "find_stream_name_by_subject", side_effect=errors.NotFoundError
+    ):
+        forward_once(nats.url, "--create", *NO_RETRY)
+    assert bodies(nats, q) == ITEMS
 
 
 def test_an_ordinary_response_does_not_confirm_a_batch(

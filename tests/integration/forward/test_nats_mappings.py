@@ -1,0 +1,38 @@
+"""The NATS sink acks no item that a subject mapping in the server has diverted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from brokers import Nats
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, forward_once, run_server
+
+pytestmark = pytest.mark.exhaustive
+
+__all__ = ["forward_once"]  # a fixture
+
+
+class MappingServer(Nats):
+    settings = """mappings: {
+        "mpq.all.*": "mpq.other.$1"
+        "mpq.some.*": [{destination: "mpq.other.$1", weight: 20%}]
+    }"""
+
+
+@pytest.fixture(scope="module")
+def nats() -> Iterator[Nats]:
+    yield from run_server("nats", MappingServer)
+
+
+@pytest.mark.parametrize("name", ["all", "some"])
+def test_diverted_items_stay_queued(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, name: str
+) -> None:
+    q = open_queue()
+    q.put_many([b"item"] * 400)
+    text = forward_once(nats.url, "--create", "--name", name, code=7)
+    assert f"under the subject mpq.other.{q.uuid}; remove the mapping" in text
+    assert len(q) == 400
