@@ -73,20 +73,25 @@ bool mpq_visible_is_durable(const struct mpq_queue *queue)
 uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after)
 {
     struct mpq_control *control = queue->control;
-    switch (mpq_load(control->durability)) {
-    case MPQ_DURABILITY_NONE: return 0;
-    case MPQ_DURABILITY_INTERVAL:
-        if (mpq_interval_defer(queue, items_after))
-            return 0;
-        break;
-    default: break;
-    }
-    /* The put waits for the next flush to start, because a running flush may not include its items.
+    /* The next flush to start covers the put, whereas a running flush may not include its items.
      * flush_started must therefore be read after the frames are published. Both operations are
      * sequentially consistent, which ensures this order. */
     queue->last_put_ticket = atomic_load(&control->flush_started) + 1;
-    return mpq_load(control->durability) == MPQ_DURABILITY_SYNC ? MPQ_TICKET_OWN
-                                                                : queue->last_put_ticket;
+    switch (mpq_load(control->durability)) {
+    case MPQ_DURABILITY_NONE: return 0;
+    case MPQ_DURABILITY_SYNC: return MPQ_TICKET_OWN;
+    case MPQ_DURABILITY_INTERVAL:
+        return mpq_interval_defer(queue, items_after) ? 0 : queue->last_put_ticket;
+    default: return queue->last_put_ticket;
+    }
+}
+
+mpq_status mpq_report_failure(struct mpq_queue *queue, mpq_status status)
+{
+    if (status == MPQ_REMOVED || status == MPQ_POISONED ||
+        (status == MPQ_FLUSH_FAILED && mpq_load(queue->control->poison_errno) != 0))
+        mpq_store(queue->failure_reported, true);
+    return status;
 }
 
 /* ---- determining the range to flush */
@@ -610,8 +615,8 @@ mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error)
     /* Memory ordering (close result): store the result before mpq_leave runs. After mpq_leave,
      * wait_for_close_flush stops waiting and must find the result. */
     atomic_store(&queue->close_flush_result, 1 + (uint32_t)failed);
-    if (status == MPQ_OK && queue->fork->timer.failed)
-        return mpq_fail_poisoned(queue, error); /* Report the timer thread's failed flush. */
+    if (status == MPQ_OK && failed != 0 && pending && !mpq_load(queue->failure_reported))
+        return mpq_fail_poisoned(queue, error); /* This handle's last puts cannot be flushed. */
     if (failed != 0 || mpq_load(queue->control_truncated) != 0 || mpq_load(queue->removed) != 0)
         return status;
     /* Under the interval policy, also flush the items of other producers. Those producers may have
@@ -666,7 +671,7 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
         status = mpq_flush_now(queue, error);
     else if (ticket != 0)
         status = wait_ticket(queue, ticket, call, error);
-    status = outcome_unknown(status, error);
+    status = mpq_report_failure(queue, outcome_unknown(status, error));
     if (status == MPQ_OK) {
         struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
         uint64_t next = MPQ_POSITION_GEN(tail.position) + 1;
@@ -699,7 +704,8 @@ static mpq_status flush_published(struct mpq_queue *queue, bool with_acks,
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;
-    status = wait_ticket(queue, atomic_load(&queue->control->flush_started) + 1, call, error);
+    const uint64_t ticket = atomic_load(&queue->control->flush_started) + 1;
+    status = mpq_report_failure(queue, wait_ticket(queue, ticket, call, error));
     if (status == MPQ_OK && with_acks)
         status = queue->callbacks->sync_acks(queue, error);
     mpq_exit(queue);

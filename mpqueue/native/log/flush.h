@@ -30,4 +30,8 @@ mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error);
  * flushed. */
 bool mpq_visible_is_durable(const struct mpq_queue *queue);
 
+/* Returns `status`, the result of a put or flush that the application requested. If it says that
+ * the queue is removed or poisoned, records that mpq_close() need not report that again. */
+mpq_status mpq_report_failure(struct mpq_queue *queue, mpq_status status);
+
 #endif

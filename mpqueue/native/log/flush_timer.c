@@ -42,7 +42,7 @@ static bool flush_due(struct mpq_queue *queue, uint64_t items)
     return unsynced > mpq_load(control->interval_items) || time_left_ns(queue) == 0;
 }
 
-static bool timer_pending(const struct mpq_queue *queue)
+bool mpq_interval_pending(const struct mpq_queue *queue)
 {
     return queue->fork->timer.ticket > atomic_load(&queue->control->flush_done);
 }
@@ -59,7 +59,6 @@ static bool timer_step(struct mpq_queue *queue, bool last)
      * policy must still become durable in time. */
     if (sleep_ns == 0 || mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL) {
         const mpq_status status = mpq_flush_now(queue, NULL);
-        timer->failed |= status == MPQ_FLUSH_FAILED;
         if (status != MPQ_SYSTEM && status != MPQ_MEMORY && status != MPQ_NO_SPACE)
             return status == MPQ_OK;
         sleep_ns = MPQ_WAIT_INTERVAL_NS;
@@ -79,7 +78,8 @@ static void *timer_main(void *argument)
         const bool last = mpq_load(timer->disabled) == TIMER_EXITING;
         running = timer_step(queue, last) && !last;
         mpq_mutex_lock(&queue->mutex);
-        running = running && mpq_load(timer->disabled) != TIMER_CLOSED && timer_pending(queue);
+        running =
+            running && mpq_load(timer->disabled) != TIMER_CLOSED && mpq_interval_pending(queue);
         timer->running = running;
         mpq_mutex_unlock(&queue->mutex);
     }
@@ -186,7 +186,7 @@ mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error)
         (void)queue->io->futex_wait(queue->io, &timer->disabled, mpq_load(timer->disabled), 200000);
         mpq_mutex_lock(&queue->mutex);
     }
-    const bool pending = timer_pending(queue) || mpq_interval_unsynced(queue);
+    const bool pending = mpq_interval_pending(queue) || mpq_interval_unsynced(queue);
     mpq_mutex_unlock(&queue->mutex);
     const mpq_status status = pending ? mpq_flush_now(queue, error) : MPQ_OK;
     mpq_exit(queue);

@@ -28,4 +28,8 @@ void mpq_interval_open(struct mpq_queue *queue);
 /* Stops the timer permanently and waits for its thread. */
 void mpq_interval_close(struct mpq_queue *queue);
 
+/* Returns true if items that were left to the timer thread are still unflushed. The caller holds
+ * queue->mutex. */
+bool mpq_interval_pending(const struct mpq_queue *queue);
+
 #endif

@@ -193,7 +193,7 @@ static inline mpq_status batch_try(struct mpq_queue *queue, const struct mpq_ite
                                       : attempt_put(queue, items, count, NULL, &attempt, error);
     if (MPQ_LIKELY(status == MPQ_OK))
         return put_result(&attempt, first_seq, ticket);
-    return status;
+    return mpq_report_failure(queue, status);
 }
 
 mpq_status mpq_put_batch_try(struct mpq_queue *queue, const struct mpq_item_in *items,
@@ -400,6 +400,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         if (status == MPQ_FULL)
             (void)mpq_wait_arm(&queue->control->space_event, &queue->control->space_waiting);
     }
+    if (mpq_claim_adds_items(claim_kind))
+        status = mpq_report_failure(queue, status);
     mpq_exit(queue);
     return status;
 }

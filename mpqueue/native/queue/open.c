@@ -536,6 +536,16 @@ static mpq_status last_flush(struct mpq_queue *queue, const struct mpq_call *cal
     return status == MPQ_INTERRUPTED ? MPQ_OK : status;
 }
 
+/* Returns true if an earlier call has found the queue removed. If the timer thread is responsible
+ * for unflushed items, that thread may have found the removal without telling the application. */
+static bool removal_is_reported(struct mpq_queue *queue)
+{
+    mpq_mutex_lock(&queue->mutex);
+    const bool deferred = mpq_interval_pending(queue);
+    mpq_mutex_unlock(&queue->mutex);
+    return mpq_load(queue->removed) != 0 && (!deferred || mpq_load(queue->failure_reported));
+}
+
 /* Returns the status that mpq_close() should report for a flush. MPQ_REMOVED becomes MPQ_OK if an
  * earlier call already reported the removal, or if the queue had no items to lose. */
 static mpq_status close_status(struct mpq_queue *queue, mpq_status status, bool already_reported)
@@ -577,7 +587,7 @@ mpq_status mpq_close_at_exit(struct mpq_queue *queue, const struct mpq_call *cal
         return MPQ_OK;
     struct mpq_error local;
     const mpq_status status = close_consumer(queue, error);
-    const bool already_reported = mpq_load(queue->removed) != 0;
+    const bool already_reported = removal_is_reported(queue);
     const mpq_status flushed = mpq_flush(queue, call, status == MPQ_OK ? error : &local);
     /* MPQ_CLOSED is not an error here: another thread has flushed the handle and closed it. */
     if (status != MPQ_OK || flushed == MPQ_CLOSED)
@@ -609,7 +619,7 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
         if (other)
             return wait_for_close(queue);
         status = close_consumer(queue, error);
-        already_reported = mpq_load(queue->removed) != 0;
+        already_reported = removal_is_reported(queue);
         const mpq_status flushed = last_flush(queue, call, status == MPQ_OK ? error : NULL);
         if (status == MPQ_OK)
             status = close_status(queue, flushed, already_reported);

@@ -32,8 +32,6 @@ struct mpq_flush_timer { /* see flush_timer.c; guarded by queue->mutex */
      * this word as a futex. */
     _Atomic uint32_t disabled;
     bool running, joinable;
-    /* Set if a flush by the timer thread failed. Read this only after joining the thread. */
-    bool failed;
 };
 
 /* State that a forked child must not inherit. The kernel zeroes this page in the child. */
@@ -132,6 +130,9 @@ struct mpq_queue {
      * again. */
     _Atomic bool replaced;
     _Atomic bool replacement_reported; /* a call has already failed because `replaced` is set */
+    /* A put or flush has already told the application that the queue is removed or poisoned, so
+     * mpq_close need not. A background thread that finds the failure does not set this flag. */
+    _Atomic bool failure_reported;
     _Atomic uint32_t control_truncated; /* set if the control file was truncated; see sigbus.c */
     /* The value of control->consumer_select that this handle last wrote, or 0. See progress.h. */
     _Atomic uint64_t consumer_select;

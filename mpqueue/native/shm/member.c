@@ -309,6 +309,7 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
     queue->consumer = NULL; /* The consumer role and any close in progress stay with the parent. */
     atomic_store(&queue->close_started, 0);
     queue->published = false;
+    queue->last_put_ticket = 0;
     queue->member = NULL;
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++)
         if (queue->maps[i] != NULL) {

@@ -125,6 +125,39 @@ static void close_reports_a_failed_timer_flush(void)
     fixture_remove(&fixture);
 }
 
+static void close_reports_puts_that_another_handle_failed_to_flush(void)
+{
+    for (uint32_t policy = MPQ_DURABILITY_NONE; policy <= MPQ_DURABILITY_INTERVAL; policy++) {
+        struct mpq_queue *flushed = open_and_put();
+        const struct mpq_options options = {.durability = policy};
+        CHECK(mpq_options_set(flushed, MPQ_GIVEN_DURABILITY, &options, &unbounded, NULL) == MPQ_OK);
+        CHECK(mpq_flush(flushed, &unbounded, NULL) == MPQ_OK);
+        const struct mpq_open_args args = {.path = flushed->path, .io = &table};
+        struct mpq_queue *unflushed = open_queue(&args), *failed = open_queue(&args);
+        put_ok(unflushed, "item", 4);
+        put_ok(failed, "item", 4);
+        msync_errno = EIO;
+        CHECK(mpq_flush(failed, &unbounded, NULL) == MPQ_FLUSH_FAILED);
+        msync_errno = 0;
+        expire_timer(unflushed);
+        CHECK(mpq_close(unflushed, &unbounded, NULL) == MPQ_POISONED);
+        mpq_free(unflushed);
+        close_queue(failed); /* This handle has already reported the failure. */
+        close_queue(flushed);
+        fixture_remove(&fixture);
+    }
+}
+
+static void close_reports_a_removal_that_only_the_timer_noticed(void)
+{
+    struct mpq_queue *queue = open_and_put();
+    CHECK(table.unlink(&table, mpq_dir_fd(queue), "segment-000000000001") == 0);
+    expire_timer(queue);
+    CHECK(mpq_close(queue, &unbounded, NULL) == MPQ_REMOVED);
+    mpq_free(queue);
+    fixture_remove(&fixture);
+}
+
 int main(void)
 {
     RUN(timer_flushes_at_the_deadline_and_restarts);
@@ -132,5 +165,7 @@ int main(void)
     RUN(timer_retries_after_a_transient_error);
     RUN(put_flushes_once_the_process_is_exiting);
     RUN(close_reports_a_failed_timer_flush);
+    RUN(close_reports_puts_that_another_handle_failed_to_flush);
+    RUN(close_reports_a_removal_that_only_the_timer_noticed);
     return 0;
 }
