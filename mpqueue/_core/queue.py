@@ -37,7 +37,7 @@ from mpqueue._model.options import (
     to_native,
     warn_if_ignored,
 )
-from mpqueue._model.stats import Member, Stats, member, with_delays
+from mpqueue._model.stats import Member, Stats, member, require_delays, with_delays
 from mpqueue._model.stats import from_native as stats_from_native
 from mpqueue._native import process_key
 from mpqueue._util import log
@@ -629,11 +629,11 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         return stats_from_native(self._bounded_stats())
 
     def _complete_stats(self) -> dict[str, Any]:
-        if not (stats := self._final_stats or self._stats())["delays_unknown"]:
-            return stats
+        if not (stats := self._final_stats or self._stats())["delays_unknown"] or not self.closed:
+            return require_delays(stats, self.path)
         with suppress(FileNotFoundError, NotAQueue), Queue(self.path, create=False, raw=True) as q:
             if q.uuid == self.uuid:
-                self._final_stats = with_delays(stats, q._stats())
+                self._final_stats = with_delays(stats, q._complete_stats())
                 return self._final_stats
         raise Closed(f"{self.path}: the queue was removed; read its statistics before closing it")
 

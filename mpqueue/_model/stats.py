@@ -1,5 +1,7 @@
 """Immutable snapshots of a queue's statistics, and the results of backup() and repair()."""
 
+import errno
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -367,6 +369,14 @@ def member(entry: Sequence[Any]) -> Member:
     for name in _MEMBER_SECONDS:
         values[name] /= 1e9
     return Member(**values)
+
+
+def require_delays(stats: dict[str, Any], path: str) -> dict[str, Any]:
+    """Return an open handle's statistics, or raise the error that left delayed items uncounted."""
+    if not (code := stats["delays_unknown"]):
+        return stats
+    message = f"{path}: cannot count the delayed items: {os.strerror(code)}"
+    raise MemoryError(message) if code == errno.ENOMEM else OSError(code, message)
 
 
 def with_delays(saved: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:

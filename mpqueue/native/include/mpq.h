@@ -721,7 +721,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint32_t sealed, poison_errno, poison_stage, weak, fault, durability;
     uint32_t consumer_attached; /* set even if the consumer is not in the member table */
     uint32_t consumer_is_other; /* set if that consumer belongs to another handle */
-    uint32_t delays_unknown; /* set if ready_items, delayed_items and oldest_age_ns are invalid */
+    uint32_t delays_unknown; /* an errno if ready_items, delayed_items, oldest_age_ns are invalid */
 };
 /* In a forked child, the first call on an inherited handle joins the queue as a new member. Joining
  * blocks while another process is opening the queue, and only a function that takes a struct

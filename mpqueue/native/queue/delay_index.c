@@ -13,7 +13,10 @@
  *     the index covers below that position is delayed. */
 #include "queue/delay_index.h"
 
+#include <errno.h>
+
 #include "base/array.h"
+#include "base/error.h"
 #include "shm/dead_process.h"
 #include "shm/sigbus.h"
 #include "log/frame.h"
@@ -56,9 +59,28 @@ struct pass {
     uint64_t budget; /* how many more frames may be read */
     bool listed;
     bool incomplete; /* Some frames could not be read, so the index must not be kept. */
+    int failed; /* the errno of a transient failure that has hidden some frames, or 0 */
 };
 
 /* ---- reading frames */
+
+static void note_failure(struct pass *pass, const struct mpq_error *error)
+{
+    pass->incomplete |= error->status != MPQ_CORRUPT;
+    if (error->status == MPQ_MEMORY)
+        pass->failed = ENOMEM;
+    else if (mpq_error_is_inconclusive(error))
+        pass->failed = error->os_errno;
+}
+
+static bool list_segments(struct pass *pass, struct mpq_generations *found)
+{
+    struct mpq_error error;
+    if (mpq_generations_list(pass->queue, found, &error) == MPQ_OK)
+        return true;
+    note_failure(pass, &error);
+    return false;
+}
 
 static bool is_unresolved(const struct pass *pass, const struct mpq_frame_info *frame)
 {
@@ -88,7 +110,7 @@ static uint64_t skip_missing(struct pass *pass, uint64_t generation)
     if (!pass->listed) {
         pass->queue->io->free(pass->queue->io, present->list);
         *present = (struct mpq_generations){0};
-        pass->incomplete |= mpq_generations_list(pass->queue, present, NULL) != MPQ_OK;
+        (void)list_segments(pass, present);
         pass->listed = true;
     }
     for (uint32_t i = 0; i < present->count; i++)
@@ -115,7 +137,8 @@ static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
             if (pass->budget == 0 || (is_unresolved(pass, &iter.frame) && !visit(pass, &iter)))
                 return MPQ_POSITION(generation, iter.offset);
         const bool missing = iter.segment == NULL && position < end;
-        pass->incomplete |= missing && error.status != MPQ_CORRUPT;
+        if (missing)
+            note_failure(pass, &error);
         position =
             mpq_min64(missing ? skip_missing(pass, generation) : MPQ_POSITION(generation + 1, 0),
                       end);
@@ -158,8 +181,10 @@ static bool add_if_delayed(struct pass *pass, const struct mpq_frame_iter *iter)
     if (due <= pass->now)
         return true;
     struct block *block = block_with_space(pass->queue->io, index);
-    if (block == NULL)
+    if (block == NULL) {
+        pass->failed = ENOMEM;
         return false;
+    }
     index->delayed++;
     block->next_due = mpq_min64(block->next_due, due);
     block->frames[block->count++] =
@@ -202,8 +227,7 @@ static bool validate(struct pass *pass, uint64_t holder)
         index->consumer_opens == opens && index->checked_at <= pass->now)
         return true;
     clear(pass->queue->io, index);
-    if (holder == 0 && pass->consumer->held_items != 0 &&
-        mpq_generations_list(pass->queue, &index->files, NULL) != MPQ_OK)
+    if (holder == 0 && pass->consumer->held_items != 0 && !list_segments(pass, &index->files))
         return false;
     index->epoch = control->epoch;
     index->holder = holder;
@@ -289,11 +313,13 @@ static uint64_t summarize(struct pass *pass, uint64_t holder)
     const uint64_t start = mpq_max64(index->indexed, from);
     const uint64_t stopped = visit_frames(pass, start, end, add_if_delayed);
     index->indexed = stopped >= end ? mpq_max64(stopped, tail) : stopped;
+    const int failed = pass->failed;
     if (holder != 0)
         check_scanned(pass, from);
     if (pass->ready_since == 0)
         index->ready_from =
             visit_frames(pass, mpq_max64(index->ready_from, from), index->indexed, skip_if_delayed);
+    pass->failed = failed; /* The search for a ready item does not affect the count. */
     return index->delayed + (holder != 0 ? mpq_load(control->delayed_items) : 0);
 }
 
@@ -310,14 +336,15 @@ struct mpq_delay_summary mpq_delays_summarize(struct mpq_queue *queue,
                         .consumer = consumer,
                         .index = queue->delay_index,
                         .now = io->wall_ns(io),
-                        .budget = max_frames};
+                        .budget = max_frames,
+                        .failed = queue->delay_index == NULL ? ENOMEM : 0};
     if (pass.index != NULL && validate(&pass, holder)) {
         summary.delayed = summarize(&pass, holder);
         summary.ready_since = pass.ready_since;
-        summary.unknown = pass.budget == 0;
         if (pass.incomplete)
             clear(io, pass.index);
     }
+    summary.unknown = pass.budget == 0 ? EAGAIN : pass.failed;
     mpq_guarded_unlock(queue);
     return summary;
 }

@@ -8,7 +8,9 @@ struct mpq_delay_summary {
     uint64_t delayed; /* number of items whose due time has not come */
     /* When the oldest item that is not delayed became ready, in ns since 1970, or 0. */
     uint64_t ready_since;
-    bool unknown; /* The other fields are invalid, because reading stopped at `max_frames`. */
+    /* 0, or an errno that says why the other fields are invalid. EAGAIN means that reading stopped
+     * at `max_frames`. */
+    int unknown;
 };
 
 /* Summarizes the unresolved items, reading at most `max_frames` frames. `consumer` is a snapshot of

@@ -203,7 +203,7 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_
     if (stats->depth != 0) {
         const struct mpq_delay_summary delays =
             mpq_delays_summarize(queue, &consumer, holder, max_frames);
-        stats->delays_unknown = delays.unknown;
+        stats->delays_unknown = (uint32_t)delays.unknown;
         stats->delayed_items = mpq_min64(stats->depth, delays.delayed);
         if (delays.ready_since != 0)
             stats->oldest_age_ns = mpq_excess(queue->io->wall_ns(queue->io), delays.ready_since);

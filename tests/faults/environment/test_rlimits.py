@@ -359,3 +359,25 @@ def test_a_shell_loop_receives_every_item_that_get_acks(tmp_path: Path) -> None:
     done = subprocess.run(["sh", "-c", loop, sys.executable, tmp_path], capture_output=True)
     assert b"ulimit -f" in done.stderr
     assert done.stdout.split() + drain(tmp_path) == [b"a", b"b", b"c"]
+
+
+@pytest.mark.parametrize("held", [False, True])
+def test_delayed_items_are_not_counted_as_ready_without_descriptors(
+    tmp_path: Path, held: bool
+) -> None:
+    path = tmp_path / "spool"
+    with mpqueue.Queue(path, segment_size=65536) as queue:
+        queue.put_many([bytes(10_000)] * 30, atomic=False, delay=3600)
+        if held:
+            with queue.consumer() as consumer:
+                assert consumer.reserve(0) is None
+    script = """
+q = mpqueue.Queue(args[0])
+with limit_descriptors(0):
+    attempt(q.qsize)
+    attempt(q.stats)
+send(q.qsize(), q.stats().delayed_items)
+"""
+    *failures, counts = run(LIMITED + script, path)
+    assert [line.startswith(f"OSError {errno.EMFILE} {path}") for line in failures] == [True] * 2
+    assert counts == "0 30"
