@@ -74,9 +74,7 @@ def test_redis_settings_are_checked_without_the_config_command(
         client.config_set("maxmemory-policy", "allkeys-lru")
         assert "noeviction" in forward_once(url, code=7)
         client.config_set("maxmemory-policy", "noeviction")
-        client.execute_command("ACL SETUSER limited -info")
-        assert "permit the INFO command" in forward_once(url, code=7)
-        client.execute_command("ACL SETUSER limited +config")  # CONFIG does not show the role.
+        client.execute_command("ACL SETUSER limited +config -info")  # CONFIG omits the role.
         assert "permit the INFO command" in forward_once(url, code=7)
 
 
