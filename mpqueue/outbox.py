@@ -51,6 +51,7 @@ from mpqueue.pipeline import _with_identity
 __all__ = ["Outbox", "Relay", "TransactionError", "WeakDurability"]
 
 _TABLE = "mpqueue_outbox"
+_KEY_LENGTH_MAX = 36  # In PostgreSQL, a row's key is a UUID.
 _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
 _LOCK_WAIT_S, _LOCK_WAIT_MAX_S = 1.0, 30.0
@@ -129,7 +130,8 @@ class Outbox:
         text = json.dumps(dict(headers)) if headers else None
         if text:
             check_json_keys(text.encode())
-            extension.pack_headers(json.loads(text))  # Fail now, and not later in the relay.
+            # Fail now, and not later in the relay, which adds headers that contain the row's key.
+            extension.pack_headers(_with_identity("0" * _KEY_LENGTH_MAX, b"", json.loads(text)))
         self._database.run(
             f"INSERT INTO {self._table} (body, headers) VALUES (?, ?)",
             [_native.body_of(body), text],

@@ -671,6 +671,8 @@ def test_add_rejects_a_header_that_the_relay_would_refuse(sqlite: Backend) -> No
     headers: Any = {"order": 17}
     with pytest.raises(TypeError, match="header 'order'"):
         Outbox(sqlite.connect()).add(b"body", headers)
+    with pytest.raises(ValueError, match="exceeds the limit"):  # The relay adds two headers.
+        Outbox(sqlite.connect()).add(b"body", {"long": "x" * 61_400})
 
 
 def test_rows_with_the_same_key_are_all_relayed(sqlite: Backend, q: mpqueue.Queue) -> None:
