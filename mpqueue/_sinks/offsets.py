@@ -98,6 +98,9 @@ class Sequencer:
         self._progress = True
         # The body size and the error of the last move that failed in the current batch.
         self._failed_move: tuple[int, Full | NoSpace] | None = None
+        # If the last attempt to dead-letter an item failed, the item's body size and the
+        # time.monotonic() until which items of at least that size are not retried.
+        self._failed_reject = 0, 0.0
         self._warned: set[str] = set()
         # The sink's reason for rejecting each item that awaits dead-lettering, by sequence number.
         self._reasons: dict[int, str] = {}
@@ -208,19 +211,28 @@ class Sequencer:
             item.dead_letter(reason)
         except (Full, NoSpace) as error:
             self._reasons[item.seq] = reason
+            self._failed_reject = len(item.body), time.monotonic() + _FULL_RETRY_S
             problem = "rejected items are waiting for space so that they can be dead-lettered"
             self._postpone(item, error, problem)
             return False
         self._reasons.pop(item.seq, None)
-        self._progress = True
+        self._progress, self._failed_reject = True, (0, 0.0)
         return True
 
     def _retry_rejected(self, item: Item[Any]) -> bool:
-        """Return whether an item was rejected earlier, and if so, try to dead-letter it again."""
+        """Return whether an item was rejected earlier, and if so, try to dead-letter it again.
+
+        A failed attempt is slow, so retrying every item could leave no time for sending. For a
+        short time after a failure, only smaller items are tried, and the others are postponed.
+        """
         reason = self._reasons.get(item.seq)
         if reason is None and (item.seq > self.rejected_up_to or _is_delayed(item)):
             return False
-        self.reject(item, reason or "rejected by the sink")
+        size, until = self._failed_reject
+        if len(item.body) >= size and time.monotonic() < until:
+            item._unreserve(_FULL_RETRY_S)
+        else:
+            self.reject(item, reason or "rejected by the sink")
         return True
 
     def _postpone(self, item: Item[Any], error: Full | NoSpace, problem: str) -> None:

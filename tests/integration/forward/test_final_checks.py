@@ -349,3 +349,18 @@ def test_a_postponed_item_does_not_stop_the_idle_checks(
     forwarder = Forwarder(q, sink, on_warning=lambda text: None)
     with pytest.raises(KeyboardInterrupt):
         forwarder.run(heartbeat=heartbeat)
+
+
+def test_rejected_items_do_not_each_repeat_a_failed_dead_letter(open_queue: OpenQueue) -> None:
+    """A failure is slow, so retrying thousands of items every second would stall the forwarder."""
+    q, sink = open_queue(), PickySink()
+    q.put_many([b"bad"] * 50 + [b"a"])
+    dead_letter = mock.Mock(side_effect=mpqueue.NoSpace("the disk is full"))
+    with (
+        mock.patch.object(mpqueue.Item, "dead_letter", dead_letter),
+        pytest.raises(mpqueue.NoSpace),
+    ):
+        Forwarder(q, sink, on_warning=len).run(once=True)
+    assert dead_letter.call_count < 100
+    Forwarder(q, sink).run(once=True)
+    assert (sink.bodies(), len(q), len(q.dead)) == ([b"a"], 0, 50)
