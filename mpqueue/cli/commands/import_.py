@@ -128,7 +128,7 @@ def run(args: argparse.Namespace) -> int:
         ThreadPoolExecutor(1) as background,
     ):
         if foreign is not None:
-            batches = _entries(foreign, queue.options.codec)
+            batches = _entries(foreign, queue.options)
         else:
             batches = framing.decodable(batches, queue.options.codec, sys.stdin.fileno(), skip[0])
         piped = foreign is None and stdin_pipe.is_stream(sys.stdin.fileno())
@@ -420,9 +420,8 @@ class _Importer:
             # Drop the deduplication key, which stopped applying when the item was dead-lettered.
             entry = entry._replace(key=None)
         if entry.metadata is None or not entry.id:
-            key = entry.key if self._window else None
-            self._claim(entry, key)
-            return key
+            self._claim(entry, entry.key)
+            return entry.key
         metadata, own = entry.metadata, entry.id.startswith(self._uuids)
         if content != entry.checksum:
             self._warn("some items get new ids, because they were edited or have no checksum")
@@ -665,16 +664,18 @@ class _Importer:
 
 
 def _entries(
-    foreign: Iterator[other_queues.ForeignItem], codec: str
+    foreign: Iterator[other_queues.ForeignItem], options: mpqueue.Options
 ) -> Iterator[list[framing.Entry]]:
     number = itertools.count(1)
     while True:
         entries: list[framing.Entry] = []
         try:
             for item in itertools.islice(foreign, BATCH):
-                body = _encode_foreign(item, codec, next(number))
+                body = _encode_foreign(item, options.codec, next(number))
                 metadata = framing.Metadata(enqueued_at=item.enqueued_at)
-                entries.append(framing.Entry(body, None, item.key, metadata=metadata))
+                # This key is the source's row ID. It serves only to detect a repeated import.
+                key = item.key if options.key_window else None
+                entries.append(framing.Entry(body, None, key, metadata=metadata))
         except BaseException:
             yield entries  # The valid entries before the error are still put.
             raise

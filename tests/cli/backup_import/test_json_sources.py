@@ -120,3 +120,19 @@ def test_a_running_import_notices_that_the_first_copy_is_gone() -> None:
             importer.put([entry, entry])
             importer.flush()
             assert len(list(consumer.drain(ack="on_read"))) == 1
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("source", ["exported", "requeued", "handwritten"])
+def test_a_queue_without_key_window_refuses_an_item_with_a_key(source: str) -> None:
+    with mpqueue.Queue("a", key_window=8) as queue, queue.consumer() as consumer:
+        queue.put(b"job", key="order")
+        if source == "requeued":
+            consumer.requeue(consumer.reserve())
+    lines = b'{"body": "job", "key": "order"}\n' if source == "handwritten" else cli("export a")
+    cli("init b")
+    done = run_cli("import", "b", stdin=lines)
+    assert done.returncode == 7, done.stderr
+    assert b"create a queue with key_window" in done.stderr
+    with mpqueue.Queue("b") as queue:
+        assert len(queue) == 0
