@@ -77,6 +77,32 @@ def test_each_limit_is_reported_with_a_remedy(
     mpqueue.destroy(path)
 
 
+@pytest.mark.each_value
+@pytest.mark.parametrize("kind", ["kept", "retained", "trimmed"])
+def test_reclaimable_space_does_not_block_puts_after_a_reboot(
+    spool: Path, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    retain = 1000 if kind == "retained" else 0
+    with (
+        mpqueue.Queue(spool, segment_size=1 << 16, max_segments=4, retain=retain) as q,
+        q.consumer() as c,
+    ):
+        held = []
+        for _ in range(10):
+            if kind == "trimmed":
+                q.put(b"held", timeout=30)
+                held.append(c.reserve())
+            q.put(bytes(40_000), timeout=30)
+            c.take()
+            c.checkpoint()
+        q.put(b"ready")
+    monkeypatch.setenv("MPQ_BOOT_ID", "another")
+    code = main(["doctor", str(spool)])
+    with mpqueue.Queue(spool) as q:
+        q.put_nowait(b"fits")
+    assert code == 0
+
+
 @pytest.mark.parametrize("remedy", ["set", "settle"])
 def test_segments_that_held_items_keep_in_use(spool: Path, remedy: str) -> None:
     with mpqueue.Queue(spool, segment_size=1 << 16, max_segments=8) as q, q.consumer() as c:

@@ -14,6 +14,7 @@ import resource
 import shlex
 import time
 from collections.abc import Iterator, Mapping
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import space
 from mpqueue.cli.support import output
 from mpqueue.reader import Counts, Inspection, inspect
-from mpqueue.reader.segment import list_segments
+from mpqueue.reader.segment import list_segments, open_segments
 from mpqueue.reader.stats import (
     allocated_free_bytes,
     free_bytes_by_limit,
@@ -149,13 +150,16 @@ def describe_detached(view: Inspection) -> str:
 def _segments_used(view: Inspection) -> int:
     """Estimate how many of the `max_segments` segments are in use.
 
-    A file that is smaller than `segment_size` counts as a fraction of a segment.
+    A file that is trimmed or smaller than `segment_size` counts as a fraction of a segment.
+    Preallocated and fully resolved segments do not count, because a put reuses or deletes them.
     """
     whole: int = view.options["segment_size"]
-    total = 0
-    for name in list_segments(view.path).values():
-        with contextlib.suppress(FileNotFoundError):
-            total += min(whole, (view.path / name).stat().st_size)
+    first, _ = layout.position_parts(view.acks.window_position)
+    earlier = takewhile(lambda frame: frame.generation < first, view.scan())
+    held = {frame.generation for frame in earlier if frame.unresolved(view.acks)}
+    needed = (number for number in list_segments(view.path) if number >= first or number in held)
+    segments = open_segments(view.path, needed, view.meta)
+    total = sum(min(whole, each.roll.trimmed_bytes or each.size) for each in segments if each.roll)
     return math.ceil(total / whole)
 
 
