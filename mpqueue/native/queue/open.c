@@ -541,7 +541,8 @@ static mpq_status last_flush(struct mpq_queue *queue, const struct mpq_call *cal
 static bool removal_is_reported(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);
-    const bool deferred = mpq_interval_pending(queue);
+    /* If another thread is closing the handle, it may have unmapped the control file. */
+    const bool deferred = atomic_load(&queue->closing) == 0 && mpq_interval_pending(queue);
     mpq_mutex_unlock(&queue->mutex);
     return mpq_load(queue->removed) != 0 && (!deferred || mpq_load(queue->failure_reported));
 }

@@ -9,6 +9,7 @@
 #include "shm/member.h"
 #include "shm/meta.h"
 #include "log/segment.h"
+#include "ack/inflight.h"
 
 #include "fixture.h"
 
@@ -230,6 +231,49 @@ static void test_a_second_close_waits_for_the_final_flush(void)
     stop(queue);
 }
 
+static pthread_t closer;
+static _Atomic bool closer_may_continue, closer_is_syncing;
+
+static int hold_sync(mpq_io *io, int fd)
+{
+    closer_is_syncing = true;
+    while (!closer_may_continue)
+        sched_yield();
+    return mpq_io_system.datasync(io, fd);
+}
+
+static void finish_other_close(mpq_io *io, uint64_t ns)
+{
+    if (!is_second) {
+        mpq_io_system.pause(io, ns);
+        return;
+    }
+    is_second = false;
+    closer_may_continue = true;
+    CHECK(pthread_join(closer, NULL) == 0);
+}
+
+/* The other thread unmaps the control file while this thread waits for it to close the consumer. */
+static void test_a_close_at_exit_survives_a_concurrent_close(void)
+{
+    fixture_make(&fixture);
+    struct mpq_io table = mpq_io_system;
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
+    args.io = &table;
+    struct mpq_queue *queue = open_queue(&args);
+    struct mpq_consumer *consumer = open_consumer(queue);
+    consumer->cursor_dirty = true;
+    table.datasync = hold_sync;
+    table.pause = finish_other_close;
+    CHECK(pthread_create(&closer, NULL, close_first, queue) == 0);
+    while (!closer_is_syncing)
+        sched_yield();
+    is_second = true;
+    CHECK_STATUS(mpq_close_at_exit(queue, &FOREVER, &error), MPQ_OK, error);
+    close_consumer(consumer);
+    stop(queue);
+}
+
 int main(void)
 {
     RUN(test_a_peek_quarantines_nothing);
@@ -240,5 +284,6 @@ int main(void)
     RUN(test_a_failed_stat_is_not_mistaken_for_a_linked_copy);
     RUN(test_every_sync_fails_after_the_queue_is_deleted);
     RUN(test_a_second_close_waits_for_the_final_flush);
+    RUN(test_a_close_at_exit_survives_a_concurrent_close);
     return 0;
 }
