@@ -250,7 +250,7 @@ class Inbox:
         self._consumer = consumer
         self._keep = as_seconds(keep)
         self._acks_since_expiry = math.inf
-        self._first_new = consumer.queue.stats().next_seq
+        self._first_new = consumer.queue._counter_stats().next_seq
         self._acked: list[_Acked] = []
         # The items whose transactions have committed, but whose acks are left to an enclosing
         # block, such as `with item:`.
@@ -632,7 +632,7 @@ class Inbox:
         # Check for dead letters before calling stats(). In the opposite order, both calls would
         # miss a dead letter that is redriven in between.
         has_dead_letters = self._has_dead_letters()
-        now = self._consumer.queue.stats()
+        now = self._consumer.queue._counter_stats()
         queue, table = self._consumer.queue._files_uuid, self._table
         cutoff = time.time() - self._keep
         expired = []

@@ -405,7 +405,7 @@ class DeadLetters(Generic[T]):
             raise Closed(f"{self._queue.path}: this handle was closed; open the queue again")
         if queue is None:
             return 0
-        end = queue.stats().next_seq  # Exclude the dead letters that arrive during the wait.
+        end = queue._counter_stats().next_seq  # Exclude dead letters that arrive during the wait.
         timeout = _ROLE_TIMEOUT_S if target is None else target.role_timeout
         work: _Pass | None = None
         with (

@@ -164,7 +164,7 @@ class StateFile:
         # `state.events` counts the losses to corruption that were already reported. Limit it to the
         # queue's own count of losses, which can be lower after a power cut or in a backup. A new
         # file starts at 0, so losing the old file cannot hide a loss.
-        state = state._replace(events=min(state.events, queue.stats().loss_events))
+        state = state._replace(events=min(state.events, queue._counter_stats().loss_events))
         self.ledger = Ledger(position_of(state.offset))
         self.bases: Bases = ()
         self.departures: Departures = {}
@@ -177,11 +177,11 @@ class StateFile:
         self.retracted: deque[tuple[Position, Position]] = deque(maxlen=_MAX_RETRACTED)
         self.corrupt = found is None and os.pread(self._fileno(), 2, 0) not in (b"", PLACEHOLDER)
         self._size = self._replay(state.size)
-        intact = self._size == state.size and state.running in (0, queue.stats().epoch)
+        intact = self._size == state.size and state.running in (0, queue._counter_stats().epoch)
         self.incomplete, self.purged = not intact, state.running == PURGED
         self.state = state if intact else state._replace(running=0)
         self.synced: State | None = None
-        if found and self._size == found.size and 0 < found.running < queue.stats().epoch:
+        if found and self._size == found.size and 0 < found.running < queue._counter_stats().epoch:
             same = _SYNCED_FIELDS(found) == _SYNCED_FIELDS(state) and state.running != UNSAVED
             self.synced = found if same and found.sent < state.sent else None
         self._saved: State | None = None
@@ -333,7 +333,7 @@ class StateFile:
 
     def unreported_events(self) -> int:
         """Return the number of losses to corruption that no forwarder has reported yet."""
-        return self._queue.stats().loss_events - self.state.events
+        return self._queue._counter_stats().loss_events - self.state.events
 
     def save(self, state: State) -> None:
         """Write `state` to the file, with any unsaved changes to the ledger.
@@ -492,7 +492,7 @@ class StateFile:
         """
         cleared = state._replace(unreported=0)
         with contextlib.suppress(MpqueueError):
-            cleared = cleared._replace(events=self._queue.stats().loss_events)
+            cleared = cleared._replace(events=self._queue._counter_stats().loss_events)
         if cleared != state:
             if self.name == NAME:
                 self._write_progress(self._pack(cleared))

@@ -124,7 +124,7 @@ def _confirmed_spans(
     - A delayed item is left out as never sent if it was copied to the end of the queue, or if it is
       still queued although a later item is acked.
     """
-    ledger, first_seq, epoch = Ledger(), offset_of(after)[1] + 1, queue.stats().epoch
+    ledger, first_seq, epoch = Ledger(), offset_of(after)[1] + 1, queue._counter_stats().epoch
     ledger.spans = possibly_sent(queue, after, until)
     in_place, delayed, acked = resolved_in_place(queue, first_seq, until), [], 0
     with reader.inspect(queue.path) as view:
@@ -176,7 +176,7 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     # later epoch has begun, the first loop below keeps `unresolved` from going beyond the end of
     # `epoch`. The sequence numbers beyond that end were never assigned, or their items were lost in
     # the power cut. Their absence from the queue therefore does not mean that they were acked.
-    unresolved = position_of((epoch, queue.stats().next_seq))
+    unresolved = position_of((epoch, queue._counter_stats().next_seq))
     presumed = Span(start + 1, limit, last_seq, Kind.PRESUMED)
     for roll in read_rolls(Path(queue.path)):
         if roll.epoch > epoch:

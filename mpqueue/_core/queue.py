@@ -398,9 +398,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def _depth_and_unfinished(self) -> tuple[int, int]:
         stats = self._stats()
-        # A closed handle returns the statistics that it saved just before closing. If this handle
-        # was the consumer, ignore the saved number of missing task_done() calls, because those
-        # calls can no longer be made.
+        # A closed handle returns the statistics that it saved before closing. If it was the
+        # consumer, ignore the missing task_done() calls, because they can no longer be made.
         stale = self.closed and not stats["consumer_is_other"]
         return stats["depth"], 0 if stale else stats["unfinished_items"]
 
@@ -612,7 +611,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         self._set_options(sizing.for_change(to_native(changes), self._options()))
 
     def stats(self) -> Stats:
-        """Read the queue's statistics.
+        """Read the queue's statistics, or raise `OSError` if its delayed items cannot be read.
 
         Returns:
             The current values or, on a closed handle, those that were saved when close() began.
@@ -627,6 +626,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def _counter_stats(self) -> Stats:
         return stats_from_native(self._bounded_stats())
+
+    def _quick_stats(self) -> Stats:
+        return stats_from_native(self._stats())
 
     def _complete_stats(self) -> dict[str, Any]:
         if not (stats := self._final_stats or self._stats())["delays_unknown"] or not self.closed:
@@ -732,7 +734,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         # A backup never contains `dead/control`. If that file exists after a restore, the
         # dead-letter queue is left over from the queue that was overwritten.
         replaced = events & _native.EVENT_RESTORED and os.path.exists(f"{path}/dead/control")
-        if replaced and not self.stats().dead_items:
+        if replaced and not self._counter_stats().dead_items:
             log.warn(
                 "%s: the restored backup has no dead letters, so the existing ones were kept. Some "
                 "may also be in the restored queue, so check `mpqueue dead list` before you retry "

@@ -170,7 +170,10 @@ class StdlibMixin(Generic[T]):
         return self.stats()
 
     def _quick_stats(self) -> Stats:
-        """Return stats(), except that the floor and the age of the oldest item may be unset."""
+        """Return stats(), except that the floor and the age of the oldest item may be unset.
+
+        The free space may be too high. Delayed items that cannot be read count as ready.
+        """
         return self.stats()
 
     def _exhausted(self) -> bool:
@@ -198,7 +201,7 @@ class StdlibMixin(Generic[T]):
         if loop is None or getattr(consumer, "_event_loop", None) is not loop:
             return
         # Wait longer if items are in flight, because another thread may ack one and free space.
-        limit = DEADLOCK_SECONDS if self.stats().reserved_items else STALL_WARN_SECONDS
+        limit = DEADLOCK_SECONDS if self._counter_stats().reserved_items else STALL_WARN_SECONDS
         if self._stall()[0] >= limit:
             raise Full(
                 f"{self.path}: the queue is full, and the put is blocking the event loop that runs "
@@ -232,7 +235,9 @@ class StdlibMixin(Generic[T]):
         """Return the error for a put that would wait forever, and restart the stall timer."""
         self._self_blocked = 0.0, 0.0, 0
         duration = (
-            f"at least {NO_PROGRESS_S:g} seconds" if self.stats().delayed_items else "forever"
+            f"at least {NO_PROGRESS_S:g} seconds"
+            if self._quick_stats().delayed_items
+            else "forever"
         )
         return Full(
             f"{self.path}: the queue is full, and the put would wait {duration} because {cause}. "
@@ -271,7 +276,7 @@ class StdlibMixin(Generic[T]):
         if not ((refuses_puts := sealed or self._exhausted()) or self._producer_blocked()):
             return
         options: Any = getattr(self, "options", self)
-        stats = self.stats()
+        stats = self._quick_stats()
         if options.lease_timeout or not 0 < stats.depth <= stats.reserved_items:
             return
         state = "sealed or shut down, and has only" if sealed else "full because of"
@@ -298,7 +303,7 @@ class StdlibMixin(Generic[T]):
         The second result is the counter from progress_of(), which increases whenever an item enters
         or leaves the queue.
         """
-        now, progress = monotonic(), progress_of(self.stats())
+        now, progress = monotonic(), progress_of(self._counter_stats())
         first, last, before = self._self_blocked
         if progress != before or now - last >= 2 * STALL_WARN_SECONDS:
             first = now
@@ -474,7 +479,7 @@ class StdlibMixin(Generic[T]):
 
     def _join_progress(self) -> tuple[int, int, bool]:
         """Return values that change when an item finishes or a consumer starts or stops."""
-        tasks, stats = self._tasks.get(process_key()), self.stats()
+        tasks, stats = self._tasks.get(process_key()), self._counter_stats()
         calls = tasks.finished if tasks else self._awaited_calls()
         return stats.items_resolved, calls, stats.consumer_attached
 
@@ -487,7 +492,7 @@ class StdlibMixin(Generic[T]):
         consumes, unfinished = self._process_consumes(), self._awaited_calls()
         if not (pending := self._pending()):
             return
-        stats = self.stats()
+        stats = self._quick_stats()
         if unfinished:
             awaited = f"task_done() on {count(unfinished, 'item')} from get()"
             remedy = "Call task_done() once for every get(), including one that returns a sentinel"

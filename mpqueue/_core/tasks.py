@@ -700,7 +700,7 @@ class Tasks(FastTasks):
         self._leave_fast_path()
         if self._count and self._local.state in self._workers:
             self._local.state.put_blocked_at = monotonic()
-            stats = queue.stats()
+            stats = queue._quick_stats()
             expects_item = not stats.ready_items and item_due_soon(self.consumer, stats)
             self._check_stall(queue, stats, math.inf, expects_item)
 

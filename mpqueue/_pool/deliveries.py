@@ -83,7 +83,7 @@ class Deliveries:
         self._rejected: dict[str, str] = {}
         # The number of consecutive failures to dead-letter an item while no other job could run.
         self._idle_rejects = 0
-        self._dead_before = consumer.queue.stats().dead_items
+        self._dead_before = consumer.queue._counter_stats().dead_items
         # Whether the queue being consumed is itself a dead-letter queue. Its items cannot be
         # dead-lettered again, so one that is rejected or runs out of attempts is left in the queue.
         self._in_place = _is_dead_letter_queue(os.path.realpath(consumer.queue.path))
@@ -110,7 +110,9 @@ class Deliveries:
         self.consumer.close()
 
     def _moved(self) -> int:
-        return self.consumer.queue.stats().dead_items - self._dead_before + self.left_in_place
+        return (
+            self.consumer.queue._counter_stats().dead_items - self._dead_before + self.left_in_place
+        )
 
     @property
     def max_attempts(self) -> int:
@@ -175,7 +177,11 @@ class Deliveries:
         Dead letters that fail again stay in the queue, so the queue never becomes empty.
         """
         queue = self.consumer.queue
-        if self.left_in_place and queue.stats().sealed and len(queue) <= self.left_in_place:
+        if (
+            self.left_in_place
+            and queue._counter_stats().sealed
+            and len(queue) <= self.left_in_place
+        ):
             self._stop(None)
 
     def is_empty(self) -> bool:

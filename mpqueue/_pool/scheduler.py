@@ -403,7 +403,7 @@ class Scheduler(Supervisor):
 
     def _is_draining(self) -> bool:
         """Return whether the pool is expected to exit when the queue is empty."""
-        return self.policy.until_empty or self.queue.stats().sealed
+        return self.policy.until_empty or self.queue._counter_stats().sealed
 
     def _remove(self, worker: Worker, failure: str = "") -> None:
         """Kill the remaining processes in a worker's session, and settle the worker's jobs.

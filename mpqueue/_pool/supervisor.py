@@ -215,7 +215,7 @@ class Supervisor(ABC):
     def _announce_stall(self) -> None:
         """If acks are blocked until more output is read, notify the process that reads stdout."""
         with contextlib.suppress(MpqueueError):
-            stats = self.queue.stats()
+            stats = self.queue._quick_stats()
             if self.output.full or not self._expects_item(stats):
                 self.output.announce_stall(self.queue.uuid, progress_of(stats))
 
@@ -235,7 +235,7 @@ class Supervisor(ABC):
             return False
         # If stats() fails, ignore the error. The job's own put will report it.
         with contextlib.suppress(MpqueueError):
-            stats, busy = self.queue.stats(), self.busy()
+            stats, busy = self.queue._quick_stats(), self.busy()
             progress = progress_of(stats)
             has_spare = len(busy) < max_jobs and not self.stopping
             can_start = has_spare and self._expects_item(stats)

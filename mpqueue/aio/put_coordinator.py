@@ -216,7 +216,7 @@ class PutCoordinator:
         if (
             not (running and consumer is not None)
             or running != {each.block for each in blocked}
-            or (not (stats := queue.stats()).ready_items and item_due_soon(consumer, stats))
+            or (not (stats := queue._quick_stats()).ready_items and item_due_soon(consumer, stats))
         ):
             self._deadlocked_since = None
             return

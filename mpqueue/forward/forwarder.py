@@ -272,7 +272,7 @@ class Forwarder:
             sequencer.rejected_up_to = file.state.rejected
             feed = Feed(consumer, sequencer, self._records, self._batch, self._batch_bytes)
             self._sink.prefetch = feed.prefetch
-            dead_before = self._queue.stats().dead_items - self.dead
+            dead_before = self._queue._counter_stats().dead_items - self.dead
             reported = self._connected = False
             try:
                 if file.state.unreported:
@@ -322,7 +322,7 @@ class Forwarder:
                 # Take the count from the queue, to include the items that the queue itself
                 # dead-lettered for exceeding max_attempts.
                 with suppress(MpqueueError):
-                    self.dead = self._queue.stats().dead_items - dead_before
+                    self.dead = self._queue._counter_stats().dead_items - dead_before
                 if self.missing:
                     how = " without --strict" if self._strict else ""
                     self._warn(
@@ -562,7 +562,7 @@ class Forwarder:
                 continue
             # Stop if a failed flush has poisoned the queue, because the queue cannot be recovered
             # while this handle is open.
-            if self._queue.stats().poisoned:
+            if self._queue._counter_stats().poisoned:
                 self._queue.flush()  # Raises Poisoned with the reason.
             if once and not feed.sequencer.await_postponed():
                 return

@@ -40,7 +40,7 @@ def _first_queued(
     The search ends at the first unfinished put, or at `until` if that is given. If it finds no
     item, return the position of the unfinished put, or else that of the next put.
     """
-    stats, puts = queue.stats(), UnfinishedPuts()
+    stats, puts = queue._counter_stats(), UnfinishedPuts()
     with reader.inspect(queue.path) as view:
         for found in view._items(puts=puts):
             position = position_of((found.epoch, found.seq))
@@ -66,7 +66,7 @@ def untouched_from(queue: Queue[Any]) -> int:
     """Return a sequence number that is higher than that of every resolved or held item."""
     control = read_control(path := Path(queue.path), read_meta(path)[0])
     if not (control and control.current):
-        return queue.stats().next_seq
+        return queue._counter_stats().next_seq
     acks = Acks(control, None)
     bits = int.from_bytes(acks.bitmap(), "little").bit_length()
     return max(acks.window_start, (acks.window_start & ~31) + bits)
@@ -102,7 +102,7 @@ def next_to_send(queue: Queue[Any], rejected: int, until: Position = 0) -> Posit
 
 def newest_resolved(queue: Queue[Any]) -> Position:
     """Return an upper bound on the positions of the resolved items, or 0 if there are none."""
-    if len(queue) == queue.stats().next_seq - 1:
+    if len(queue) == queue._counter_stats().next_seq - 1:
         return 0  # Avoid reading the backlog of a queue that has never been consumed.
     control = read_control(path := Path(queue.path), read_meta(path)[0])
     newest, generations = 0, list_segments(path)
@@ -110,7 +110,7 @@ def newest_resolved(queue: Queue[Any]) -> Position:
     # deleted the last segment, there is no such header until the next put, so use the control file.
     tail_deleted = control and layout.position_parts(control.tail["position"])[1] == 0
     if tail_deleted and (end := recovered_end(queue)) > 1:
-        newest = position_of((queue.stats().epoch, end - 1))
+        newest = position_of((queue._counter_stats().epoch, end - 1))
     for roll in read_rolls(path):
         reclaimed = layout.position_parts(roll.previous_end)[0] not in generations
         if reclaimed and roll.previous_seq > 1:

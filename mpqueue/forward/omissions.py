@@ -142,7 +142,8 @@ class OmissionList:
         the sink must be told if a batch skips them.
         """
         if self.is_kept:
-            state, self._removals = self._file.state, self._count_removals(self._queue.stats())
+            state = self._file.state
+            self._removals = self._count_removals(self._queue._counter_stats())
             untouched = history.untouched_from(self._queue)
             self._exempt_from = max(untouched, state.passed + 1, state.rejected + 1)
 
@@ -184,7 +185,7 @@ class OmissionList:
         """
         ledger = self._file.ledger
         if ranges:
-            stats = self._queue.stats()
+            stats = self._queue._counter_stats()
             if (removals := self._count_removals(stats)) != self._removals:
                 end = min(stats.next_seq, offset_of(ledger.end)[1] + lookahead)
                 self._removals = removals

@@ -185,7 +185,7 @@ class Prober:
             # before. The choice to skip does not apply to it.
             _, bases, gaps = self._check_bases(state, _without_skips(saved))
             last = self._open(queue.uuid, own, (end_of(bases), _NO_END))
-        stats = queue.stats()
+        stats = queue._counter_stats()
         found = found._replace(
             bases=bases,
             last=last,
@@ -578,7 +578,7 @@ class Prober:
             count_presumed=self._count_presumed,
             read_body=self._read_body,
             inherited=0 < share[1] < _NO_END,
-            new_epoch=0 < state.epoch < queue.stats().epoch,
+            new_epoch=0 < state.epoch < queue._counter_stats().epoch,
         )
         source = source._replace(**fields)
         if queue._encode is not None:
@@ -587,7 +587,9 @@ class Prober:
         # `offered` is the offset of the last item that may have been sent. It is reset to zero
         # after a loss or a rejection. In that case, assume that every item may have been sent.
         if not source.inherited:
-            sent_until = saved.offered[1] if saved.offered_seq else queue.stats().next_seq - 1
+            sent_until = (
+                saved.offered[1] if saved.offered_seq else queue._counter_stats().next_seq - 1
+            )
             source = source._replace(sent_until=sent_until)
         self._sent_range = share if saved.target == state.target else (0, 0)
         descriptors.reserve_standard_streams()

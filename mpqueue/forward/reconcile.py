@@ -82,7 +82,7 @@ class Reconciler:
         self._permitted: Offset = (0, 0)
         # The items before this sequence number were put before this run began, so another consumer
         # may have acked any of them.
-        self._backlog_end = queue.stats().next_seq
+        self._backlog_end = queue._counter_stats().next_seq
         if file.corrupt:
             run.warn(
                 f"{queue.path}: the `{file.name}` file is corrupt, so it is no longer known "
@@ -138,7 +138,7 @@ class Reconciler:
 
         Return a copy of `found` whose `state` is the one to save in the state file.
         """
-        file, state, epoch = self._file, found.state, self._queue.stats().epoch
+        file, state, epoch = self._file, found.state, self._queue._counter_stats().epoch
         reboots = file.reboots
         for (_, until), written in self._omissions.diverged.items():
             # The epoch is stored in the sink only for the current name and UUID. For a range that
@@ -251,7 +251,7 @@ class Reconciler:
         if not found.last or (has_list and not self._sink._has_outgrown(found.state.receipt)):
             return
         proven = max(end_of(found.bases), position_of(found.state.offset) if has_list else 0)
-        until = min(found.position, position_of((self._queue.stats().epoch, 0)))
+        until = min(found.position, position_of((self._queue._counter_stats().epoch, 0)))
         first = history.next_to_send(self._queue, found.state.rejected, until)
         if (end := max(first - 1, proven)) >= until:
             return
@@ -500,7 +500,7 @@ class Reconciler:
         # Save `offered`, the offset of the last item that may have been sent. Set it ahead of this
         # batch, so that later batches need no sync, but not beyond the newest existing item.
         # Otherwise a restored copy of the queue would treat its own new items as possibly sent.
-        stats = self._queue.stats()
+        stats = self._queue._counter_stats()
         end = stats.next_seq if epoch == stats.epoch else history.recovered_end(self._queue)
         seq = max(seq, min(seq + _LOOKAHEAD, end - 1))
         latest = max(latest, state.offered_time, time.time())

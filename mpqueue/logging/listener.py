@@ -201,7 +201,7 @@ class QueueListener(logging.handlers.QueueListener):
         self._overflowing: list[Output] = []  # The failed handlers that blocked a working one.
         # A baseline for `items_dropped`. A higher count shows that producers are dropping records.
         # The baseline is updated when the handlers in `_overflowing` recover.
-        self._dropped = queue.stats().items_dropped
+        self._dropped = queue._counter_stats().items_dropped
         methods = [getattr(each, "__func__", None) for each in (self.handle, self.prepare)]
         self._is_customized = methods != _STANDARD_METHODS
         self._load_progress()
@@ -221,7 +221,7 @@ class QueueListener(logging.handlers.QueueListener):
             self._thread = None
             return
         if drain and not self._consumer.closed:
-            self._limit = self._consumer.queue.stats().next_seq
+            self._limit = self._consumer.queue._counter_stats().next_seq
         self._stopping.set()
         assert self._thread is not None
         with wrappers.logging_unlocked():
@@ -337,7 +337,7 @@ class QueueListener(logging.handlers.QueueListener):
         queue, paused = self._consumer.queue, len(self._unsettled) >= BACKLOG_RECORDS
         if not failed:
             if self._overflowing:
-                self._dropped = queue.stats().items_dropped
+                self._dropped = queue._counter_stats().items_dropped
             self._reported_backlog, self._overflowing = False, []
         elif not busy and (paused or queue.full() or queue._producer_blocked()):
             if not self._reported_backlog:
@@ -347,7 +347,11 @@ class QueueListener(logging.handlers.QueueListener):
                     "full. If it blocks other handlers, its log records are dead-lettered until "
                     f"it recovers; repair that handler, then see `mpqueue dead show {queue.path}`"
                 )
-            if paused or queue._producer_blocked() or queue.stats().items_dropped > self._dropped:
+            if (
+                paused
+                or queue._producer_blocked()
+                or queue._counter_stats().items_dropped > self._dropped
+            ):
                 newest = islice(reversed(self._unsettled.values()), BATCH_RECORDS)
                 if any(write.reached_destination() for write in newest):
                     self._overflowing = failed
@@ -385,7 +389,7 @@ class QueueListener(logging.handlers.QueueListener):
             # While stopping, wait briefly if records from before the stop() call remain, because a
             # producer may not have finished putting one of them.
             if not deadline and self._stopping.is_set():
-                wait = POLL_S if self._consumer.queue.stats().floor < self._limit else 0
+                wait = POLL_S if self._consumer.queue._counter_stats().floor < self._limit else 0
             try:
                 item = self._consumer.reserve(wait)
             except mpqueue.Corrupt as error:
@@ -556,7 +560,7 @@ class QueueListener(logging.handlers.QueueListener):
         `blocked` has the `_key()` of the oldest unwritten record of each handler with an outage.
         """
         with contextlib.suppress(mpqueue.MpqueueError, OSError):
-            stats = self._consumer.queue.stats()
+            stats = self._consumer.queue._counter_stats()
             outages = {key: [time.time(), stats.items_dropped] for key in blocked} | self._outages
             rows = [
                 [*key, write.dump(), *outages.get(key, ())]

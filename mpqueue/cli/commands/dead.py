@@ -251,7 +251,7 @@ def _remove_selected(args: argparse.Namespace) -> int:
 
 
 def _losses(letters: mpqueue.DeadLetters) -> int:
-    return 0 if letters.queue is None else letters.queue.stats().loss_events
+    return 0 if letters.queue is None else letters.queue._counter_stats().loss_events
 
 
 def _retry(letters: mpqueue.DeadLetters, selection: _Selection, limit: int | None) -> int:

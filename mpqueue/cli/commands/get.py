@@ -221,7 +221,7 @@ class _ItemWriter:
         self._output_failed = False
         self.corrupt = False
         self.undecodable = False
-        self._dead_before = consumer.queue.stats().dead_items
+        self._dead_before = consumer.queue._counter_stats().dead_items
 
     @property
     def must_succeed(self) -> bool:
@@ -233,7 +233,7 @@ class _ItemWriter:
 
     def _dead_lettered(self) -> int:
         """Count the new dead letters. The consumer creates one if an item has no attempts left."""
-        return self._consumer.queue.stats().dead_items - self._dead_before
+        return self._consumer.queue._counter_stats().dead_items - self._dead_before
 
     def report_dead_letters(self) -> None:
         """Report the number of items that were dead-lettered, if there are any."""
@@ -390,7 +390,7 @@ class _ItemWriter:
     def stop_if_sealed(self) -> None:
         """Raise Sealed if only the undecodable items that were kept remain in a sealed queue."""
         queue = self._consumer.queue
-        if self._kept and queue.stats().sealed and len(queue) <= len(self._kept):
+        if self._kept and queue._counter_stats().sealed and len(queue) <= len(self._kept):
             raise Sealed(f"{queue.path}: the queue is sealed, and has only undecodable items")
 
     def end(self, if_empty: int) -> int:

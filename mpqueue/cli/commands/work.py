@@ -174,7 +174,7 @@ class _Monitor(supervision.ServiceMonitor):
         due = super().update(summary)
         if (now := time.monotonic()) >= self._refresh_at:
             self._refresh_at = now + progress_bar.REFRESH_S
-            stats = self._queue.stats()
+            stats = self._queue._quick_stats()
             finished = summary.done + summary.dead_lettered
             delayed = f" ({stats.delayed_items} delayed)" if stats.delayed_items else ""
             text = f"{stats.depth} left{delayed}; {summary}"

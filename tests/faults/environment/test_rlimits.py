@@ -381,3 +381,21 @@ send(q.qsize(), q.stats().delayed_items)
     *failures, counts = run(LIMITED + script, path)
     assert [line.startswith(f"OSError {errno.EMFILE} {path}") for line in failures] == [True] * 2
     assert counts == "0 30"
+
+
+def test_a_blocked_put_keeps_waiting_without_descriptors(tmp_path: Path) -> None:
+    """The put's checks for a stall must not fail because the delayed items cannot be counted."""
+    path = tmp_path / "spool"
+    with mpqueue.Queue(path, segment_size=65536, capacity=30) as queue:
+        queue.put_many([bytes(10_000)] * 30, atomic=False, delay=3600)
+    script = """
+class Watched(mpqueue.Queue):
+    def _put_blocked(self):
+        super()._put_blocked()
+        raise OSError(0, "still waiting")
+
+q = Watched(args[0])
+with limit_descriptors(0):
+    attempt(lambda: q.put(b"item"))
+"""
+    assert run(LIMITED + script, path) == ["OSError 0 still waiting"]
