@@ -162,7 +162,7 @@ class Headroom:
             except NoSpace:
                 if _adds_items(store, ops) and not fits_in_files(step):
                     # fits_in_files() calls reusable(), which may have returned space to the
-                    # filesystem, so try once more.
+                    # filesystem, so retry the commit once.
                     return write()
                 kept = self._for_acks if _writes_new_key(store, ops) else 0
                 if kept and self._size <= kept:

@@ -167,9 +167,9 @@ class Audit:
             if scanned is None or not (runs := _clipped(scanned[1], first, last)):
                 continue
             found = _joined(sorted(found + runs))
-            # `end` is the highest sequence number found so far, so every item before it must be
-            # present. Only the current file, or a rotated file modified no earlier than the last
-            # write, can raise `end`. An older file does not show where the current file ended.
+            # The items from `first` to `end` must be present. `end` is the highest sequence number,
+            # at most `until`, in the current file or in a copy modified at or after `saved.mtime`.
+            # An older copy can supply items, but it does not show where the file ended.
             if name == self._path or scanned[0] >= saved.mtime:
                 end = max(end, min(until, runs[-1][1]))
             if not self._lacks(found, first, end or until, saved):

@@ -121,7 +121,10 @@ def _split_list(sql: str) -> tuple[list[str], list[str]]:
 
 
 def _null_replacements(database: Database, table: str, indexed: str) -> dict[str, str]:
-    """Return an expression for the value that replaces NULL in each column that `indexed` uses.
+    """Map column names to SQL expressions for the values that REPLACE stores instead of NULL.
+
+    The result covers only the NOT NULL columns that have a default and that the SQL text `indexed`
+    may use, directly or through a generated column.
 
     REPLACE stores the default of a NOT NULL column instead of NULL, but only after the BEFORE
     triggers have run. Those triggers must predict the value in order to find the conflicting rows.

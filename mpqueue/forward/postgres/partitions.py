@@ -9,17 +9,18 @@ have finished with its rows. Dropping a default partition is therefore safe only
 the queue's rows. Dropping a hash partition is safe only if the table was drained.
 
 Restoring a partition from an old dump can lose rows, but looks like two safe changes: one partition
-is dropped, and another is added. After a drop that may have removed rows, either of these signs
+is dropped, and another is added. After a drop that may have removed rows, any of these signs
 therefore also counts as a replacement:
 
-- A new or default partition has more of the queue's rows than the sink can have written to it. The
-  sink checks a new partition before writing to it, so any rows that it finds there are copies.
+- A new partition already has rows of the queue. The sink checks a new partition before writing to
+  it, so another program must have copied those rows there.
+- The default partitions have gained more rows of the queue than the sink can have written there.
 - A new partition has the bounds of the last dropped one, or its range starts before that of an
   older partition. This detects a restore that has not loaded its rows yet. For a range, only the
   lower bound is compared.
 
-A partition is identified by the OID of its file, which changes if the partition is truncated or
-rewritten. An unpartitioned table counts as its own only partition.
+A partition is identified by its filenode (see pg_relation_filenode()), an OID that changes if the
+partition is truncated or rewritten. An unpartitioned table counts as its own only partition.
 
 The receipt has no room for a list of partitions, so it holds a summary: the highest OID and three
 sums over all partitions. Each partition adds its OID to the first sum, a hash of its bounds to the

@@ -2,7 +2,9 @@
  *
  * I1. The segments, meta and the cursor are made durable, in that order, before the new control
  *     file is installed.
- * I2. The deduplication keys are saved before this step removes any segment file with items. */
+ * I2. The deduplication keys are saved before this step removes any segment file with items. The
+ *     exception is a full disk on which the `keys` or cursor file must be recreated: a segment
+ *     whose items are all resolved may then be removed first, to free the space. */
 
 #include <errno.h>
 #include <string.h>
