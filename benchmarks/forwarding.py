@@ -211,7 +211,7 @@ def _nats_servers() -> Iterator[Deployment]:
         config["num_replicas"] = 3
 
         def allow_batches(queue_uuid: str) -> None:
-            named = config | {"metadata": {"mpqueue-batches": queue_uuid}}
+            named = config | {"metadata": {"mpqueue-batches": f"mpq.queue.{queue_uuid}"}}
             cluster.ask(cluster.nodes[0], lambda stream: stream.update_stream(**named))
 
         cluster.ask(cluster.nodes[0], lambda stream: stream.add_stream(**config))

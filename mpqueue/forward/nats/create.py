@@ -18,13 +18,13 @@ _NOT_CLUSTERED = 10074
 _NAME_IN_USE = 10058
 
 
-async def create_stream(js: Any, replicas: int, version: tuple[int, ...], uuid: str) -> str:
-    """Create the shared stream and return its name. The queue `uuid` may send it atomic batches."""
+async def create_stream(js: Any, replicas: int, version: tuple[int, ...], subject: str) -> str:
+    """Create the shared stream and return its name. Only `subject` may receive atomic batches."""
     config = api.StreamConfig(
         name=STREAM, subjects=["mpq.>"], discard=api.DiscardPolicy.NEW, num_replicas=replicas
     )
     if version >= (2, 12):  # An older server may reject these settings.
-        config.allow_atomic, config.metadata = True, {BATCH_OWNER: uuid}
+        config.allow_atomic, config.metadata = True, {BATCH_OWNER: subject}
     try:
         await js.add_stream(config)
     except js_errors.APIError as error:
@@ -39,5 +39,5 @@ async def create_stream(js: Any, replicas: int, version: tuple[int, ...], uuid: 
         if error.err_code != _NOT_CLUSTERED:
             raise
         # The server is not in a cluster after all. A single leaf node also reports a cluster name.
-        await create_stream(js, 1, version, uuid)
+        await create_stream(js, 1, version, subject)
     return STREAM

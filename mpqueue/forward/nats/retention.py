@@ -33,7 +33,7 @@ versions cannot sync every write.
 """
 
 BATCH_OWNER = "mpqueue-batches"
-"""The key in a stream's metadata whose value is the UUID of the queue that may send batches."""
+"""The key in a stream's metadata whose value is the subject that may receive atomic batches."""
 
 _DEFAULTS: tuple[object, ...] = (None, 0, -1, "", "none", "default", [])  # 0 also matches False.
 """The values with which the server reports that a setting is unused or unlimited."""
@@ -174,14 +174,18 @@ def find_batch_obstacle(config: Mapping[str, Any], subject: str) -> str | None:
         return (
             f"the stream {stream} lacks allow_atomic; run nats stream edit {stream} --allow-batch"
         )
-    uuid, owner = subject.rpartition(".")[2], (config.get("metadata") or {}).get(BATCH_OWNER)
-    if owner == uuid or config["subjects"] == [subject]:
+    # Compare the whole subject, because copies of a queue have the same UUID.
+    owner = (config.get("metadata") or {}).get(BATCH_OWNER)
+    if owner == subject or config["subjects"] == [subject]:
         return None
     rule = f"only one queue may send atomic batches to the stream {stream}"
-    if owner:
-        return f"{rule}, and that is the queue {owner}; use a separate stream for each busy queue"
-    command = f"nats stream edit {stream} --metadata {BATCH_OWNER}={uuid}"
-    return f"{rule}; to choose this queue, run {command}"
+    command = f"nats stream edit {stream} --metadata {BATCH_OWNER}={subject}"
+    if not owner:
+        return f"{rule}; to choose this queue, run {command}"
+    return (
+        f"{rule}, and that queue has the subject {owner}; use a separate stream for each busy "
+        f"queue, or stop that queue's forwarder and run {command}"
+    )
 
 
 def find_weakness(

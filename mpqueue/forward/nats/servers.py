@@ -346,9 +346,12 @@ class Servers:
     def check_answered(self) -> None:
         """Raise unless the leader and a majority of the replicas have reported their ids."""
         if self._names and self._leader not in self._replies:
+            # After a reload of its configuration, NATS 2.15 ignores the request until it restarts.
+            reloaded = "" if self._denied else "restart each server if its settings were reloaded, "
             raise (SinkRefused if self._denied else SinkUnavailable)(
                 "the stream's replicas did not report their ids, so a restart of the cluster would "
-                f"go unnoticed; permit the user to publish to {_PING}, or pass --allow-weak"
+                f"go unnoticed; permit the user to publish to {_PING}, {reloaded}"
+                "or pass --allow-weak"
             )
         # Require answers from a majority. A replica that is only slow to report its id would
         # otherwise appear to have restarted.

@@ -244,7 +244,7 @@ class NatsSubject(BaseSink):
                 text = f"no stream matches the subject {self._subject}; pass --create to create one"
                 raise self._refusal(text, SinkUnavailable)._with_offset(None) from None
             replicas = 3 if self._client._server_info.get("cluster") else 1
-            self._stream = await create_stream(js, replicas, self._running.version, self._uuid)
+            self._stream = await create_stream(js, replicas, self._running.version, self._subject)
         self._messages = Messages(
             self._client, self._stream, self._subject, self._uuid, self._options.timeout_s
         )

@@ -236,23 +236,27 @@ def test_only_the_queue_that_created_a_stream_sends_it_atomic_batches(
             once=True
         )
         assert (bodies(nats, other), network.commits) == (ITEMS, [9])
-    assert sum(f"that is the queue {q.uuid}" in text for text in warnings) == 1
+    assert sum(f"that queue has the subject mpq.spool.{q.uuid}" in text for text in warnings) == 1
 
 
-@pytest.mark.parametrize("stream", ["shared", "shared, with metadata", "separate"])
+@pytest.mark.parametrize(
+    "stream", ["shared", "shared with a copy", "named in metadata", "separate"]
+)
 def test_a_shared_stream_receives_atomic_batches_only_if_its_metadata_names_the_queue(
     nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, stream: str
 ) -> None:
+    subject = f"mpq.spool.{q.uuid}"
     config = {
         "shared": {},
-        "shared, with metadata": {"metadata": {"mpqueue-batches": q.uuid}},
-        "separate": {"subjects": [f"mpq.spool.{q.uuid}"]},
+        "named in metadata": {"metadata": {"mpqueue-batches": subject}},
+        "separate": {"subjects": [subject]},
+        "shared with a copy": {"metadata": {"mpqueue-batches": f"mpq.copy.{q.uuid}"}},
     }[stream]
     create_stream(nats, allow_atomic=True, **config)
     text = forward_once(nats.url, *NO_RETRY)
     assert bodies(nats, q) == ITEMS
-    assert network.commits == ([9] if config else [])
-    assert (f"--metadata mpqueue-batches={q.uuid}" in text) == (not config)
+    assert network.commits == ([] if "shared" in stream else [9])
+    assert (f"--metadata mpqueue-batches={subject}" in text) == ("shared" in stream)
 
 
 def test_a_queue_uses_the_stream_that_another_queue_has_just_created(
