@@ -77,6 +77,8 @@ static void test_close_reports_a_failed_flush_of_the_writer_thread(void)
     start(4, 0);
     for (int i = 0; i < 20; i++) /* These items need two segments. */
         PUT(0, 4000, 0);
+    /* Flush the puts, so that closing the queue has no failure of its own to report. */
+    CHECK_STATUS(mpq_flush(queue, &FOREVER, &error), MPQ_OK, error);
     table.datasync = failing_datasync;
     consume(20); /* The writer thread saves the acks in order to free the first segment. */
     while (mpq_load(queue->control->poison_errno) == 0)
