@@ -56,7 +56,7 @@ class _Client(systems.System):
         """Yield once after the setup, which is not timed, and then after each confirmed batch."""
         raise NotImplementedError
 
-    def prepare(self, queue_uuid: str) -> None:
+    def admit_queue(self, queue_uuid: str) -> None:
         """Prepare the broker for the forwarder of a new queue."""
 
 
@@ -135,7 +135,7 @@ class _Nats(_Client):
     ) -> None:
         self._urls, self._allow_batches = urls, allow_batches
 
-    def prepare(self, queue_uuid: str) -> None:
+    def admit_queue(self, queue_uuid: str) -> None:
         if self._allow_batches:
             self._allow_batches(queue_uuid)
 
@@ -260,7 +260,7 @@ def _round(deployment: Deployment, batch_count: int, scratch: Path) -> tuple[flo
         contextlib.closing(client.send(batches)) as sending,
     ):
         next(sending)
-        client.prepare(queue.uuid)
+        client.admit_queue(queue.uuid)
         for batch in batches:
             queue.put_many(batch)
         # A NATS cluster before 2.15 is refused by default.
