@@ -137,15 +137,18 @@ def _early_calls(body: list[ast.stmt]) -> Iterator[tuple[int, list[str]]]:
     The calls are given by name, and are those since the preceding get(). The list is empty if the
     statements between get() and task_done() may do any other work.
     """
-    for start, first in enumerate(body):
+    path = list(_flattened(body))
+    for start, first in enumerate(path):
         match first:
             case ast.Assign([value], ast.Call(ast.Attribute(queue, "get" | "get_nowait"))):
                 done = f"{ast.unparse(queue)}.task_done"
                 calls = f"{done}()", f"{done}({ast.unparse(value)})"
-                for end, last in enumerate(body[start:], start):
+                for end, last in enumerate(path[start:], start):
                     if isinstance(last, ast.Expr) and ast.unparse(last) in calls:
-                        block = ast.With([ast.withitem(value)], body[start + 1 : end])
+                        block = ast.With([ast.withitem(value)], path[start + 1 : end])
                         yield last.lineno, _only_starters(block)
+    for statement in body:
+        match statement:
             # A decorator may contain `try: return f(...)` and `finally: q.task_done()`. If `f` is a
             # coroutine function, the call only creates a coroutine, so the work has not begun.
             case ast.Try(
@@ -153,6 +156,21 @@ def _early_calls(body: list[ast.stmt]) -> Iterator[tuple[int, list[str]]]:
                 finalbody=[ast.Expr(ast.Call(ast.Attribute(_, "task_done"))) as last],
             ):
                 yield last.lineno, [ast.unparse(function)]
+
+
+def _flattened(body: list[ast.stmt]) -> Iterator[ast.stmt]:
+    """Yield the statements of `body`, including those in `try`, `else` and `finally` clauses."""
+    for statement in body:
+        match statement:
+            # These `except` clauses run only if get() fails, so they cannot process an item.
+            case ast.Try([ast.Assign(_, ast.Call(ast.Attribute(_, "get" | "get_nowait"))) as get]):
+                yield from _flattened([get, *statement.orelse, *statement.finalbody])
+            case ast.Try(tried, handlers, orelse, finalbody):
+                yield from _flattened(tried)
+                yield ast.Try([], handlers, [], [])  # An `except` clause may do the work itself.
+                yield from _flattened(orelse + finalbody)
+            case _:
+                yield statement
 
 
 def _mentions_starter(code: CodeType) -> bool:

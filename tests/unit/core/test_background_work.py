@@ -200,26 +200,97 @@ def test_a_method_of_a_compiled_event_loop_is_recognized(open_queue):
         asyncio.run(consume(consumer.reserve()))
 
 
-def test_task_done_is_refused_if_the_work_was_only_started(open_queue: OpenQueue) -> None:
-    q = open_queue()
-    q.put_many([b"a", b"b"])
+def plain(q: Any, executor: Any) -> None:
+    value = q.get()
+    executor.submit(len, value)
+    q.task_done()
 
-    def correct() -> None:
-        value = q.get()
-        executor.submit(len, value).result()
-        q.task_done()
 
-    def early() -> None:
-        value = q.get()
+def in_finally(q: Any, executor: Any) -> None:
+    value = q.get()
+    try:
         executor.submit(len, value)
+    finally:
         q.task_done()
 
-    with ThreadPoolExecutor() as executor:
-        correct()
-        with pytest.raises(mpqueue.UnsettledItem, match="without waiting"):
-            early()
+
+def after_except(q: Any, executor: Any) -> None:
+    try:
+        value = q.get(timeout=60)
+    except mpqueue.Empty:
+        return
+    executor.submit(len, value)
+    q.task_done()
+
+
+def in_else(q: Any, executor: Any) -> None:
+    try:
+        value = q.get_nowait()
+    except mpqueue.Empty:
+        pass
+    else:
+        try:
+            executor.submit(len, value)
+        except RuntimeError:
+            print("The job was not started")
+        finally:
+            q.task_done(value)
+
+
+@pytest.mark.parametrize("consume", [plain, in_finally, after_except, in_else])
+def test_task_done_is_refused_if_the_work_was_only_started(
+    open_queue: OpenQueue, consume: Any
+) -> None:
+    q = open_queue()
+    q.put(b"job")
+    with ThreadPoolExecutor() as executor, pytest.raises(mpqueue.UnsettledItem, match="without"):
+        consume(q, executor)
     assert len(q) == 1
     q.task_done()
+
+
+def waits(q: Any, executor: Any) -> None:
+    value = q.get()
+    executor.submit(len, value).result()
+    q.task_done()
+
+
+def waits_in_finally(q: Any, executor: Any) -> None:
+    value = q.get()
+    try:
+        future = executor.submit(len, value)
+    finally:
+        future.result()
+        q.task_done()
+
+
+def works_if_rejected(q: Any, executor: Any) -> None:
+    executor.shutdown()
+    value = q.get()
+    try:
+        executor.submit(q.task_done, value)
+        return
+    except RuntimeError:
+        value.upper()
+    q.task_done()
+
+
+def skips_if_rejected(q: Any, executor: Any) -> None:
+    executor.shutdown()
+    value = q.get()
+    try:
+        executor.submit(q.task_done, value)
+    except RuntimeError:
+        q.task_done()
+
+
+@pytest.mark.parametrize("consume", [waits, waits_in_finally, works_if_rejected, skips_if_rejected])
+def test_task_done_acks_if_no_work_is_left_running(open_queue: OpenQueue, consume: Any) -> None:
+    q = open_queue()
+    q.put(b"job")
+    with ThreadPoolExecutor() as executor:
+        consume(q, executor)
+    assert len(q) == 0
 
 
 def test_task_done_may_finish_an_earlier_item_after_work_was_started(open_queue: OpenQueue) -> None:
