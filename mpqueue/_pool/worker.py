@@ -196,9 +196,11 @@ class Worker(Child):
         self.recalled = True
         permits = self.channel.recall()
         unstarted = permits.count(JOB)
-        if permits and not self._exited:
-            keep_first = unstarted == self.first + len(self.items)
+        if permits:
+            keep_first = not self._exited and unstarted == self.first + len(self.items)
             unstarted -= keep_first
+            # Return END even to a dead worker. If the batch is recalled again, a missing END would
+            # mean that the worker has finished every job.
             self.channel.send_permits(JOB * keep_first + END)
         kept = len(self.items) - unstarted
         recalled, self.items = self.items[kept:], self.items[:kept]

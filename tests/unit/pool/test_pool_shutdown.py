@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import multiprocessing
 import os
 import pty
 import signal
@@ -18,7 +19,9 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue, RunPython
+from mpqueue._pool.job import NeedsRestart
 from mpqueue._pool.shutdown import Shutdown
+from mpqueue._util import linux
 from mpqueue._util.signals import DUPLICATE_WINDOW_S
 from pool_rig import Rig
 from pool_rig import rig as rig
@@ -55,6 +58,32 @@ def test_a_cancelled_job_loses_no_attempt(rig: Rig, cause: str) -> None:
         process.send_signal(signal.SIGINT)
     assert (job.recv(1), process.wait()) == (b"", 130)
     assert rig.charged() == {100: 0} | WAITING
+
+
+def test_a_job_that_is_killed_before_its_recall_is_not_acked(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An error stops the pool, and the supervisor sees the other worker die before the recall."""
+    signal_session = linux.signal_session
+
+    def signal_and_wait(pid: int, number: int) -> None:
+        signal_session(pid, number)
+        with contextlib.suppress(ChildProcessError):
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+
+    def handle(is_slow: bool) -> None:
+        both_started.wait()
+        if is_slow:
+            signal.pause()
+        raise NeedsRestart("old code")
+
+    both_started = multiprocessing.get_context("fork").Barrier(2)
+    monkeypatch.setattr(linux, "signal_session", signal_and_wait)
+    monkeypatch.setattr("mpqueue._pool.scheduler.RECALL_SECONDS", 3600)
+    rig.q.put_many([True, False])
+    with pytest.raises(mpqueue.WorkerStartError, match="old code"):
+        rig.run(handle, grace=0, start_method="fork")
+    assert len(rig.q) == 2
 
 
 @pytest.mark.parametrize("start_method", ["fork", "spawn", "forkserver"])
