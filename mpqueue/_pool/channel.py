@@ -30,8 +30,9 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from multiprocessing import reduction
 from multiprocessing.connection import Connection, Pipe
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from mpqueue._pool.job import JobTuple
 from mpqueue._util import linux
@@ -115,6 +116,37 @@ def _reopen_stdout() -> None:
             )
 
 
+def _store(file: Connection, value: object) -> None:
+    """Replace the contents of the shared file with a pickle of `value`."""
+    with open(file.fileno(), "wb", closefd=False) as stream:
+        stream.seek(0)
+        reduction.dump(value, stream, pickle.HIGHEST_PROTOCOL)
+        stream.truncate()
+
+
+def _load(file: Connection) -> Any:
+    with open(file.fileno(), "rb", closefd=False) as stream:
+        stream.seek(0)
+        return pickle.load(stream)
+
+
+@dataclass
+class ViaFile:
+    """An argument of a new worker that is passed in the shared `file`. It unpickles as `value`.
+
+    `multiprocessing` writes the arguments to a pipe. If they did not fit, the supervisor would
+    block until the worker had imported the main module, or forever if the worker died first.
+    """
+
+    file: Connection
+    value: object
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The locks and queues of `multiprocessing` can be pickled only while it starts a process.
+        _store(self.file, self.value)
+        return _load, (self.file,)
+
+
 @dataclass
 class WorkerEnd:
     """The worker's side of a channel.
@@ -180,9 +212,7 @@ class WorkerEnd:
         receive = self.permits.recv
         idle(self.permits.fileno())
         while (permit := receive(1)) in (JOB, END):
-            with open(self.batch.fileno(), "rb", closefd=False) as file:
-                file.seek(0)
-                batch, ordered = pickle.load(file)
+            batch, ordered = _load(self.batch)
             position, self.failed = 0, False
             while permit == JOB:
                 if self.unusable or (ordered and self.failed):
@@ -244,10 +274,7 @@ class Channel:
 
         If `ordered` is true and a job fails, the worker skips the rest of the batch.
         """
-        with open(self.worker_end.batch.fileno(), "wb", closefd=False) as file:
-            file.seek(0)
-            pickle.dump((batch, ordered), file, pickle.HIGHEST_PROTOCOL)
-            file.truncate()
+        _store(self.worker_end.batch, (batch, ordered))
         self._socket.sendall(JOB * len(batch) + END)
 
     def refuse_put(self, progress: int) -> None:

@@ -19,7 +19,7 @@ from mpqueue._core.consumer import Item
 from mpqueue._native import pidfd_open
 from mpqueue._pool import fork_signals, handler, output
 from mpqueue._pool.capture import Capture, JobOutput
-from mpqueue._pool.channel import END, JOB, QUIT, Channel
+from mpqueue._pool.channel import END, JOB, QUIT, Channel, ViaFile
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import linux
 from mpqueue._util.paths import working_directory
@@ -100,7 +100,8 @@ class Worker(Child):
                 # also fail, but without stating the cause.
                 working_directory()
             inherited, shared = output.before_fork() if method == "fork" else ([], [])
-            arguments = (application, end, method, inherited, shared)
+            passed = application if method == "fork" else ViaFile(end.batch, application)
+            arguments = (passed, end, method, inherited, shared)
             self._process = context.Process(target=handler.main, args=arguments)
             _processes.add(self._process)
             with fork_signals.inherited():  # A signal must not end a worker that is starting.

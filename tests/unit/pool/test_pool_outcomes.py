@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import multiprocessing
 import os
 import random
 import re
@@ -239,6 +240,30 @@ def test_a_failed_start_charges_no_item(rig: Rig, options: dict[str, Any], messa
     with pytest.raises(mpqueue.WorkerStartError, match=message):
         rig.run(**options)
     assert (rig.runs(), rig.charged()) == ([], {0: 0})
+
+
+@pytest.mark.extended
+def test_a_worker_that_dies_before_reading_large_initargs_does_not_block_the_pool(rig: Rig) -> None:
+    """A spawned worker cannot find a function that was defined with `python -c`."""
+    script = """if True:
+        import sys, mpqueue
+        def initialize(table): pass
+        options = {"initializer": initialize, "initargs": [bytes(1 << 21)]}
+        mpqueue.WorkerPool(mpqueue.Queue(sys.argv[1]), print, processes=1, **options).run()
+    """
+    process = rig.start_python("-c", script, rig.q.path)
+    assert "WorkerStartError: a worker process died" in process.stderr.read()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("start_method", ["spawn", "forkserver"])
+def test_initargs_can_contain_multiprocessing_objects(rig: Rig, start_method: str) -> None:
+    rig.put("ok")
+    results = multiprocessing.get_context(start_method).SimpleQueue()
+    options = {"initializer": type(results).put, "initargs": (results, "started")}
+    assert rig.run(processes=1, start_method=start_method, **options).done == 1
+    assert results.get() == "started"
+    results.close()
 
 
 @pytest.mark.parametrize(
