@@ -6,15 +6,19 @@
  * keep the lock alive, a descriptor stays open instead. Such a lock is called a weak lock.
  *
  * I1. A lock is reported as acquired only after a test through a second open file description has
- *     confirmed that the lock is held.
+ *     confirmed that the lock is held. That test cannot tell who holds a lock, so it examines a
+ *     byte for which no other handle competes.
  * I2. fork() waits while another thread is in mpq_file_lock_try(), which briefly holds the lock
  *     through an open descriptor. Otherwise the child could inherit that descriptor, and the lock
- *     would stay in place until the child exits. */
+ *     would stay in place until the child exits.
+ * I3. A forked child closes the descriptors of all weak locks before fork() returns. Otherwise it
+ *     would keep the locks of its parent in place after the parent's death. */
 #include "shm/file_lock.h"
 
 #include <errno.h>
 #include <fcntl.h>
 #include <pthread.h>
+#include <unistd.h>
 
 #include "base/descriptor.h"
 #include "base/error.h"
@@ -23,7 +27,17 @@
 #include "shm/sigbus.h"
 #include "shm/wait.h"
 
+struct mpq_weak_lock {
+    struct mpq_weak_lock *next;
+    mpq_io *io;
+    struct mpq_descriptor file;
+    pid_t holder;
+};
+
 static pthread_rwlock_t fork_lock = PTHREAD_RWLOCK_INITIALIZER;
+/* The weak locks of this process. Changing the list requires fork_lock and weak_locks_mutex. */
+static struct mpq_weak_lock *weak_locks;
+static pthread_mutex_t weak_locks_mutex = PTHREAD_MUTEX_INITIALIZER;
 
 static void before_fork(void)
 {
@@ -38,6 +52,8 @@ static void after_fork_in_parent(void)
 static void after_fork_in_child(void)
 {
     fork_lock = (pthread_rwlock_t)PTHREAD_RWLOCK_INITIALIZER;
+    for (struct mpq_weak_lock *weak = weak_locks; weak != NULL; weak = weak->next)
+        mpq_descriptor_close(weak->io, &weak->file);
 }
 
 __attribute__((constructor)) static void register_fork_handlers(void)
@@ -81,6 +97,55 @@ static int record_held(struct mpq_queue *queue, uint64_t offset, struct mpq_file
     return 0;
 }
 
+/* Returns a weak lock that owns `fd`, or NULL if memory runs out. The caller holds fork_lock. */
+static struct mpq_weak_lock *weak_lock_new(mpq_io *io, int fd)
+{
+    struct mpq_weak_lock *weak = io->alloc(io, sizeof *weak);
+    if (weak == NULL)
+        return NULL;
+    weak->io = io;
+    weak->holder = getpid();
+    mpq_descriptor_adopt(io, &weak->file, fd);
+    pthread_mutex_lock(&weak_locks_mutex);
+    weak->next = weak_locks;
+    weak_locks = weak;
+    pthread_mutex_unlock(&weak_locks_mutex);
+    return weak;
+}
+
+static void weak_lock_release(struct mpq_file_lock *file_lock)
+{
+    struct mpq_weak_lock *weak = file_lock->weak;
+    mpq_io *io = weak->io;
+    pthread_rwlock_rdlock(&fork_lock);
+    /* A new child may not have closed its copy of the descriptor yet, and close() would then leave
+     * the lock in place. Unlock it explicitly, unless it belongs to the parent of this process. */
+    const int fd = weak->holder == getpid() ? mpq_descriptor_get(io, &weak->file) : -1;
+    if (fd >= 0)
+        (void)io->lock(io, fd, F_UNLCK, 0, 0);
+    mpq_descriptor_close(io, &weak->file);
+    pthread_mutex_lock(&weak_locks_mutex);
+    struct mpq_weak_lock **link = &weak_locks;
+    while (*link != weak)
+        link = &(*link)->next;
+    *link = weak->next;
+    pthread_mutex_unlock(&weak_locks_mutex);
+    io->free(io, weak);
+    file_lock->weak = NULL;
+    pthread_rwlock_unlock(&fork_lock);
+}
+
+/* Returns the byte to test in order to confirm the lock on byte `offset` (I1). A member's byte
+ * is its own, and the exclusive lock is taken only under the open lock. The other locks are
+ * contended, so each attempt also locks a pseudorandom byte through the same descriptor. */
+static uint64_t byte_to_test(mpq_io *io, uint64_t offset)
+{
+    if (offset >= MPQ_BYTE_MEMBERS)
+        return offset;
+    const uint64_t attempt[] = {(uint64_t)getpid(), (uintptr_t)&offset, io->monotonic_ns(io)};
+    return MPQ_BYTE_TESTS + mpq_xxh64(attempt, sizeof attempt, offset) % MPQ_BYTE_TESTS;
+}
+
 static int try_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
                     struct mpq_file_lock *file_lock)
 {
@@ -90,13 +155,16 @@ static int try_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
     int rc = open_and_lock(queue, offset, bytes, &fd);
     if (rc != 0)
         return rc;
+    const uint64_t tested = byte_to_test(io, offset);
+    if (tested != offset && io->lock(io, fd, F_WRLCK, tested, 1) != 0)
+        return close_and_fail(io, fd, errno);
     void *map = io->map(io, fd, MPQ_PAGE, false);
     if (map == NULL)
         return close_and_fail(io, fd, errno);
     mpq_exclude_from_fork(io, map, MPQ_PAGE);
     io->close(io, fd);
     file_lock->map = map;
-    if (io->locked(io, mpq_meta_fd(queue), offset) == 1)
+    if (io->locked(io, mpq_meta_fd(queue), tested) == 1)
         return record_held(queue, offset, file_lock);
     /* The mapping did not keep the lock alive (overlayfs maps a different open file
      * description). Lock again and keep the descriptor open. */
@@ -108,7 +176,8 @@ static int try_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
     const int held = io->locked(io, mpq_meta_fd(queue), offset);
     if (held != 1)
         return close_and_fail(io, fd, held < 0 ? errno : ENOLCK);
-    mpq_descriptor_adopt(io, &file_lock->file, fd);
+    if ((file_lock->weak = weak_lock_new(io, fd)) == NULL)
+        return close_and_fail(io, fd, ENOMEM);
     return record_held(queue, offset, file_lock);
 }
 
@@ -123,21 +192,13 @@ int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
 
 void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_lock)
 {
-    /* A forked child may share the descriptor that holds the lock, and close() would then leave the
-     * lock in place. Unlock it explicitly instead.
-     *
-     * Do not explicitly unlock a membership lock or the consumer lock, which have kind 0. A forked
-     * child calls this function on its inherited copies of those locks, and unlocking them would
-     * take them away from its parent. */
-    const int fd = file_lock->kind != 0 ? mpq_descriptor_get(queue->io, &file_lock->file) : -1;
-    if (fd >= 0)
-        (void)queue->io->lock(queue->io, fd, F_UNLCK, 0, 0);
     atomic_fetch_and(&queue->file_locks, ~file_lock->kind);
     file_lock->kind = 0;
     if (file_lock->map != NULL)
         queue->io->unmap(queue->io, file_lock->map, MPQ_PAGE);
-    mpq_descriptor_close(queue->io, &file_lock->file);
     file_lock->map = NULL;
+    if (file_lock->weak != NULL)
+        weak_lock_release(file_lock);
 }
 
 /* Returns true if some handle still holds the exclusive lock. Each member locks one byte of meta to

@@ -3,7 +3,6 @@
 #define MPQ_SHM_FILE_LOCK_H
 
 #include "include/mpq.h"
-#include "base/descriptor.h"
 
 /* The file locks that some functions require their caller to hold. See MPQ_ASSERT_FILE_LOCKED. */
 enum mpq_file_lock_kind {
@@ -14,13 +13,13 @@ enum mpq_file_lock_kind {
     MPQ_LOCKED_EXCLUSIVE = 4,
 };
 
-struct mpq_file_lock { /* The lock is held for as long as `map` or `file` exists. */
+struct mpq_file_lock { /* The lock is held for as long as `map` or `weak` exists. */
     void *map;
-    struct mpq_descriptor file; /* open only if a mapping cannot keep the lock alive */
+    struct mpq_weak_lock *weak; /* used only if a mapping cannot keep the lock alive */
     uint32_t kind; /* the lock's mpq_file_lock_kind, or 0 if it has none or is not held */
 };
 
-#define MPQ_NO_FILE_LOCK ((struct mpq_file_lock){.file.number = -1})
+#define MPQ_NO_FILE_LOCK ((struct mpq_file_lock){.map = NULL})
 
 /* Tries to lock a byte range of the meta file without waiting. Returns 0 on success, 1 if the range
  * is already locked, or -1 with errno set. ESTALE means that the meta file was replaced. */

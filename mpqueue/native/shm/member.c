@@ -174,7 +174,7 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
                               queue->path);
     }
     queue->incarnation = incarnation;
-    queue->weak_lock = queue->member_lock.file.number >= 0;
+    queue->weak_lock = queue->member_lock.weak != NULL;
     member_register(queue);
     if (queue->weak_lock)
         mpq_event_post(queue, MPQ_EVENT_WEAK_LOCK);
@@ -304,8 +304,8 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
     pthread_mutex_init(&queue->flush_mutex, NULL);
     mpq_store(queue->active_calls, adjust_thread_calls(queue, 0));
     mpq_store(queue->events, 0);
-    mpq_descriptor_close(queue->io, &queue->member_lock.file); /* the parent keeps its lock */
     queue->member_lock.map = NULL; /* A forked child does not inherit the mapping. */
+    mpq_file_lock_release(queue, &queue->member_lock); /* The parent keeps its lock. */
     queue->consumer = NULL; /* The consumer role and any close in progress stay with the parent. */
     atomic_store(&queue->close_started, 0);
     queue->published = false;

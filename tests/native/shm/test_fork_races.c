@@ -84,6 +84,52 @@ static void test_a_child_does_not_keep_a_released_weak_lock(void)
     check_that_release_unlocks(&lock);
 }
 
+static void test_a_child_does_not_keep_a_weak_consumer_lock(void)
+{
+    struct mpq_file_lock lock;
+    int started[2];
+    char byte;
+    start();
+    CHECK(pipe(started) == 0);
+    /* The holder exits without releasing the lock, and its own child outlives it. */
+    if ((child = fork()) == 0) {
+        table.map = map_without_file;
+        CHECK_EQ(mpq_file_lock_try(queue, MPQ_BYTE_CONSUMER, 1, &lock), 0);
+        CHECK(setpgid(0, 0) == 0);
+        if (fork() == 0 && write(started[1], "", 1) == 1)
+            pause();
+        raise(SIGKILL);
+    }
+    CHECK(close(started[1]) == 0 && read(started[0], &byte, 1) == 1 && close(started[0]) == 0);
+    CHECK(waitpid(child, NULL, 0) == child);
+    const int locked = table.locked(&table, mpq_meta_fd(queue), MPQ_BYTE_CONSUMER);
+    CHECK(kill(-child, SIGKILL) == 0);
+    CHECK_EQ(locked, 0);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
+static struct mpq_file_lock rival;
+
+static int locked_after_rival(mpq_io *io, int fd, uint64_t offset)
+{
+    table.locked = mpq_io_system.locked;
+    CHECK_EQ(mpq_file_lock_try(queue, MPQ_BYTE_CONSUMER, 1, &rival), 0);
+    return table.locked(io, fd, offset);
+}
+
+static void test_the_lock_of_a_rival_is_not_mistaken_for_a_weak_lock(void)
+{
+    struct mpq_file_lock lock;
+    start();
+    table.map = map_without_file;
+    table.locked = locked_after_rival;
+    CHECK_EQ(mpq_file_lock_try(queue, MPQ_BYTE_CONSUMER, 1, &lock), 1);
+    mpq_file_lock_release(queue, &rival);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
 static void *not_inherited;
 
 static int checked_unmap(mpq_io *io, void *address, size_t bytes)
@@ -179,6 +225,8 @@ int main(void)
         RUN(test_close_waits_for_a_call_that_is_joining);
     }
     RUN(test_a_child_does_not_keep_a_released_weak_lock);
+    RUN(test_a_child_does_not_keep_a_weak_consumer_lock);
+    RUN(test_the_lock_of_a_rival_is_not_mistaken_for_a_weak_lock);
     RUN(test_a_child_of_a_closing_parent_unmaps_only_its_own_memory);
     return 0;
 }
