@@ -84,3 +84,37 @@ def test_a_forked_child_can_close_while_it_waits_to_join(
         tmp_path / "q",
         closer,
     )
+
+
+def test_a_signal_handler_can_close_the_queue_and_join_a_blocked_producer(
+    run_python: RunPython, tmp_path: Path
+) -> None:
+    run_python(
+        """
+        import _thread, contextlib, operator, signal, sys, threading
+        import mpqueue
+
+        def produce():
+            with contextlib.suppress(mpqueue.Closed):
+                q.put(b"item")
+
+        def close(*_):
+            producer.start()
+            while q.stats().full < 2:
+                producer.join(0.001)
+            q.close()
+            producer.join()
+
+        q = mpqueue.Queue(sys.argv[1], capacity=1)
+        q.put(b"first")
+        producer = threading.Thread(target=produce)
+        signal.alarm(20)
+        signal.signal(signal.SIGUSR1, close)
+        with contextlib.suppress(mpqueue.Closed):
+            # No bytecode runs between the two calls, so the handler runs inside put().
+            list(map(operator.call, [_thread.interrupt_main, q.put], [signal.SIGUSR1, b"item"]))
+        assert q.closed and not producer.is_alive()
+        mpqueue.destroy(q.path)  # This fails unless the deferred close has run.
+        """,
+        tmp_path / "q",
+    )

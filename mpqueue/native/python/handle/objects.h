@@ -25,9 +25,10 @@ struct handle {
     struct mpq_options last_options;
     bool closing; /* set before the core starts to close the queue */
     PyObject *cipher; /* NULL or a FieldCipher, which must not refer back to the queue */
-    /* close_deferred is set if a signal handler called close() during a blocking call. waiter_end()
-     * then performs the close. */
-    bool close_in_progress, close_deferred;
+    bool close_in_progress;
+    /* If a signal handler called close() during a blocking call, the thread_key() of that call's
+     * thread, whose waiter_end() then performs the close. Otherwise 0. */
+    uint64_t close_deferred_by;
     size_t waiters; /* the number of blocking calls in progress, in all threads */
     /* A linked list of all Items, for items_refund(). The list owns no references. */
     struct item_object *items;

@@ -10,12 +10,13 @@
 
 #include "python/support/arguments.h"
 #include "python/support/error.h"
+#include "python/support/process.h"
 
 static _Thread_local struct waiter *innermost;
 
 static bool close_is_deferred(const struct waiter *waiter)
 {
-    return waiter->handle && waiter->handle->close_deferred;
+    return waiter->handle && waiter->handle->close_deferred_by != 0;
 }
 
 int waiter_report_blocked(PyObject *producer, const struct handle *handle)
@@ -80,7 +81,7 @@ static void close_now(struct handle *handle)
     PyThreadState *thread = PyEval_SaveThread();
     const mpq_status status = mpq_close(handle->queue, &call, &error);
     PyEval_RestoreThread(thread);
-    handle->close_deferred = false;
+    handle->close_deferred_by = 0;
     if (status != MPQ_OK) {
         error_raise(handle->state, status, &error);
         error_report(NULL);
@@ -94,7 +95,10 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
     innermost = waiter->outer;
     if (waiter->handle)
         waiter->handle->waiters--;
-    if (close_is_deferred(waiter) && !waiter_is_active(waiter->handle))
+    /* Another thread must not perform the close. It would wait for the interrupted call, whose
+     * signal handler may be waiting for that thread to end. */
+    if (close_is_deferred(waiter) && waiter->handle->close_deferred_by == thread_key() &&
+        !waiter_is_active(waiter->handle))
         close_now(waiter->handle);
     return PyErr_Occurred() ? MPQ_INTERRUPTED : status;
 }

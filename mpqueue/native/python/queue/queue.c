@@ -5,6 +5,7 @@
 
 #include "python/support/arguments.h"
 #include "python/support/error.h"
+#include "python/support/process.h"
 #include "python/support/state.h"
 #include "python/handle/handle.h"
 #include "python/handle/objects.h"
@@ -235,7 +236,7 @@ static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
         handle->closing = true;
     }
     if (waiter_is_active(handle)) {
-        handle->close_deferred = !handle->close_in_progress;
+        handle->close_deferred_by = handle->close_in_progress ? 0 : thread_key();
         Py_RETURN_NONE;
     }
     handle->close_in_progress = true;
