@@ -137,6 +137,30 @@ def test_full_blocks_fails_or_drops(run: Run, path: str) -> None:
         assert queue.stats().items_dropped >= 1
 
 
+@pytest.mark.parametrize("print_seq", [[], ["--print-seq"]], ids=["quiet", "print"])
+@pytest.mark.parametrize(
+    ("options", "status", "full"),
+    [(["--timeout", "1ms"], 6, 1), (["--on-full", "fail"], 6, 1), (["--on-full", "drop"], 0, 6)],
+    ids=["timeout", "fail", "drop"],
+)
+def test_put_counts_each_item_that_finds_the_queue_full_once(
+    path: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    print_seq: list[str],
+    options: list[str],
+    status: int,
+    full: int,
+) -> None:
+    source = tmp_path / "input"
+    source.write_bytes(b"".join(b"%d\n" % number for number in range(16)))
+    with mpqueue.Queue(path, capacity=10) as queue, source.open() as stdin:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        assert main(["put", path, *options, *print_seq]) == status
+        assert queue.stats().full == full
+    assert bodies(path) == source.read_bytes().split()[:10]
+
+
 def test_the_timeout_of_put_applies_to_each_item(
     path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import mpqueue
+from mpqueue import _native
 from mpqueue._core import retries, stdlib_compat
 from mpqueue._model.extension import KEY_MAX
 from mpqueue._util import blocked_puts
@@ -32,7 +33,7 @@ from mpqueue.cli.support import (
     stdin_pipe,
 )
 from mpqueue.cli.support.watchdog import discard
-from mpqueue.exceptions import Full, LockTimeout, NotAQueue
+from mpqueue.exceptions import Full, LockTimeout, NoSpace, NotAQueue
 
 EXAMPLES = """
 echo hello | mpqueue put jobs
@@ -95,10 +96,10 @@ class _BatchWriter:
         self._queue = queue
         self._headers = headers
         self._codec = queue.options.codec
-        self._block = args.on_full == "block" or args.timeout is not None
+        self._block: bool = args.on_full == "block" or args.timeout is not None
         self._timeout = args.timeout
         # Let a batch wait only if that is the same as waiting for each item. A timeout would cover
-        # the whole batch, and --print-seq makes the batch atomic, so it would need room for all.
+        # the whole batch, and --print-seq must print the accepted items before the wait.
         self._block_batch = self._block and args.timeout is None and not args.print_seq
         self._drop = args.on_full == "drop"
         self._delay = args.delay
@@ -119,7 +120,7 @@ class _BatchWriter:
                 continue
             for entry in group:
                 headers = {**self._headers, **(entry.headers or {})}
-                self._put_one(entry, headers or None, self._block)
+                self._put_one(entry, headers or None)
 
     def _kind(self, entry: framing.Entry) -> tuple[str | None, bool]:
         """Return the entry's codec, and whether the entry can be part of a batch."""
@@ -128,47 +129,45 @@ class _BatchWriter:
     def _put_batch(self, entries: list[framing.Entry]) -> list[Sequence[int]]:
         bodies = [entry.body for entry in entries]
         keys = None if entries[0].key is None else [entry.key for entry in entries]
-        # If put_many() fails midway, it does not report the sequence numbers of the accepted items.
-        # --print-seq needs them, so it uses atomic batches.
-        seqs: Any = self._queue.put_many(
-            bodies, atomic=self._print, block=self._block_batch, keys=keys, delay=self._delay
-        )
-        return [seqs] if keys or self._print else seqs
+        put = functools.partial(self._queue.put_many, bodies, keys=keys, delay=self._delay)
+        if self._block_batch:
+            seqs: Any = put(atomic=False, block=True)
+            return [seqs] if keys else seqs
+        # If this batch does not fit, its items are put again. Do not count it in `Stats.full`,
+        # because each item that finds the queue full is counted then.
+        return [_native.repeat_put(lambda _: put(block=False), False, 0)]
 
     def _put_plain(self, entries: list[framing.Entry]) -> None:
-        rest, wait = entries, self._block
-        if len(entries) > 1:
+        dropped = self.dropped
+        # After a drop, put the remaining items one at a time, because a batch is unlikely to fit.
+        while len(entries) > 1 and self.dropped == dropped:
             try:
                 ranges = self._put_batch(entries)
             except BaseException as error:
                 accepted = getattr(error, "accepted", 0)
                 self.accepted += accepted
-                may_wait = wait and not self._block_batch and isinstance(error, Full | LockTimeout)
-                if (may_wait or isinstance(error, ValueError)) and accepted < len(entries):
-                    # The batch is too large to be atomic, or an item is invalid or must wait.
-                    # Bisect the batch, so that the items before that one are put.
-                    middle = (accepted + len(entries)) // 2
-                    self._put_plain(entries[accepted:middle])
-                    self._put_plain(entries[middle:])
-                    return
-                if not isinstance(error, Full):
+                refused = not self._block_batch and isinstance(error, Full | NoSpace | LockTimeout)
+                if not (refused or isinstance(error, ValueError)) or accepted == len(entries):
                     raise
-                # The batch did not fit, so put its remaining items one at a time.
-                rest, wait = entries[accepted:], False
+                # The batch is too large, or an item is invalid or must wait. Bisect the batch, so
+                # that the items before that one are put. A busy lock stops the very first item.
+                middle = 1 if isinstance(error, LockTimeout) else (accepted + len(entries)) // 2
             else:
                 for seqs in ranges:
                     self._record_accepted(seqs)
                 return
-        for entry in rest:
-            self._put_one(entry, None, wait)
+            self._put_plain(entries[accepted:middle])
+            entries = entries[middle:]
+        for entry in entries:
+            self._put_one(entry, None)
 
-    def _put_one(self, entry: framing.Entry, headers: dict[str, str] | None, wait: bool) -> None:
+    def _put_one(self, entry: framing.Entry, headers: dict[str, str] | None) -> None:
         if headers and (problem := framing.headers_problem(headers)):
             raise exit_codes.InvalidInput(problem)
         try:
             seq = self._queue.put(
                 entry.body,
-                wait,
+                self._block,
                 self._timeout,
                 on_full="drop" if self._drop else "raise",
                 headers=headers,
