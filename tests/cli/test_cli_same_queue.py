@@ -25,6 +25,18 @@ def test_space_for_one_item_is_enough(spool: Path) -> None:
         assert [(item.seq, item.body) for item in view.items()] == [(3, b"a"), (4, b"b")]
 
 
+def test_any_reader_can_reuse_the_space_of_the_item_that_it_has_read(spool: Path) -> None:
+    with mpqueue.Queue(spool, capacity=3) as queue:
+        queue.put_many([b"a", b"b", b"c"])
+        command = [sys.executable, "-m", "mpqueue", "get", str(spool), "-n", "all"]
+        with forked.Popen(command, stdout=subprocess.PIPE, bufsize=0) as get:
+            for line in get.stdout:
+                queue.put(line.strip().upper(), timeout=30)
+        assert get.returncode == 0
+    with mpqueue.inspect(spool) as view:
+        assert [item.body for item in view.items()] == [b"A", b"B", b"C"]
+
+
 def test_a_full_queue_is_reported(spool: Path) -> None:
     with mpqueue.Queue(spool, capacity=1) as queue:
         queue.put(b"a")

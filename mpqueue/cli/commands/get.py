@@ -20,7 +20,7 @@ import math
 import sys
 import time
 from collections.abc import Callable, Iterator
-from functools import cached_property, partial
+from functools import partial
 from typing import BinaryIO, TypeVar
 
 import mpqueue
@@ -358,21 +358,11 @@ class _ItemWriter:
                         written.append(item)
                     raise
             written.append(item)
-            # In `get A | put A`, the next put may need the space that this item occupies.
-            if piped and self._reader_may_need_space:
+            # Ack at once, because the reader may need this item's space for a put before it reads
+            # the next item.
+            if piped:
                 item.ack()
         return None
-
-    @cached_property
-    def _reader_may_need_space(self) -> bool:
-        """Whether the pipe's reader is `put` or `import`, which may need space in this queue.
-
-        The queue's current limits are not checked, because a limit can be set at any time.
-
-        Use this property only after an item has been read. Before that, the reader may not have
-        identified itself yet.
-        """
-        return pipe_format.reader_format(self._reader.descriptor) is not None
 
     def _handle_undecodable(self, item: mpqueue.Item) -> None:
         """Dead-letter, delete or keep an undecodable item, as --undecodable specifies."""
