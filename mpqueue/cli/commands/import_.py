@@ -349,9 +349,9 @@ class _Importer:
 
         Most entries of an export are simple: they come from another queue with the same codec, were
         not edited or moved, and have no deduplication key. Their `_identity()` serves as the key.
-        A simple entry is yielded if its put times out or is refused, so that the caller can wait or
-        report the error. An entry that the queue drops as a duplicate is also yielded if the input
-        may be the item's last copy. The order of the entries is preserved.
+        A simple entry is yielded if its put would block or is refused, so that the caller can flush
+        and wait, or report the error. An entry that the queue drops as a duplicate is also yielded
+        if the input may be the item's last copy. The order of the entries is preserved.
         """
         if not self._window or self._queue._encode is not None:
             yield from entries
@@ -367,7 +367,7 @@ class _Importer:
                 continue
             identity = self._identity(id, metadata.enqueued_at / 1e9 if metadata else 0, content)
             try:
-                seq, ticket = claim(body, headers, _POLL_S, identity, None, metadata, True)
+                seq, ticket = claim(body, headers, 0, identity, None, metadata, True)
             except (Full, LockTimeout, NoSpace, ValueError):
                 yield entry
                 continue
