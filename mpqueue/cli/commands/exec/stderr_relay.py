@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from select import PIPE_BUF, POLLIN, POLLOUT
+from select import PIPE_BUF, POLLIN, POLLOUT, poll
 
 from mpqueue._util.descriptors import peer_closed
 from mpqueue.cli.support import output
@@ -54,8 +54,9 @@ class StderrRelay:
     def __init__(self) -> None:
         self._pipes: set[StderrPipe] = set()
         self._pending = bytearray()
-        self._broken = False
         self._mid_line = False
+        self._writable = poll()
+        self._writable.register(STDERR, POLLOUT)
 
     @property
     def pending(self) -> bool:
@@ -92,10 +93,9 @@ class StderrRelay:
         pipe.reading = -1
 
     def write(self, chunk: bytes) -> None:
-        """Buffer output for stderr, or discard it if an earlier write failed."""
-        if not self._broken:
-            self._mid_line = not chunk.endswith(b"\n")
-            self._pending += chunk
+        """Buffer output for stderr."""
+        self._mid_line = not chunk.endswith(b"\n")
+        self._pending += chunk
 
     def close(self) -> None:
         """Close all pipes. If a background process still has one open, keep copying its output."""
@@ -105,10 +105,12 @@ class StderrRelay:
             self.close_pipe(pipe)
 
     def _flush_chunk(self) -> None:
+        # If stdout is the same pipe, a job's output may have filled it since the event loop's poll.
+        if not self._writable.poll(0):
+            return
         try:  # A writable pipe accepts PIPE_BUF bytes without blocking.
             del self._pending[: os.write(STDERR, self._pending[:PIPE_BUF])]
         except BlockingIOError:  # Another process has filled a non-blocking stderr.
             pass
-        except OSError:
-            self._broken = True
+        except OSError:  # Later output is tried again, because a full disk may have space by then.
             self._pending.clear()
