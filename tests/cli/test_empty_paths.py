@@ -53,9 +53,18 @@ def test_deleting_never_uses_the_default_path(line: str, spool: Path) -> None:
         assert (len(queue), len(queue.dead)) == (1, 1)
 
 
-def test_exec_refuses_an_empty_script(spool: Path) -> None:
+@pytest.mark.parametrize("flags", ["-c", "-euc", "-e -o nounset -c"])
+def test_exec_refuses_an_empty_script(spool: Path, flags: str) -> None:
     with mpqueue.Queue(spool) as q:
         q.put(b"job")
-        done = run_cli("exec", spool, "--until-empty", "--", "sh", "-c", "", text=True)
+        done = run_cli("exec", spool, "--until-empty", "--", "sh", *flags.split(), "", text=True)
         assert (done.returncode, len(q)) == (2, 1)
         assert "the script for sh is empty" in done.stderr
+
+
+def test_a_script_file_can_receive_an_empty_argument(spool: Path, tmp_path: Path) -> None:
+    (script := tmp_path / "script").write_text("cat")
+    with mpqueue.Queue(spool) as q:
+        q.put(b"job")
+    done = run_cli("exec", spool, "--until-empty", "--", "sh", script, "-c", "")
+    assert (done.returncode, done.stdout) == (0, b"job\n")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import os
+import re
 import shutil
 
 from mpqueue._util import blocked_puts
@@ -26,6 +28,9 @@ mpqueue exec images --raw -- ./thumbnail.sh
 # Pass up to 100 lines to each command, and exit when the queue is empty.
 mpqueue exec events --batch 100 --until-empty -- ./load.sh
 """
+
+# Shell options after which the next word is the script, such as "-euc" or "-eo pipefail -c".
+_BEFORE_SCRIPT = re.compile(r"([-+]\w*[oO] \w+ |[-+]\S+ )*-[a-z]*c[a-z]*")
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -87,19 +92,19 @@ def run(args: argparse.Namespace) -> int:
     """
     if not args.command:
         raise exit_codes.UsageError("exec: no command given; use `mpqueue exec PATH -- CMD`")
-    match args.command:
-        case [shell, *_, "-c" | "-ec" | "-lc", ""] if shell.rpartition("/")[2] in SHELLS:
-            raise exit_codes.UsageError(
-                f"exec: the script for {shell} is empty, so every item would be acked without "
-                "being processed; check for an unset shell variable"
-            )
+    program, options, last = args.command[0], " ".join(args.command[1:-1]), args.command[-1]
+    if not last and os.path.basename(program) in SHELLS and _BEFORE_SCRIPT.fullmatch(options):
+        raise exit_codes.UsageError(
+            f"exec: the script for {program} is empty, so every item would be acked without "
+            "being processed; check for an unset shell variable"
+        )
     if args.raw and (args.batch or args.format):
         raise exit_codes.UsageError(
             "exec: --raw cannot be combined with --batch or another format; use --frame u32 for a "
             "batch of binary items"
         )
-    if shutil.which(args.command[0]) is None:
-        raise exit_codes.UsageError(f"exec: {args.command[0]}: command not found or not executable")
+    if shutil.which(program) is None:
+        raise exit_codes.UsageError(f"exec: {program}: command not found or not executable")
     supervision.break_unwritable_stdout()
     monitor = RelayMonitor()
     with (
