@@ -329,6 +329,11 @@ static void sys_start_writeback(MPQ_UNUSED mpq_io *io, int fd, uint64_t offset, 
     (void)sync_file_range(fd, (off_t)offset, (off_t)bytes, SYNC_FILE_RANGE_WRITE);
 }
 
+static void sys_advise_file(MPQ_UNUSED mpq_io *io, int fd, int advice)
+{
+    (void)posix_fadvise(fd, 0, 0, advice);
+}
+
 static int sys_datasync(MPQ_UNUSED mpq_io *io, int fd)
 {
     return fdatasync(fd);
@@ -553,6 +558,7 @@ const struct mpq_io mpq_io_system = {
     .pwrite = sys_pwrite,
     .data_end = sys_data_end,
     .start_writeback = sys_start_writeback,
+    .advise_file = sys_advise_file,
     .datasync = sys_datasync,
     .sync = sys_sync,
     .map = sys_map,

@@ -59,6 +59,8 @@ struct mpq_io {
     /* Starts writing a range of the file to disk, and does not wait. This is only a hint, like the
      * kernel's own background writeback. A later sync reports any error. */
     void (*start_writeback)(mpq_io *io, int fd, uint64_t offset, uint64_t bytes);
+    /* Calls posix_fadvise() for the whole file. Tests that simulate I/O may leave this NULL. */
+    void (*advise_file)(mpq_io *io, int fd, int advice);
     int (*datasync)(mpq_io *io, int fd);
     int (*sync)(mpq_io *io, int fd); /* also accepts a directory */
     /* ---- mappings */

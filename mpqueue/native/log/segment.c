@@ -207,6 +207,8 @@ bool mpq_roll_read_file(struct mpq_queue *queue, uint64_t generation, struct mpq
     const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDONLY, 0);
     if (fd < 0)
         return false;
+    if (io->advise_file != NULL) /* Readahead would create large folios (see map_file()). */
+        io->advise_file(io, fd, POSIX_FADV_RANDOM);
     for (int i = 0; i < 2 && !valid; i++)
         valid = mpq_io_read(io, fd, roll, sizeof *roll, roll_offsets[i]) == 0 &&
                 roll_is_valid(queue, roll, generation);
@@ -401,6 +403,12 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
             error->generation = generation;
         return status;
     }
+    /* An earlier read() of a trimmed file may have cached an item and part of a hole in one large
+     * folio. A store to the item would then allocate blocks for the whole folio, which raises
+     * SIGBUS on a full disk. Drop the cached data, so that the mapping loads single pages. */
+    if ((uint64_t)now.st_blocks * 512 < (uint64_t)now.st_size && io->advise_file != NULL &&
+        mpq_segment_trimmed_bytes(queue, generation) != 0)
+        io->advise_file(io, fd, POSIX_FADV_DONTNEED);
     struct mpq_segment *segment = take_reusable_mapping(queue, &now);
     const bool mapping_reused = segment != NULL;
     if (!mapping_reused) {

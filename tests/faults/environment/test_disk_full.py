@@ -656,3 +656,43 @@ with mpqueue.Queue(args[0], durability="none", segment_size=1 << 20) as q:
     assert (len(items), q.options.durability) == (100, "sync")
 """
     run(FILL + script, disk / "spool")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("case", ["reboot", "read by another program"])
+def test_the_items_of_a_trimmed_segment_are_acked_on_a_full_disk(disk: Path, case: str) -> None:
+    """Readahead can cache an item and a hole as one unit, which a store must then allocate."""
+    run(
+        FILL
+        + f"reboot = {case == 'reboot'}"
+        + """
+import glob
+with mpqueue.Queue(args[0], segment_size=1 << 18) as q:
+    q.put_many([bytes(4000)] * 200, atomic=False)
+    fill()
+    with q.consumer() as c:
+        items = list(c.drain())
+        slow = items[1::20]
+        c.ack_many([item for item in items if item not in slow])
+        c.checkpoint()
+        for item in slow:
+            item.release()
+names = sorted(glob.glob(args[0] + b"/segment-*"))
+assert os.stat(names[0]).st_blocks * 512 < os.stat(names[0]).st_size
+for name in names:
+    with open(name, "rb") as file:
+        os.fsync(file.fileno())
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        while not reboot and file.read(4096):
+            pass
+if reboot:
+    os.environ["MPQ_BOOT_ID"] = "another"
+fill()
+with mpqueue.Queue(args[0]) as q, q.consumer() as c:
+    for item in slow:
+        fill()
+        assert c.take(timeout=0).seq == item.seq
+    assert len(q) == 0
+""",
+        disk / "spool",
+    )
