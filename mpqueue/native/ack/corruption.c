@@ -356,9 +356,15 @@ void mpq_recount(struct mpq_consumer *consumer)
 
 /* Forgets the deduplication keys of the unresolved items in a lost range, so that producers can put
  * those items again. */
-static void release_keys(struct mpq_consumer *consumer, const struct lost_range *range)
+static void release_keys(struct mpq_consumer *consumer, const struct mpq_segment *segment,
+                         const struct lost_range *range)
 {
     uint64_t seq = range->first;
+    const uint64_t offset = MPQ_POSITION_OFF(range->from);
+    const uint64_t end = offset + ((range->to - range->from) << 5);
+    if (!mpq_is_acked(consumer->queue, seq))
+        mpq_dedup_release_lost(consumer->queue,
+                               mpq_dedup_identify(consumer->queue, segment, offset, end, seq));
     for (; seq < range->next_seq && mpq_in_window(consumer, seq); seq++)
         if (!mpq_is_acked(consumer->queue, seq))
             mpq_dedup_release_range(consumer->queue, seq, seq + 1);
@@ -392,7 +398,7 @@ static uint64_t missing_generation(struct mpq_queue *queue, const struct lost_ra
  * range is counted. If this process dies partway through, the next consumer finds the range again
  * and counts the remaining items. */
 static mpq_status record_loss(struct mpq_consumer *consumer, const struct lost_range *range,
-                              bool file_missing, struct mpq_error *error)
+                              const struct mpq_segment *segment, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
@@ -404,7 +410,7 @@ static mpq_status record_loss(struct mpq_consumer *consumer, const struct lost_r
         const mpq_status status = mpq_window_make_room(consumer, next_seq - 1, error);
         if (status != MPQ_OK)
             return status;
-        release_keys(consumer, range);
+        release_keys(consumer, segment, range);
         const bool first_lost = !mpq_is_acked(queue, first);
         const uint64_t limit = is_long(queue, range) ? long_range_limit(consumer) : UINT64_MAX;
         const struct mpq_scan_result unreadable = {.frame.header.seq = first};
@@ -441,7 +447,7 @@ static mpq_status record_loss(struct mpq_consumer *consumer, const struct lost_r
         return MPQ_OK;
     mpq_segment_set_corrupt(queue, MPQ_POSITION_GEN(from));
     mpq_recount(consumer); /* The sizes of the lost items are unknown, so recompute the totals. */
-    const uint64_t at = file_missing ? MPQ_POSITION(missing_generation(queue, range), 0) : from;
+    const uint64_t at = segment == NULL ? MPQ_POSITION(missing_generation(queue, range), 0) : from;
     return mpq_report_corruption(consumer, MPQ_POSITION_GEN(at), MPQ_POSITION_OFF(at), lost, extent,
                                  error);
 }
@@ -468,7 +474,7 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
     if (segment != NULL)
         mpq_quarantine(queue, segment, offset,
                        mpq_min64(offset + ((range.to - from) << 5), segment->bytes));
-    status = record_loss(consumer, &range, segment == NULL, error);
+    status = record_loss(consumer, &range, segment, error);
     if (status == MPQ_CORRUPT && segment == NULL)
         mpq_counter_add(queue->control->lost_segments,
                         count_missing_segments(queue, generation, tail.position));

@@ -83,6 +83,16 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
     return status;
 }
 
+/* Releases the deduplication key of item `seq`, if `iter` has skipped corrupt data in its place.
+ * The key of a moved item is listed under another seq, so releasing a range would miss it. */
+static void release_corrupt(struct mpq_queue *queue, const struct mpq_frame_iter *iter,
+                            uint64_t seq)
+{
+    if (iter->corrupt_to != 0)
+        mpq_dedup_release_lost(queue, mpq_dedup_identify(queue, iter->segment, iter->corrupt_from,
+                                                         iter->corrupt_to, seq));
+}
+
 /* Releases the deduplication keys of missing items below the window start, and returns how many
  * sequence numbers were treated as missing. If `all` is false, an item counts as missing only if a
  * file has corrupt data in its place. If `all` is true, the items of deleted files count too. */
@@ -100,8 +110,10 @@ static uint64_t release_unreadable(struct mpq_consumer *consumer, bool all)
         if (!release && mpq_roll_read(queue, mapping, &roll))
             next = roll.base_seq;
         struct mpq_frame_iter iter = mpq_frames_below(mapping, consumer->record.window_position);
-        for (; mpq_frame_next(queue, &iter); iter.corrupt_to = 0) {
+        for (; mpq_frame_next(queue, &iter); iter.corrupt_from = iter.corrupt_to = 0) {
             const uint64_t seq = iter.frame.header.seq;
+            if (next < seq)
+                release_corrupt(queue, &iter, next);
             if ((release || iter.corrupt_to != 0) && next < seq) {
                 mpq_dedup_release_range(queue, next, seq);
                 count += seq - next;
@@ -109,6 +121,8 @@ static uint64_t release_unreadable(struct mpq_consumer *consumer, bool all)
             next = seq + 1;
             release = all;
         }
+        if (next < end)
+            release_corrupt(queue, &iter, next);
         release |= iter.corrupt_to != 0;
     }
     if (!release || next >= end)

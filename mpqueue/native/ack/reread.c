@@ -111,8 +111,8 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
     if (segment != NULL)
         mpq_quarantine(consumer->queue, segment, offset,
                        mpq_min64(offset + extent, segment->bytes));
-    mpq_dedup_release_lost(consumer->queue,
-                           mpq_dedup_identify(consumer->queue, segment, offset, entry->seq));
+    mpq_dedup_release_lost(consumer->queue, mpq_dedup_identify(consumer->queue, segment, offset,
+                                                               offset + extent, entry->seq));
     mpq_resolve(consumer, entry->seq, extent, MPQ_RESOLVE_LOST);
     mpq_resolve_commit(consumer);
     mpq_segment_set_corrupt(consumer->queue, generation);
@@ -128,9 +128,10 @@ void mpq_entry_discard(struct mpq_consumer *consumer, const struct mpq_entry *en
         struct mpq_error ignored;
         const struct mpq_segment *segment =
             mpq_consumer_segment(consumer, MPQ_POSITION_GEN(entry->position), &ignored);
+        const uint64_t offset = MPQ_POSITION_OFF(entry->position);
         mpq_dedup_release_lost(consumer->queue,
-                               mpq_dedup_identify(consumer->queue, segment,
-                                                  MPQ_POSITION_OFF(entry->position), entry->seq));
+                               mpq_dedup_identify(consumer->queue, segment, offset,
+                                                  offset + entry->extent, entry->seq));
     }
     mpq_resolve(consumer, entry->seq, entry->extent, MPQ_RESOLVE_SKIP);
 }

@@ -461,33 +461,52 @@ void mpq_dedup_release_range(struct mpq_queue *queue, uint64_t first, uint64_t e
 
 struct mpq_lost_key mpq_dedup_identify(const struct mpq_queue *queue,
                                        const struct mpq_segment *segment, uint64_t offset,
-                                       uint64_t seq)
+                                       uint64_t end, uint64_t seq)
 {
-    struct mpq_lost_key lost = {.seq = seq};
+    struct mpq_lost_key lost = {.seq = seq, .original_seq = seq};
     struct mpq_frame_info info;
-    if (segment == NULL || mpq_frame_read(queue, segment, offset, seq, &info) != MPQ_FRAME_VALID)
+    if (queue->dedup == NULL || segment == NULL ||
+        (end = mpq_min64(end, segment->bytes)) < offset + MPQ_FRAME_HEADER)
         return lost;
+    /* If the header is corrupt, the extension may be intact, but its length is unknown. */
+    const bool has_header = mpq_frame_read(queue, segment, offset, seq, &info) == MPQ_FRAME_VALID;
     const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
-    const size_t ext_length = info.header.ext_length;
-    size_t length, unused;
-    const uint8_t *key = mpq_extension_key(ext, ext_length, &length);
-    if (key != NULL && mpq_extension_find(ext, ext_length, MPQ_EXT_ATTEMPTS, &unused) != NULL) {
-        lost.original_seq = mpq_original_seq(queue, ext, ext_length, seq);
-        mpq_dedup_hash(queue, key, length, lost.hash);
+    const size_t ext_length = has_header ? info.header.ext_length
+                                         : mpq_min64(end - offset - MPQ_FRAME_HEADER, UINT16_MAX);
+    size_t length;
+    bool has_attempts = false;
+    /* Look for entries at every aligned offset, because a corrupt entry hides the later ones. */
+    for (size_t at = 0; at + 8 <= ext_length && !has_attempts; at += 8) {
+        if (lost.original_seq == seq)
+            lost.original_seq =
+                mpq_original_seq(queue, ext + at, mpq_min64(ext_length - at, 40), seq);
+        has_attempts = mpq_extension_find(ext + at, 8, MPQ_EXT_ATTEMPTS, &length) && length == 4;
     }
+    lost.moved = has_attempts || lost.original_seq != seq;
+    lost.uncertain =
+        has_attempts && has_header && !mpq_body_is_valid(queue, segment, offset, &info.header);
+    const uint8_t *key = lost.moved ? mpq_extension_key(ext, ext_length, &length) : NULL;
+    if (key != NULL)
+        mpq_dedup_hash(queue, key, length, lost.hash);
     return lost;
 }
 
 void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost)
 {
     mpq_dedup_release_range(queue, lost.seq, lost.seq + 1);
-    if (queue->dedup == NULL || lost.original_seq == 0)
+    if (!lost.moved)
         return;
+    /* If the key or the original seq may be corrupt, release what each of them refers to. At worst,
+     * one other item can then be put twice, whereas keeping the key would discard a put. */
+    if (lost.uncertain) {
+        mpq_dedup_release_range(queue, lost.original_seq, lost.original_seq + 1);
+        lost.original_seq = lost.seq;
+    }
     uint64_t position;
     const uint64_t number = mpq_dedup_find(queue, lost.hash, lost.original_seq,
                                            queue->initial_options.key_window, &position);
-    /* The hash comes from a corrupt frame, so it could match another item's key. Release the key
-     * only if it is listed under this item's original seq.
+    /* A later item may have the same key, so release the key only if it is listed under this item's
+     * original seq.
      *
      * An item that `mpqueue import` added has an ID from another queue, so the seq that it first
      * had in this queue is unknown. In that case original_seq equals seq, and a key that is listed

@@ -40,16 +40,19 @@ void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq);
 
 /* Identifies the deduplication key of the lost item `seq`. If the item was moved to the tail, the
  * table still lists its key under the seq of the original put, so `original_seq` and the key's
- * `hash` are needed too. For any other item, they are 0. */
+ * `hash` are needed too. */
 struct mpq_lost_key {
     uint64_t seq, original_seq, hash[2];
+    bool moved; /* If false, only `seq` is set. */
+    bool uncertain; /* Either `original_seq` or `hash` may be corrupt. */
 };
 
-/* Reads the corrupt frame of item `seq`, at byte `offset` in `segment`, to identify the item's
- * deduplication key. `segment` is NULL if the segment's file is missing. */
+/* Reads the corrupt frame of item `seq`, which starts at byte `offset` in `segment` and ends no
+ * later than `end`, to identify the item's deduplication key. `segment` is NULL if the segment's
+ * file is missing. */
 struct mpq_lost_key mpq_dedup_identify(const struct mpq_queue *queue,
                                        const struct mpq_segment *segment, uint64_t offset,
-                                       uint64_t seq);
+                                       uint64_t end, uint64_t seq);
 
 /* These functions release the deduplication keys of lost items: the first for one item, and the
  * second for the items with seqs in [first, end). No lock is needed. mpq_dedup_save_lost() makes

@@ -22,7 +22,7 @@ static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segme
                           const struct mpq_frame_iter *iter, struct mpq_error *error)
 {
     mpq_io *io = r->queue->io;
-    if (!mpq_rebuild_lose_key(r, segment, iter->offset, iter->frame.header.seq))
+    if (!mpq_rebuild_lose_key(r, segment, iter->offset, iter->next, iter->frame.header.seq))
         return mpq_rebuild_check(r, error);
     mpq_rebuild_quarantine(r, segment, iter->offset, iter->next);
     r->lost_bytes += iter->frame.extent;
@@ -75,7 +75,8 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
 }
 
 /* Saves the corrupt parts of the segments in r->held in corrupt/. A repair calls this when it finds
- * fewer held items than expected, because the missing items may have been in those parts. */
+ * fewer held items than expected, because the missing items may have been in those parts. Also
+ * releases the deduplication key of the first item in each segment's corrupt part. */
 static void quarantine_corrupt(struct mpq_rebuild_state *r)
 {
     for (uint32_t i = 0; i < r->held.count; i++) {
@@ -83,9 +84,13 @@ static void quarantine_corrupt(struct mpq_rebuild_state *r)
         if (segment == NULL)
             continue;
         struct mpq_frame_iter iter = mpq_frames_below(segment, r->window_position);
+        struct mpq_roll roll;
+        uint64_t seq = mpq_roll_read(r->queue, segment, &roll) ? roll.base_seq : 0;
         while (mpq_frame_next(r->queue, &iter))
-            ;
-        if (iter.corrupt_to != 0)
+            if (iter.corrupt_to == 0)
+                seq = iter.frame.header.seq + 1;
+        if (iter.corrupt_to != 0 &&
+            mpq_rebuild_lose_key(r, segment, iter.corrupt_from, iter.corrupt_to, seq))
             mpq_rebuild_quarantine(r, segment, iter.corrupt_from, iter.corrupt_to);
     }
 }

@@ -89,14 +89,18 @@ struct mpq_rebuild_state {
     bool batch_complete;
 };
 
-/* Notes that mpq_rebuild_dedup() must release the key of the corrupt item `seq`. If memory runs
- * out, returns false, and mpq_rebuild_check() reports the error. */
+/* Notes that mpq_rebuild_dedup() must release the key of the corrupt item `seq`, which is
+ * stored within [offset, end). If memory runs out, returns false, and mpq_rebuild_check() reports
+ * the error. */
 bool mpq_rebuild_lose_key(struct mpq_rebuild_state *r, const struct mpq_segment *segment,
-                          uint64_t offset, uint64_t seq);
+                          uint64_t offset, uint64_t end, uint64_t seq);
 
-/* Rebuilds the deduplication table from the `keys` file and the frames, then rewrites the file. */
+/* Rebuilds the deduplication table from the `keys` file and the frames. */
 mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                              uint64_t next_seq, struct mpq_error *error);
+
+/* Rewrites the `keys` file from the rebuilt table, or sets r->keys_unsaved. */
+mpq_status mpq_rebuild_save_keys(struct mpq_rebuild_state *r, struct mpq_error *error);
 
 mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, const char *boot_id,
                        const struct mpq_rebuild_options *options, struct mpq_repair_report *report,

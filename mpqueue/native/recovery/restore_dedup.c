@@ -242,7 +242,7 @@ static void restore_key(struct mpq_queue *queue, const struct key_entry *key)
 }
 
 bool mpq_rebuild_lose_key(struct mpq_rebuild_state *r, const struct mpq_segment *segment,
-                          uint64_t offset, uint64_t seq)
+                          uint64_t offset, uint64_t end, uint64_t seq)
 {
     struct mpq_lost_key *keys = mpq_array_reserve(r->queue->io, r->lost_keys, sizeof *keys,
                                                   r->lost_key_count, &r->lost_key_capacity);
@@ -251,7 +251,7 @@ bool mpq_rebuild_lose_key(struct mpq_rebuild_state *r, const struct mpq_segment 
         return false;
     }
     r->lost_keys = keys;
-    keys[r->lost_key_count++] = mpq_dedup_identify(r->queue, segment, offset, seq);
+    keys[r->lost_key_count++] = mpq_dedup_identify(r->queue, segment, offset, end, seq);
     return true;
 }
 
@@ -273,8 +273,14 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
     for (uint32_t i = 0; i < r->lost_key_count; i++)
         mpq_dedup_release_lost(queue, r->lost_keys[i]);
     mpq_store(queue->dedup->corrupt, key_list.corrupt);
+    return MPQ_OK;
+}
+
+mpq_status mpq_rebuild_save_keys(struct mpq_rebuild_state *r, struct mpq_error *error)
+{
+    struct mpq_queue *queue = r->queue;
     const uint64_t end = mpq_dedup_end_below(queue, 1, r->window_start);
-    status = save_keys(queue, end, error);
+    const mpq_status status = save_keys(queue, end, error);
     /* If the disk has no space to recreate a lost `keys` file, mpq_dedup_save() does so later. */
     r->keys_unsaved = status == MPQ_NO_SPACE && queue->control_buffer != NULL &&
                       !mpq_dedup_file_is_complete(queue);

@@ -259,6 +259,9 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
     if (guaranteed && !r->options->repair)
         return;
     if (guaranteed) {
+        if (count != 0 && !mpq_rebuild_is_resolved(r, r->next) &&
+            !mpq_rebuild_lose_key(r, segment, from, to, r->next))
+            return;
         mpq_rebuild_quarantine(r, segment, from, to);
         r->lost_bytes += count != 0 ? to - from : 0;
     } else if (count != 0) {
@@ -292,7 +295,7 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
             r->lost++;
             r->accounted++;
             r->lost_bytes += info->extent;
-            if (mpq_rebuild_lose_key(r, segment, offset, seq))
+            if (mpq_rebuild_lose_key(r, segment, offset, offset + info->extent, seq))
                 mpq_rebuild_pad(r, segment, offset, offset + info->extent);
             r->next = seq + 1;
             keep_batch(r, segment, r->next);

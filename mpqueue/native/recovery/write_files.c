@@ -4,7 +4,8 @@
  *     file is installed.
  * I2. The deduplication keys are saved before this step removes any segment file with items. The
  *     exception is a full disk on which the `keys` or cursor file must be recreated: a segment
- *     whose items are all resolved may then be removed first, to free the space. */
+ *     whose items are all resolved may then be removed first, to free the space. Its keys are
+ *     read before the removal and saved after it. */
 
 #include <errno.h>
 #include <string.h>
@@ -17,6 +18,7 @@
 #include "log/flush.h"
 #include "log/segment.h"
 #include "log/quarantine.h"
+#include "producer/dedup_file.h"
 #include "ack/cursor.h"
 #include "log/generations.h"
 #include "recovery/rebuild_control.h"
@@ -433,13 +435,15 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         mpq_load_identity(queue, meta);
         status = mpq_rebuild_upgrade(r, found, error);
     }
+    /* Collect the deduplication keys before removing the segments that contain them. */
+    if (status == MPQ_OK && queue->dedup != NULL)
+        status = mpq_rebuild_dedup(r, found, tail.next_seq, error);
     if (status == MPQ_OK && cursor_lost)
         status = replace_cursor(r, found, window_generation, error);
     if (status == MPQ_OK)
         status = write_cursor(r, &tail, meta->epoch, error);
-    /* Collect the deduplication keys before removing the segments that contain them. */
     if (status == MPQ_OK && queue->dedup != NULL)
-        status = mpq_rebuild_dedup(r, found, tail.next_seq, error);
+        status = mpq_rebuild_save_keys(r, error);
     if (status != MPQ_OK)
         return status;
     uint64_t oldest = r->last == 0 ? tail_generation + 1 : tail_generation;
@@ -483,6 +487,11 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         status = mpq_control_install(queue, error);
     if (status != MPQ_OK)
         return status;
+    /* The removed segments may have made room for the `keys` file. The control file had to be
+     * installed first, because the queue cannot be opened without it. */
+    struct mpq_error unsaved;
+    if (r->keys_unsaved)
+        (void)mpq_dedup_save(queue, &unsaved);
     /* files_stamp lets a later open detect that the files were replaced with copies. Compute it
      * only now, because it depends on the control file's inode. After a rebuild in memory, that
      * inode is not known until the file is installed. */

@@ -232,3 +232,23 @@ with mpqueue.Queue(args[0]) as q:
         path,
     )
     assert drain(path) == [b"item"]
+
+
+@pytest.mark.parametrize("lost", ["keys", "cursor", "keys cursor"])
+def test_keys_outlive_the_segment_that_makes_space_for_a_lost_file(
+    path: Path, lost: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with mpqueue.Queue(path, segment_size=1 << 20, key_window=100) as queue:
+        seqs = queue.put_many([b"first", b"second"], keys=["a", "b"])
+        with queue.consumer() as consumer:
+            consumer.ack_many(consumer.reserve_many(2))
+            consumer.checkpoint()
+    if "keys" in lost:
+        (path / "keys").unlink()
+    if "cursor" in lost:  # The remaining cursor slot shows that the segment is resolved.
+        os.truncate(path / "cursor", (path / "cursor").stat().st_size // 2)
+    for boot in range(2):
+        fill(path)
+        monkeypatch.setenv("MPQ_BOOT_ID", f"boot {boot}")
+        with mpqueue.Queue(path) as queue:
+            assert (queue.put_many([b"", b""], keys=["a", "b"]), len(queue)) == (seqs, 0)

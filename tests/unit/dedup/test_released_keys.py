@@ -272,6 +272,48 @@ def test_a_lost_item_can_be_resubmitted_once(
     assert not is_accepted(boot())
 
 
+@pytest.mark.extended
+@pytest.mark.each_value
+@files_only
+@pytest.mark.parametrize("finder", ["consumer", "consumer after a reboot", "repair"])
+@pytest.mark.parametrize("held", [False, True])
+@pytest.mark.parametrize(
+    "offset",  # Relative to the key, which is followed by the item's original ID and attempts.
+    [-24, -4, -2, 0, 4, 6, 8, 32, 44],
+    ids=lambda offset: f"byte {offset}",
+)
+def test_a_moved_item_with_corrupt_metadata_can_be_resubmitted(
+    boot: Boot, offset: int, held: bool, finder: str
+) -> None:
+    q = boot(segment_size=65536)
+    q.put_many([b"victim", b"acked", b"moved"], keys=["job", "acked", "moved"])
+    with q.consumer() as consumer:
+        victim, acked, moved = consumer.reserve_many(3)
+        acked.ack()
+        consumer.requeue(victim)
+        consumer.requeue(moved)
+        if held:
+            consumer.reserve(0).nack(3600)
+            consumer.reserve(0).nack(3600)
+        for _ in range(8):
+            q.put(bytes(30_000))
+            if held:
+                consumer.reserve(0).ack()
+    q.close()
+    segment = min(Path(q.path).glob("segment-*"))
+    data = bytearray(segment.read_bytes())
+    data[data.rindex(b"\3\0job") + 2 + offset] ^= 1 if offset == 32 else 0x41
+    segment.write_bytes(data)
+    if finder == "repair":
+        assert mpqueue.repair(q.path).lost_items == 1
+    else:
+        q = boot() if "reboot" in finder else mpqueue.Queue(q.path)
+        with q, q.consumer() as consumer, pytest.raises(mpqueue.Corrupt):
+            consumer.reserve(0)
+    q = boot()
+    assert [is_accepted(q, key) for key in ("job", "acked", "moved")] == [True, False, False]
+
+
 @files_only
 @pytest.mark.parametrize("requeued", [False, True])
 @pytest.mark.extended
