@@ -249,11 +249,11 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_ra
     if (MPQ_UNLIKELY(mpq_load(consumer->queue->shutdown) == MPQ_SHUTDOWN_IMMEDIATE))
         return MPQ_EMPTY;
     const bool moves_due = mpq_dead_letter_due(consumer);
-    const bool defer_moves =
-        mpq_reserve_take_overdue(consumer) || (moves_due && wanted == 0 && !consumer->ordered);
-    if (!defer_moves && (moves_due || must_compact(consumer, wanted)))
+    const bool overdue = mpq_reserve_take_overdue(consumer);
+    const bool defer_moves = (overdue || (moves_due && wanted == 0)) && !consumer->ordered;
+    if ((moves_due && !defer_moves) || (!overdue && must_compact(consumer, wanted)))
         return MPQ_AGAIN;
-    if (MPQ_UNLIKELY(consumer->writer_retry_ns != 0) && wanted != 0 && !defer_moves &&
+    if (MPQ_UNLIKELY(consumer->writer_retry_ns != 0) && wanted != 0 && !overdue &&
         mpq_cursor_writer_retry_due(consumer))
         return MPQ_AGAIN;
     if (MPQ_LIKELY(mpq_attempts_limit(consumer) == 0 && consumer->isolation.until_ns == 0))

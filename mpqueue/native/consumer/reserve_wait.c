@@ -331,7 +331,7 @@ static _Thread_local const struct mpq_consumer *overdue_consumer;
 
 bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer)
 {
-    const bool overdue = overdue_consumer == consumer && !consumer->ordered;
+    const bool overdue = overdue_consumer == consumer;
     overdue_consumer = NULL;
     return overdue;
 }
@@ -340,12 +340,15 @@ bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer)
  * has passed, so that the remaining moves are left to later calls. The deadline is ignored in two
  * cases:
  * - The call is non-blocking, as in drain().
- * - The consumer has called mpq_keep_order(). An item whose move fails is delivered again, and
- *   would be out of order if later items had been delivered in the meantime. */
-static mpq_status check_move_deadline(struct mpq_consumer *consumer, const struct mpq_call *call)
+ * - The consumer has called mpq_keep_order(), and the step was dead-lettering. An item whose move
+ *   fails is delivered again, and would be out of order if later items had been delivered in the
+ *   meantime. */
+static mpq_status check_move_deadline(struct mpq_consumer *consumer, const struct mpq_call *call,
+                                      bool dead_lettered)
 {
     mpq_mutex_lock(&consumer->mutex);
-    const bool overdue = !consumer->ordered && call->deadline_ns > MPQ_DEADLINE_UNCOUNTED &&
+    const bool overdue = !(dead_lettered && consumer->ordered) &&
+                         call->deadline_ns > MPQ_DEADLINE_UNCOUNTED &&
                          mpq_now(consumer) >= call->deadline_ns;
     if (overdue)
         overdue_consumer = consumer;
@@ -359,8 +362,9 @@ mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call
     mpq_status status = mpq_consumer_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    if (mpq_dead_letter_run(consumer) || mpq_compaction_run(consumer))
-        status = check_move_deadline(consumer, call);
+    const bool dead_lettered = mpq_dead_letter_run(consumer);
+    if (dead_lettered || mpq_compaction_run(consumer))
+        status = check_move_deadline(consumer, call, dead_lettered);
     else if (!mpq_cursor_writer_retry(consumer))
         status = wait_with_others(consumer, call, error);
     mpq_exit(consumer->queue);

@@ -98,9 +98,11 @@ static void start_with_compaction_due(void)
     checkpoint();
 }
 
-static void compaction_does_not_outlast_a_reserve(void)
+static void check_compaction_deadline(bool ordered)
 {
     start_with_compaction_due();
+    if (ordered)
+        CHECK_STATUS(mpq_keep_order(consumer, &error), MPQ_OK, error);
     uint64_t moved = stats().moved_items;
     CHECK_EMPTY(); /* A non-blocking reserve moves one batch, which is one item here. */
     CHECK_EQ(stats().moved_items, ++moved);
@@ -116,6 +118,12 @@ static void compaction_does_not_outlast_a_reserve(void)
     for (uint32_t i = 0; i < taken; i++)
         mpq_segment_release(items[i].segment);
     end();
+}
+
+static void compaction_does_not_outlast_a_reserve(void)
+{
+    check_compaction_deadline(false);
+    check_compaction_deadline(true);
 }
 
 static void a_moved_suspect_is_not_dead_lettered(void)

@@ -150,3 +150,21 @@ def test_a_put_takes_the_space_of_a_larger_put_instead_of_timing_out(
             assert not freeing.dead
         """
     run_python(_script(body), tmp_path / "q", Path(put_priority.__file__).parent)
+
+
+@_cooperative
+@pytest.mark.extended
+def test_compaction_does_not_outlast_a_reserve(run_python: RunPython, tmp_path: Path) -> None:
+    body = """
+        q = mpqueue.Queue(sys.argv[1] + "-sparse", segment_size=65536, max_segments=16)
+        while not raises(mpqueue.Full, q.put, bytes(3500), timeout=0, delay=3600):
+            raises(mpqueue.Full, q.put_many, [bytes(3500)] * 3, timeout=0)
+        with q.consumer() as consumer:
+            consumer.ack_many(consumer.reserve_many(1000))
+            consumer.checkpoint()
+            gevent.sleep(0)  # Until gevent has an event loop, a wait blocks as usual.
+            before = q.stats().items_moved
+            assert consumer.reserve(1e-9) is None
+            assert 0 < q.stats().items_moved - before <= 2, q.stats().items_moved - before
+    """
+    run_python(_script(body), tmp_path / "q")
