@@ -20,7 +20,7 @@ from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import combine, redacted, servers, shared_login
 from mpqueue.forward.watchdog import discard_on_close
 
-_PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Every server answers this request from any account.
+_PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Any account can use this request to reach any server.
 _PING_INTERVAL_S = 1.0
 _CONTACT_NS = 10**9  # A replica answers a heartbeat at this interval.
 _LATE_REPLY_S = 0.25
@@ -312,29 +312,34 @@ class Servers:
     async def refresh(self, cluster: Any) -> None:
         """Ask the servers for their ids. `cluster` describes the replicas, if there are any.
 
-        The first call waits until a majority of the replicas has answered. It then waits briefly
-        for the others, because after a failover, the sink rules out a loss only if it knows two ids
-        that have not changed. Later calls do not wait. They only repeat the request, so that the
-        ids stay current while the replicas are restarted one by one.
+        A call that finds new replicas, as the first one does, waits until a majority has answered.
+        It then waits briefly for the others, because after a failover, the sink rules out a loss
+        only if it knows two ids that have not changed. Other calls do not wait. They only repeat
+        the request, so that the ids stay current while the replicas are restarted one by one.
         """
         if cluster is None:
             return
         self._leader, replicas = cluster.leader, cluster.replicas or ()
         self.group = cluster.raft_group or ""
-        self._names = {cluster.leader, *(each.name for each in replicas)}
+        before, self._names = self._names, {cluster.leader, *(each.name for each in replicas)}
         self._stalled = {
             each.name: each.lag or 0
             for each in replicas
             if not (each.current or 0 < (each.active or 0) < _CONTACT_NS)
         }
-        if self._denied or time.monotonic() - self._asked_at < _PING_INTERVAL_S:
+        added = self._names - before
+        if self._denied or (not added and time.monotonic() - self._asked_at < _PING_INTERVAL_S):
             return
         self._asked_at = time.monotonic()
-        if first := not self._inbox:
+        if not self._inbox:
             self._inbox = self._client.new_inbox()
             await self._client.subscribe(self._inbox, cb=self._note_reply)
-        await self._client.publish(_PING, b'{"include_unused": true}', reply=self._inbox)
-        if first:
+        # Ask each replica separately. Once a server with a configured system account has reloaded
+        # its configuration, it passes on only the first reply to each request.
+        for name in sorted(self._names):
+            body = json.dumps({"server_name": name, "exact_match": True, "include_unused": True})
+            await self._client.publish(_PING, body.encode(), reply=self._inbox)
+        if added:
             await self._await_replies(len(self._names) // 2 + 1)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.await_all(), _LATE_REPLY_S)
@@ -346,12 +351,9 @@ class Servers:
     def check_answered(self) -> None:
         """Raise unless the leader and a majority of the replicas have reported their ids."""
         if self._names and self._leader not in self._replies:
-            # After a reload of its configuration, NATS 2.15 ignores the request until it restarts.
-            reloaded = "" if self._denied else "restart each server if its settings were reloaded, "
             raise (SinkRefused if self._denied else SinkUnavailable)(
                 "the stream's replicas did not report their ids, so a restart of the cluster would "
-                f"go unnoticed; permit the user to publish to {_PING}, {reloaded}"
-                "or pass --allow-weak"
+                f"go unnoticed; permit the user to publish to {_PING}, or pass --allow-weak"
             )
         # Require answers from a majority. A replica that is only slow to report its id would
         # otherwise appear to have restarted.

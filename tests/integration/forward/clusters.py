@@ -322,6 +322,8 @@ class NatsNode(Nats):
     """A member of a NATS cluster."""
 
     credentials = f"me:{PASSWORD}"
+    login = f"authorization {{user: me, password: '{PASSWORD}'}}"
+    """The settings that define the user."""
     options = ""
     """Additional settings for the `cluster` block."""
 
@@ -329,7 +331,7 @@ class NatsNode(Nats):
         self.port, self.name = port, f"node-{port}"
         peers = ", ".join(f"nats://127.0.0.1:{each}" for each in routes)
         self.settings = (
-            f"server_name: {self.name}\nauthorization {{user: me, password: '{PASSWORD}'}}\n"
+            f"server_name: {self.name}\n{self.login}\n"
             f"cluster {{name: main, listen: 127.0.0.1:{route}, routes: [{peers}]{self.options}}}\n"
         )
         if nats_version() >= (2, 10):
