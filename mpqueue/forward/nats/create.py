@@ -1,12 +1,17 @@
-"""Create the NATS stream for `forward --create`."""
+"""Create the NATS stream for `forward --create`, and wait until a new stream is ready."""
 
 from __future__ import annotations
 
+import asyncio
+import json
+from contextlib import suppress
+from time import monotonic
 from typing import Any
 
 from nats.js import api
 from nats.js import errors as js_errors
 
+from mpqueue.forward.nats.errors import NO_LEADER, NO_STREAM, is_from_leader
 from mpqueue.forward.nats.retention import BATCH_OWNER
 from mpqueue.forward.sink import SinkUnavailable
 
@@ -16,6 +21,7 @@ STREAM = "mpq"
 _TOO_FEW_SERVERS = (10005, 10023)
 _NOT_CLUSTERED = 10074
 _NAME_IN_USE = 10058
+_POLL_S = 0.2
 
 
 async def create_stream(js: Any, replicas: int, version: tuple[int, ...], subject: str) -> str:
@@ -33,11 +39,42 @@ async def create_stream(js: Any, replicas: int, version: tuple[int, ...], subjec
                 f"cannot create the stream {STREAM} with 3 replicas ({error.description}); "
                 "start three servers with JetStream, or create the stream yourself"
             ) from error
-        name_in_use = error.err_code == _NAME_IN_USE
-        if name_in_use and (await js.stream_info(STREAM)).config.subjects == config.subjects:
-            return STREAM  # Another queue has just created the stream, with other metadata.
+        if error.err_code == _NAME_IN_USE:
+            await await_leader(js, STREAM)
+            if (await js.stream_info(STREAM)).config.subjects == config.subjects:
+                return STREAM  # Another queue has just created the stream, with other metadata.
         if error.err_code != _NOT_CLUSTERED:
             raise
         # The server is not in a cluster after all. A single leaf node also reports a cluster name.
         await create_stream(js, 1, version, subject)
     return STREAM
+
+
+async def await_leader(js: Any, stream: str) -> None:
+    """Wait up to the timeout until a cluster's stream has a leader.
+
+    While another client creates the stream, the cluster already lists it. A request about it may
+    nevertheless be dropped, or be answered with "not found" or by a replica that is not the leader.
+    """
+    client, deadline, ready = js._nc, monotonic() + js._timeout, asyncio.Event()
+    if not client._server_info.get("cluster"):
+        return
+    failure: Exception = TimeoutError()
+
+    async def note_reply(reply: Any) -> None:
+        nonlocal failure
+        failure, info = SinkUnavailable(NO_LEADER), json.loads(reply.data or b"{}")
+        pending = info.get("error", {}).get("err_code") == NO_STREAM
+        # Any other error also ends the wait. The caller's next request reports it.
+        if is_from_leader(info) if "config" in info else not pending:
+            ready.set()
+
+    # All requests share one subscription, so that a late reply on a slow link also counts.
+    replies = await client.subscribe(client.new_inbox(), cb=note_reply)
+    while not ready.is_set():
+        if monotonic() >= deadline:
+            raise failure
+        await client.publish(f"{api.DEFAULT_PREFIX}.STREAM.INFO.{stream}", reply=replies.subject)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(ready.wait(), _POLL_S)
+    await replies.unsubscribe()

@@ -20,7 +20,7 @@ from mpqueue.forward.sink import (
 
 _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
 _NO_JETSTREAM = (10039, 10076)  # JetStream is disabled for the account or for the server.
-_NO_STREAM = 10059
+NO_STREAM = 10059
 WRONG_LAST_SEQUENCE = 10071
 FORBIDDEN = "permissions violation"
 NO_LEADER = "JetStream has no leader; check that a majority of the cluster's servers are running"
@@ -45,10 +45,20 @@ _REMEDIES = {
 }
 
 
+def is_from_leader(info: Any) -> bool:
+    """Return whether a stream's leader sent this description. A replica's may be out of date."""
+    if info["config"]["num_replicas"] == 1 or not (cluster := info.get("cluster")):
+        return True
+    # In a new stream, a replica can respond although it names another leader or is still taking
+    # over. Only an established leader reports `leader_since`. Old servers report neither that field
+    # nor `traffic_account`.
+    established = "leader_since" in cluster or "traffic_account" not in cluster
+    return bool(cluster.get("leader")) and established
+
+
 def check_leader(info: Any) -> None:
-    """Raise if a stream has no leader, because a replica's response may be out of date."""
-    cluster = info.get("cluster")
-    if info["config"]["num_replicas"] > 1 and cluster and not cluster.get("leader"):
+    """Raise unless a stream's leader sent this description."""
+    if not is_from_leader(info):
         raise SinkUnavailable(NO_LEADER)
 
 
@@ -110,7 +120,7 @@ def sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkErro
         if error.err_code == 10008:
             return SinkUnavailable(NO_LEADER)
     if isinstance(error, js_errors.APIError) and error.description:
-        if error.err_code == _NO_STREAM:
+        if error.err_code == NO_STREAM:
             return SinkUnavailable("the stream no longer exists")
         return SinkUnavailable(f"JetStream rejected a request: {error.description}")
     text = " ".join(str(error).split()) or type(error).__name__

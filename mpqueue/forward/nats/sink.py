@@ -32,7 +32,7 @@ from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, end_of_chain
 from mpqueue.forward.nats.consumers import Baseline
-from mpqueue.forward.nats.create import create_stream
+from mpqueue.forward.nats.create import await_leader, create_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
 from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, sink_error
 from mpqueue.forward.nats.evidence import Evidence, describe_gap, list_warnings
@@ -245,6 +245,7 @@ class NatsSubject(BaseSink):
                 raise self._refusal(text, SinkUnavailable)._with_offset(None) from None
             replicas = 3 if self._client._server_info.get("cluster") else 1
             self._stream = await create_stream(js, replicas, self._running.version, self._subject)
+        await await_leader(js, self._stream)
         self._messages = Messages(
             self._client, self._stream, self._subject, self._uuid, self._options.timeout_s
         )

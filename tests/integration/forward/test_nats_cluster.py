@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import signal
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
 
+import mpqueue
 from clusters import PASSWORD, NatsCluster, NatsNode, poll
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
+from mpqueue.forward import Forwarder, open_sink
 from test_failover import require_recent_nats
 
 pytestmark = pytest.mark.exhaustive
@@ -60,3 +67,49 @@ def test_forwarding_continues_after_the_servers_reload_their_configuration(
     q.put_many(ITEMS)
     assert "10 sent" in forward_once(cluster.url)
     assert bodies(cluster, q) == ITEMS * 2
+
+
+def test_several_forwarders_can_create_the_stream_at_the_same_time(
+    cluster: NatsCluster, tmp_path: Path
+) -> None:
+    def forward(name: str) -> list[bytes]:
+        with mpqueue.Queue(tmp_path / name) as q:
+            q.put_many(ITEMS)
+            forwarder = Forwarder(q, open_sink(cluster.url, create=True))
+            start.wait()
+            forwarder.run(once=True)
+            return bodies(cluster, q)
+
+    start = threading.Barrier(4)
+    with ThreadPoolExecutor(4) as pool:
+        assert list(pool.map(forward, "abcd")) == [ITEMS] * 4
+
+
+@pytest.mark.parametrize("state", ["silent", "not found", "no leader", "leader not ready"])
+def test_a_first_connection_waits_for_a_stream_that_is_being_created(
+    cluster: NatsCluster, open_queue: OpenQueue, forward_once: ForwardOnce, state: str
+) -> None:
+    from nats.aio.client import Client
+
+    async def publish(client: Any, subject: str, *arguments: Any, **options: Any) -> None:
+        if subject != request or not responses:
+            await original(client, subject, *arguments, **options)
+        elif response := responses.pop():
+            await original(client, options["reply"], json.dumps(response).encode())
+
+    first, request, original = cluster.nodes[0], "$JS.API.STREAM.INFO.mpq", Client.publish
+    cluster.ask(first, lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], num_replicas=3))
+    info = cluster.ask(cluster.leader(), lambda js: js._api_request(request))
+    info["cluster"].pop("leader_since", None)
+    responses = 2 * [
+        {
+            "silent": None,
+            "not found": {"error": {"code": 404, "err_code": 10059, "description": "not found"}},
+            "no leader": info | {"cluster": {"name": "main"}},
+            "leader not ready": info,
+        }[state]
+    ]
+    (q := open_queue()).put_many(ITEMS)
+    with mock.patch.object(Client, "publish", publish):
+        forward_once(f"nats://me:{PASSWORD}@127.0.0.1:{first.port}", "--create")
+    assert (bodies(cluster, q), responses) == (ITEMS, [])
