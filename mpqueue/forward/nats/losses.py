@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from mpqueue import _native
-from mpqueue.forward.nats.errors import check_leader
 
 _DELETED_MAX = 1 << 20  # The sink does not request a list of removed messages longer than this.
 
@@ -19,11 +18,12 @@ _DELETED_MAX = 1 << 20  # The sink does not request a list of removed messages l
 class Removals:
     """The removed and lost messages of a stream.
 
-    The argument `state` of each method is the stream's state from a recent STREAM.INFO response.
+    `describe` sends a STREAM.INFO request. The argument `state` of each method is the stream's
+    state from a recent response.
     """
 
-    def __init__(self, request: Callable[..., Awaitable[Any]]) -> None:
-        self._request = request
+    def __init__(self, describe: Callable[..., Awaitable[Any]]) -> None:
+        self._describe = describe
         self._lost: list[int] = []
         self._listed: set[int] | None = None
 
@@ -65,7 +65,7 @@ class Removals:
         """
         states = {}
         for each in filters:
-            check_leader(info := await self._request("STREAM.INFO", subjects_filter=each))
+            info = await self._describe(subjects_filter=each)
             if info.get("total") == len(info["state"].get("subjects", ())):
                 states[each] = info["state"]
         return states
@@ -79,11 +79,7 @@ class Removals:
         return None if self._listed is None else sorted(self._listed)
 
     async def _details(self, state: Any) -> Any:
-        if not can_list(state):
-            return {}
-        response = await self._request("STREAM.INFO", deleted_details=True)
-        check_leader(response)
-        return response["state"]
+        return (await self._describe(deleted_details=True))["state"] if can_list(state) else {}
 
 
 def can_list(state: Any) -> bool:

@@ -95,7 +95,7 @@ class NatsSubject(BaseSink):
         # after_skip), where `after_skip` is true for a scan of messages that a consumer skipped.
         self._read_backs: dict[tuple[str, str, bool], ReadBack] = {}
         self._furthest: dict[tuple[str, str, bool], int] = {}  # The highest seq each scan reached.
-        self._created = 0  # A hash of the stream's creation time at the last check.
+        self._created = 0  # A hash of the stream's creation time on the latest connection.
         self._leader = ""  # The name and election time of the stream's leader on this connection.
         self._running: Servers
         self._limits: dict[str, int] = {}
@@ -103,7 +103,7 @@ class NatsSubject(BaseSink):
         self._removed = 0  # The stream's total of removed messages, modulo REMOVED_MODULUS.
         self._stored = 0  # The number of messages in the subject when `_removed` was read.
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
-        self._removals = losses.Removals(self._request)
+        self._removals = losses.Removals(self._describe)
         self._baselines: dict[str, Baseline] = {}  # The last check's observations, by subject.
         self._repair_until: Offset = NO_OFFSET  # Messages before this offset may be missing.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
@@ -147,7 +147,7 @@ class NatsSubject(BaseSink):
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
         may_retry = not (self._slow_link or self._offset_read)
-        work = unless_server_gone(self._client, self._find_last(), self._check_same_leader)
+        work = unless_server_gone(self._client, self._find_last(), self._describe)
         try:
             found, self.receipt = self._run(work)
         except SinkUnavailable:
@@ -165,7 +165,7 @@ class NatsSubject(BaseSink):
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
         work = self._publish(batch[: GAP_SEARCH_LIMIT // 2])
-        return self._run(unless_server_gone(self._client, work, self._check_same_leader))
+        return self._run(unless_server_gone(self._client, work, self._describe))
 
     def close(self) -> None:
         """Implement `Sink.close`."""
@@ -257,13 +257,16 @@ class NatsSubject(BaseSink):
         """Read the stream's settings, and raise if it cannot confirm messages or can discard them.
 
         With `allow_weak`, a stream that can discard messages is accepted. The call also saves the
-        stream's state, size limits and creation time for other methods, and discards a receipt
-        that describes another stream.
+        stream's state and size limits for other methods. The first call on a connection saves the
+        stream's creation time and leader, and discards a receipt that describes another stream.
         """
         await self._topology.check()
         asked_at = monotonic()
-        found, self._created, leader, raw = await self._stream_info(subjects_filter=self._subject)
-        settings, self._count = raw["config"], sum((raw["state"].get("subjects") or {}).values())
+        raw = await self._describe(subjects_filter=self._subject)
+        checked_before = bool(self._leader)
+        self._created, self._leader = hash_created(raw["created"]), leader_of(raw)
+        found, settings = _parse_info(raw), raw["config"]
+        self._count = sum((raw["state"].get("subjects") or {}).values())
         if not retention.stores_subject(settings, self._subject):
             raise SinkUnavailable(f"the subject was removed from the stream {self._stream}")
         self.receipt = for_stream(self.receipt, self._created)
@@ -281,10 +284,6 @@ class NatsSubject(BaseSink):
             self.unverified += (evidence.UNVERIFIED_IN_CLUSTER, *self._rollout.unverified)
         else:
             self._rollout.reset()
-        if self._clustered and self._leader not in ("", leader):
-            # Force a reconnection, because only a new connection checks the stream for gaps.
-            raise SinkUnavailable(f"the stream {self._stream} has a new leader")
-        checked_before, self._leader = bool(self._leader), leader
         await self._running.refresh(cluster)
         version, limits = self._running.version, self._limits
         self._limits = retention.evicting_limits(settings, version)
@@ -337,12 +336,10 @@ class NatsSubject(BaseSink):
         messages. The stream's counters show this fault only until the next publish by any client.
         Each connection therefore reads back the first message that it sends.
         """
-        created, first, count, seq = self._created, self._state.first_seq, self._count, min(seqs)
+        first, count, seq = self._state.first_seq, self._count, min(seqs)
         readable = self._has_written or await self._messages.get(seq=seq)
         self._has_written = True
         await self._check_settings()
-        if created != self._created:
-            raise SinkChanged(f"the stream {self._stream} was recreated during a batch")
         stored = range(self._state.first_seq, self._state.last_seq + 1)
         if seq < first or (not readable and seq in stored and len(stored) == self._state.messages):
             text = f"the stream {self._stream} confirmed message {seq} but cannot read it"
@@ -356,24 +353,18 @@ class NatsSubject(BaseSink):
         body = json.dumps(arguments).encode() if arguments else b""
         return await self._js._api_request(subject, body, timeout=self._options.timeout_s)
 
-    async def _stream_info(self, **arguments: Any) -> tuple[Any, int, str, dict[str, Any]]:
-        """Return the stream's description, creation time hash, leader ID and raw response.
+    async def _describe(self, **arguments: Any) -> Any:
+        """Return the stream's raw description. Raise if the stream or its leader has changed.
 
-        The ID includes the time of the leader's election, so it changes at every election.
+        A connection is valid for one stream and one election, so that a check never combines the
+        observations of two. The error makes the forwarder reconnect, which searches for gaps.
         """
-        response = await self._request("STREAM.INFO", **arguments)
-        # The client modifies the response when it parses it.
-        raw = {part: dict(response[part]) for part in ("config", "state")}
-        created, leader = hash_created(response["created"]), leader_of(response)
-        check_leader(response)
-        self._times = retention.message_times(response)
-        return api.StreamInfo.from_response(response), created, leader, raw
-
-    async def _check_same_leader(self) -> None:
-        """Raise if the stream has elected a leader since this connection was opened."""
-        response = await self._request("STREAM.INFO") if self._clustered else {}
-        if (response.get("cluster") or {}).get("leader") and leader_of(response) != self._leader:
+        check_leader(raw := await self._request("STREAM.INFO", **arguments))
+        if self._leader and hash_created(raw["created"]) != self._created:
+            raise SinkChanged(f"the stream {self._stream} was recreated")
+        if self._leader and self._clustered and leader_of(raw) != self._leader:
             raise SinkUnavailable(f"the stream {self._stream} has a new leader")
+        return raw
 
     def _receipt_for(self, seq: int, offset: Offset) -> int:
         repairing = offset < self._repair_until
@@ -517,14 +508,9 @@ class NatsSubject(BaseSink):
         changed = count_removed(self._state) != saved.removed
         while True:
             listing = changed and losses.can_list(self._state)
-            found, created, leader, raw = await self._stream_info(
-                subjects_filter=self._subject, deleted_details=listing
-            )
-            if created != self._created:
-                raise SinkChanged(f"the stream {self._stream} was recreated during a check")
-            if self._clustered and leader != self._leader:
-                raise SinkUnavailable(f"the stream {self._stream} has a new leader")
-            self._state, self._removed = found.state, count_removed(found.state)
+            raw = await self._describe(subjects_filter=self._subject, deleted_details=listing)
+            self._state, self._times = _parse_info(raw).state, retention.message_times(raw)
+            self._removed = count_removed(self._state)
             self._stored = (raw["state"].get("subjects") or {}).get(self._subject, 0)
             if changed:
                 # If the response lists newly lost messages, its totals may omit them, so ask again.
@@ -583,7 +569,7 @@ class NatsSubject(BaseSink):
         return listed
 
     async def _read_state(self) -> Any:
-        return (await self._stream_info())[0].state
+        return _parse_info(await self._describe()).state
 
     def _amend(self, **fields: Any) -> None:
         self._baselines[self._subject] = self._baselines[self._subject]._replace(**fields)
@@ -601,10 +587,8 @@ class NatsSubject(BaseSink):
 
     async def _read_skipped(self, numbers: range) -> None:
         """Read back skipped messages, because a NATS consumer silently skips corrupt ones."""
-        self._scanning, created = True, self._created
+        self._scanning = True
         await self._scan(numbers[0], [numbers[-1]])
-        if created != self._created:
-            raise SinkChanged(f"the stream {self._stream} was recreated during a check")
         # Reading a corrupt message can make the server remove it and list it as lost.
         if await self._removals.read_lost(self._state) and self._removals.has_lost(numbers[0]):
             self._amend(corrupt=True)
@@ -751,10 +735,8 @@ class NatsSubject(BaseSink):
         older = last is not None and self._messages.offset(last) < self._confirmed
         if older and not self._readers_remove and not self._offset_read:
             return False
-        found, current, *_ = await self._stream_info()
-        if saved.created not in (0, current):
-            return False
-        return bool(seq <= found.state.last_seq and found.state.messages < found.state.last_seq)
+        state = await self._read_state()
+        return bool(seq <= state.last_seq and state.messages < state.last_seq)
 
     async def _publish(self, batch: Sequence[Record]) -> int:
         self._writing = asyncio.current_task()
@@ -796,6 +778,12 @@ class NatsSubject(BaseSink):
         earlier.append(Receipt.unpack(self.receipt).seq)
         self.receipt = self._receipt_after(earlier, seq, self._last)
         return len(acks)
+
+
+def _parse_info(raw: Any) -> Any:
+    """Parse a copy of a stream's description, because the client modifies what it parses."""
+    copies = {name: dict(part) for name, part in raw.items() if isinstance(part, dict)}
+    return api.StreamInfo.from_response(raw | copies)
 
 
 make = NatsSubject

@@ -51,7 +51,7 @@ async def unless_stalled(client: Any, work: Awaitable[T], timeout_s: float) -> T
 
 
 async def unless_server_gone(
-    client: Any, work: Awaitable[T], check_leader: Callable[[], Awaitable[None]]
+    client: Any, work: Awaitable[T], check_leader: Callable[[], Awaitable[object]]
 ) -> T:
     """Await `work`, but raise as soon as the connection is closed or `check_leader()` raises."""
 

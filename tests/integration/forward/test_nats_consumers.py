@@ -507,7 +507,7 @@ def test_a_purge_in_a_shared_stream_is_noticed_at_any_point_of_a_check(
             await sink._client.jsm().purge_stream("mpq", subject="mpq.spool.*")
         return await request(*args, **arguments)
 
-    sink._request = sink._removals._request = purge_first
+    sink._request = purge_first
     with pytest.raises(SinkRefused, match="reader missed"):
         for _ in range(4):
             Forwarder(q, sink).run(once=True)
