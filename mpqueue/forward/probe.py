@@ -579,6 +579,7 @@ class Prober:
             read_body=self._read_body,
             inherited=0 < share[1] < _NO_END,
             new_epoch=0 < state.epoch < queue._counter_stats().epoch,
+            sends_as=(state.name, queue.uuid),
         )
         source = source._replace(**fields)
         if queue._encode is not None:

@@ -165,6 +165,11 @@ class Source(NamedTuple):
     new_epoch: bool = False
     """For the built-in sinks only. Whether the queue's epoch is later than that of `confirmed`, as
     it is after a reboot or a rollback of the queue's disk."""
+    sends_as: tuple[str, str] | None = None
+    """For the built-in sinks only. The name and UUID under which the queue sends new records.
+
+    They differ from `name` and `uuid` if the sink is opened only to look for earlier records.
+    """
 
     def count_possible(self, after: int, until: int) -> int:
         """Return an upper bound on the records that were sent. For the built-in sinks only.

@@ -133,6 +133,7 @@ class NatsSubject(BaseSink):
         self._leader, self._repair_until = "", NO_OFFSET
         self._resend_until = source.confirmed or NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
+        self._sends_to = "mpq.{}.{}".format(*source.sends_as or (source.name, source.uuid))
         # Renaming the queue changes its subject. For the other subjects, prefer the baselines in
         # memory, which can be newer than the saved ones.
         loaded = consumers.load_baselines(source.notes)
@@ -244,7 +245,7 @@ class NatsSubject(BaseSink):
                 text = f"no stream matches the subject {self._subject}; pass --create to create one"
                 raise self._refusal(text, SinkUnavailable)._with_offset(None) from None
             replicas = 3 if self._client._server_info.get("cluster") else 1
-            self._stream = await create_stream(js, replicas, self._running.version, self._subject)
+            self._stream = await create_stream(js, replicas, self._running.version, self._sends_to)
         await await_leader(js, self._stream)
         self._messages = Messages(
             self._client, self._stream, self._subject, self._uuid, self._options.timeout_s
@@ -302,7 +303,8 @@ class NatsSubject(BaseSink):
             if risk := retention.find_weakness(settings, self._subject, version, self._clustered):
                 raise self._refusal(f"{risk}, or pass --allow-weak")
             self._running.check_answered()
-        if warning := self._publisher.configure(settings, version, self._clustered):
+        warning = self._publisher.configure(settings, version, self._clustered)
+        if warning and self._subject == self._sends_to:
             self._warn_once(warning)
         weak = self._options.allow_weak and not self._in_doubt
         self._trusts_removals = weak and self._readers_remove

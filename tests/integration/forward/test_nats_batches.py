@@ -295,3 +295,39 @@ def test_a_cluster_without_atomic_batches_receives_each_batch_in_one_write(
         forward_once(nats.url, "--create")
     sizes = [b"".join(call.args[1]).count(b"(item)") for call in write.call_args_list]
     assert list(filter(None, sizes)) == [299, 1]  # The last record is always sent separately.
+
+
+@pytest.mark.parametrize("change", ["renamed", "restored"])
+def test_a_former_name_or_uuid_does_not_become_the_sender_of_batches(
+    nats: Nats,
+    network: Network,
+    q: mpqueue.Queue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    change: str,
+) -> None:
+    """The forwarder first connects under the former name or UUID, which creates the stream."""
+    forward_once(nats.url, "--create")
+    path = Path(q.path)
+    if change == "renamed":
+        forward_once(nats.url, "--name", "new", "--acked", "skip")
+    else:
+        mpqueue.backup(q.path, path := tmp_path / "copy")
+        forward_once(nats.url, "--trust-backup", path=path)
+    nats.call(lambda js: js.delete_stream("mpq"))
+    network.commits.clear()
+    with mpqueue.Queue(path) as current:
+        current.put_many([b"new %d" % number for number in range(10)])
+    code = 5 if change == "restored" else 0  # A backup omits the acked items.
+    assert "slow" not in forward_once(nats.url, "--create", path=path, code=code)
+    assert network.commits
+
+
+def test_a_former_name_causes_no_warning_about_slow_forwarding(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    create_stream(nats, allow_atomic=True, metadata={"mpqueue-batches": f"mpq.new.{q.uuid}"})
+    assert "slow" in forward_once(nats.url)
+    q.put_many(ITEMS)
+    assert "slow" not in forward_once(nats.url, "--name", "new", "--acked", "skip")
+    assert network.commits == [9]
