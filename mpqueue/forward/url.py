@@ -87,16 +87,6 @@ def servers(url: str) -> list[SplitResult]:
     return found
 
 
-def shared_login(listed: Sequence[SplitResult]) -> dict[str, str]:
-    """Return the decoded user and password, or the token, if all servers have the same ones."""
-    (user, password), *others = {(parts.username, parts.password) for parts in listed}
-    if others or user is None:
-        return {}
-    if password is None:
-        return {"token": unquote(user)}
-    return {"user": unquote(user), "password": unquote(password)}
-
-
 def combine(failures: Sequence[SinkError], summary: str) -> SinkError:
     """Return the error to raise when every server of a URL has failed.
 

@@ -10,6 +10,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
+from urllib.parse import unquote
 
 from nats import errors
 from nats.aio.client import Client as BaseClient
@@ -17,7 +18,7 @@ from nats.aio.client import Client as BaseClient
 from mpqueue._util import linux
 from mpqueue.forward.nats.errors import FORBIDDEN, NO_GREETING, sink_error
 from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
-from mpqueue.forward.url import combine, redacted, servers, shared_login
+from mpqueue.forward.url import combine, redacted, servers
 from mpqueue.forward.watchdog import discard_on_close
 
 _PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Any account can use this request to reach any server.
@@ -70,7 +71,11 @@ class Client(BaseClient):
 
         if (url := self.connected_url) is None:
             raise errors.ConnectionClosedError
-        login = {key: self.options[key] for key in ("name", "user", "password", "token")}
+        # The URL of an advertised server has no login.
+        server: Any = self._current_server
+        user, password = server.url_credentials or (None, None)
+        login = {"token": user} if password is None else {"user": user, "password": password}
+        login["name"] = self.options["name"]
         if self._tls_required:  # One tls:// URL makes the client use TLS for every listed server.
             url = url._replace(scheme="tls")
         timeout_s = self.options["connect_timeout"]
@@ -102,6 +107,13 @@ class Client(BaseClient):
             )
         return error
 
+    def _setup_server_pool(self, connect_url: list[str]) -> None:
+        super()._setup_server_pool(connect_url)
+        for server in self._server_pool:  # The base class does not percent-decode a login.
+            if (user := server.uri.username) is not None:
+                password = server.uri.password
+                server.url_credentials = unquote(user), password and unquote(password)
+
     async def _process_connect_init(self) -> None:
         await super()._process_connect_init()
         # The base class does not raise if the server closes the connection during the login.
@@ -130,8 +142,8 @@ class Client(BaseClient):
             await super()._process_op_err(e)
 
 
-def parse_url(url: str) -> tuple[str, list[str], Any]:
-    """Return the URL without secrets, the URL of each server, and the client's login options."""
+def parse_url(url: str) -> tuple[str, list[str]]:
+    """Return the URL without secrets, and the URL of each server."""
     # Accept a comma-separated list of complete URLs, as other NATS tools do.
     urls = re.split(r",\s*(?=(?:nats|tls)://)", url)
     listed = [parts for each in urls for parts in servers(each)]
@@ -149,7 +161,7 @@ def parse_url(url: str) -> tuple[str, list[str], Any]:
         parts._replace(netloc=parts.netloc if parts.port else f"{parts.netloc}:4222").geturl()
         for parts in listed
     ]
-    return name, addresses, shared_login(listed)  # The client does not percent-decode a URL.
+    return name, addresses
 
 
 async def connect(

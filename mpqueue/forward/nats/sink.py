@@ -80,8 +80,8 @@ class NatsSubject(BaseSink):
     _notes: str | None = None
 
     def __init__(self, url: str, options: SinkOptions) -> None:
-        self.name, urls, login = parse_url(url)
-        self._topology = Topology(urls, login, options.timeout_s)
+        self.name, urls = parse_url(url)
+        self._topology = Topology(urls, options.timeout_s)
         self._options = options
         self.write_timeout = options.timeout_s
         self._loop: asyncio.AbstractEventLoop

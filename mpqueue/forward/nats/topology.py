@@ -36,8 +36,8 @@ _OnError = Callable[[Exception], Awaitable[None]]
 class Topology:
     """Compares each server in a URL with the connected one, and retries those that are down."""
 
-    def __init__(self, urls: list[str], login: Any, timeout_s: float) -> None:
-        self._urls, self._login, self._timeout_s = urls, login, timeout_s
+    def __init__(self, urls: list[str], timeout_s: float) -> None:
+        self._urls, self._timeout_s = urls, timeout_s
         self._related: set[str] = set()  # The ids of the servers known to be in one deployment.
         self._slow: set[str] = set()
         self._probes: dict[str, asyncio.Task[None]] = {}
@@ -59,9 +59,7 @@ class Topology:
             live = await self._responsive(prompt) or await self._responsive(list(self._slow))
         urls.sort(key=lambda url: url not in live)
         began = time.monotonic()
-        await connect(
-            client, urls, self._timeout_s, on_error, name=subject, **self._login, **options
-        )
+        await connect(client, urls, self._timeout_s, on_error, name=subject, **options)
         # Wait longer on a slow link. A comparison needs several times the round trips of a login.
         self._wait_s = max(_PROMPT_S, min(8 * (time.monotonic() - began), self._timeout_s))
         if (connected := client.connected_url) is None:
@@ -132,7 +130,7 @@ class Topology:
             secure = "tls:" + url.partition(":")[2] if self._client._tls_required else url
             before, other = await self._stream_on(self._client), Client()
             try:
-                await connect(other, [secure], self._timeout_s, _ignore, **self._login)
+                await connect(other, [secure], self._timeout_s, _ignore)
                 found = await self._stream_on(other)
             except SinkRefused:  # The server rejects the login, so it cannot receive any items.
                 del self._due[url]

@@ -252,3 +252,34 @@ def test_the_secondary_connection_requires_tls_if_the_first_one_does(nats: Nats)
 
     nats.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"]))  # The fixture deletes it.
     asyncio.run(check())
+
+
+class Protected(Nats):
+    credentials = "u:plain"
+    settings = "authorization {users [{user: u, pass: plain}, {user: 'a/b', pass: 'c@%40'}]}"
+
+
+@pytest.fixture
+def protected() -> Iterator[Nats]:
+    yield from run_server("nats", Protected)
+
+
+@pytest.mark.parametrize("second", ["", ",nats://u:plain@127.0.0.1:1"], ids=["one", "two logins"])
+def test_a_percent_encoded_login_is_decoded_once(
+    protected: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, second: str
+) -> None:
+    from mpqueue.forward.nats.servers import Client
+    from mpqueue.forward.nats.sink import NatsSubject
+
+    async def open_secondary(client: Any) -> bool:
+        opened.append(await original(client))
+        return opened[-1]
+
+    original, opened = Client._open_secondary, list[bool]()
+    (q := open_queue()).put_many(FIVE)
+    with (
+        mock.patch.object(NatsSubject, "_slow_link", True),
+        mock.patch.object(Client, "_open_secondary", open_secondary),
+    ):
+        forward_once(protected.url.replace("//", "//a%2Fb:c%40%2540@") + second, "--create")
+    assert (bodies(protected, q), set(opened)) == (FIVE, {True})
