@@ -9,6 +9,7 @@ from typing import Any
 from nats import errors
 from nats.js import errors as js_errors
 
+from mpqueue.forward.nats.receipt import SEQ_MAX
 from mpqueue.forward.sink import (
     NO_RESPONSE,
     LoginFailed,
@@ -60,6 +61,19 @@ def check_leader(info: Any) -> None:
     """Raise unless a stream's leader sent this description."""
     if not is_from_leader(info):
         raise SinkUnavailable(NO_LEADER)
+
+
+def check_numbers(stream: str, state: Any) -> None:
+    """Raise SinkRefused if a stream's sequence numbers make it unusable."""
+    if (first := state.first_seq) > (last := state.last_seq) + 1:
+        text = f"the stream {stream} begins at message {first} but ends at {last}"
+        raise SinkRefused(f"{text}, so new messages would be unreadable; {RESTART}")
+    if last > SEQ_MAX:
+        raise SinkRefused(
+            f"the stream {stream} has reached the sequence number {last}, but the forwarder can "
+            f"track at most {SEQ_MAX}; recreate the stream without first_seq, and do not purge it "
+            "beyond its last message"
+        )
 
 
 def describe_rejection(response: Any) -> str:

@@ -32,7 +32,8 @@ import asyncio
 import json
 import re
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from time import monotonic
 from typing import Any
 
@@ -101,6 +102,7 @@ class Publisher:
         self._inbox = ""
         self._exchange_id = self._wanted = 0
         self._acks: dict[int, Any] = {}
+        self._other_stream = ""  # The name of another stream that answered the last exchange.
         self._answered = asyncio.Event()
 
     async def subscribe(self) -> None:
@@ -149,6 +151,19 @@ class Publisher:
             acks = await self._send_ordinary(batch, after, timeout_s)
         self._size = min(2 * self._size, self._size_max)
         return acks
+
+    @contextmanager
+    def explaining_timeout(self) -> Iterator[None]:
+        """Name the likely cause of a timeout in the block, if another stream has responded."""
+        try:
+            yield
+        except TimeoutError as error:
+            if not self._other_stream or self._answered.is_set():
+                raise
+            raise SinkUnavailable(
+                f"the stream {self._other_stream} responded instead of {self._stream}; check that "
+                f"no subject mapping in the server's configuration applies to {self._subject}"
+            ) from error
 
     async def _send_serially(
         self, batch: Sequence[Record], after: list[str], timeout_s: float
@@ -247,7 +262,7 @@ class Publisher:
     def _expect(self, responses: int) -> str:
         """Prepare for a number of new responses, and return the prefix of their subjects."""
         self._exchange_id += 1
-        self._acks, self._wanted = {}, responses
+        self._acks, self._wanted, self._other_stream = {}, responses, ""
         self._answered.clear()
         return f"{self._inbox}.{self._exchange_id}"
 
@@ -261,8 +276,8 @@ class Publisher:
         elif stored := self._stored.fullmatch(message.data):
             self._acks[number] = {"seq": int(stored[1])}
         elif ((ack := json.loads(message.data)).get("stream") or self._stream) == self._stream:
-            # A response from another stream is ignored, because that stream's settings were not
-            # checked.
             self._acks[number] = ack
+        else:  # This confirms nothing, because the other stream's settings were not checked.
+            self._other_stream = ack["stream"]
         if len(self._acks) == self._wanted:
             self._answered.set()

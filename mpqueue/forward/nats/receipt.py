@@ -43,13 +43,26 @@ DISTRUSTED = 1
 It matches no running server, so the next check acts as if all servers had restarted.
 """
 
+SEQ_MAX = (1 << 45) - 1
+"""The highest stream sequence number that fits in a receipt."""
+
 _CREATED_BITS, _SERVER_BITS, _OFFSET_BITS = 32, 24, 16
 _SERVERS = 3
 # In a cluster, this many low bits of each server's hash hold part of a hash of the settings.
 _SHARED_BITS = 6
 _SHARED = sum((1 << _SHARED_BITS) - 1 << n * _SERVER_BITS for n in range(_SERVERS))
 _UNKNOWN_SETTINGS = 1 << _SERVER_BITS
-_WIDTHS = (45, 1, 1, 1, _CREATED_BITS, _SERVER_BITS * _SERVERS, 1, 23, _OFFSET_BITS)
+_WIDTHS = (
+    SEQ_MAX.bit_length(),
+    1,
+    1,
+    1,
+    _CREATED_BITS,
+    _SERVER_BITS * _SERVERS,
+    1,
+    23,
+    _OFFSET_BITS,
+)
 
 
 class Receipt(NamedTuple):

@@ -34,7 +34,7 @@ from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, end_of_chain
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import await_leader, create_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
-from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, sink_error
+from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, check_numbers, sink_error
 from mpqueue.forward.nats.evidence import Evidence, describe_gap, list_warnings
 from mpqueue.forward.nats.gaps import AT_START, Gap, GapSearch, read_anchor
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
@@ -274,9 +274,7 @@ class NatsSubject(BaseSink):
         if self.receipt == NO_EVIDENCE:
             self._reordered = 0
         config, self._state = found.config, found.state
-        if (first := self._state.first_seq) > (last := self._state.last_seq) + 1:
-            text = f"the stream {self._stream} begins at message {first} but ends at {last}"
-            raise SinkRefused(f"{text}, so new messages would be unreadable; {RESTART}")
+        check_numbers(self._stream, self._state)
         self._clustered = config.num_replicas > 1 or self._running.is_remote(found.cluster)
         cluster, self.unverified = found.cluster if self._clustered else None, evidence.UNVERIFIED
         if cluster:
@@ -771,7 +769,8 @@ class NatsSubject(BaseSink):
         resent = batch[0].offset <= max(self._resend_until, self._repair_until)
         after = predecessors(batch, self._last, self.receipt, self._state.last_seq, resent)
         work = self._publisher.send(batch, after, self.write_timeout)
-        acks = await unless_stalled(self._client, work, self.write_timeout)
+        with self._publisher.explaining_timeout():
+            acks = await unless_stalled(self._client, work, self.write_timeout)
         await self._check_nothing_discarded([ack["seq"] for ack in acks])
         fresh = sum(not ack.get("duplicate") for ack in acks)
         self._baselines[self._subject] = self._baselines[self._subject].after_send(fresh)

@@ -18,6 +18,7 @@ __all__ = ["forward_once"]  # a fixture
 class MappingServer(Nats):
     settings = """mappings: {
         "mpq.all.*": "mpq.other.$1"
+        "mpq.away.*": "elsewhere.$1"
         "mpq.some.*": [{destination: "mpq.other.$1", weight: 20%}]
     }"""
 
@@ -36,3 +37,13 @@ def test_diverted_items_stay_queued(
     text = forward_once(nats.url, "--create", "--name", name, code=7)
     assert f"under the subject mpq.other.{q.uuid}; remove the mapping" in text
     assert len(q) == 400
+
+
+def test_the_error_names_another_stream_that_receives_the_items(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    nats.call(lambda js: js.add_stream(name="other", subjects=["elsewhere.>"]))
+    (q := open_queue()).put(b"item")
+    options = "--create", "--name", "away", "--timeout", "2s", "--retry-timeout", "0s"
+    assert "the stream other responded instead of mpq" in forward_once(nats.url, *options, code=74)
+    assert len(q) == 1

@@ -254,6 +254,16 @@ def test_the_secondary_connection_requires_tls_if_the_first_one_does(nats: Nats)
     asyncio.run(check())
 
 
+def test_a_stream_whose_sequence_numbers_exceed_the_receipt_is_refused(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    create_stream(nats, 1)
+    nats.call(lambda js: js.purge_stream("mpq", seq=10**15))
+    (q := open_queue()).put_many(FIVE)
+    assert "has reached the sequence number" in forward_once(nats.url, code=7)
+    assert len(q) == 5
+
+
 class Protected(Nats):
     credentials = "u:plain"
     settings = "authorization {users [{user: u, pass: plain}, {user: 'a/b', pass: 'c@%40'}]}"
