@@ -16,17 +16,19 @@ from time import monotonic
 from typing import Any
 
 from mpqueue.forward.nats.receipt import DISTRUSTED, Receipt, without_settings
-from mpqueue.forward.sink import SinkUnavailable
+from mpqueue.forward.sink import SinkOptions, SinkUnavailable
 
 _HEARTBEAT_S = 1.0
+_WAIT_MIN_S = 4 * _HEARTBEAT_S  # Even a healthy replica needs up to three heartbeats.
 _POLL_S = 0.05
 
 
 class Rollout:
-    """Tracks which replicas have the current settings, and waits up to `wait_s` for the rest."""
+    """Tracks which replicas have the current settings, and waits a limited time for the rest."""
 
-    def __init__(self, wait_s: float) -> None:
-        self._wait_s, self._deadline = wait_s, 0.0
+    def __init__(self, options: SinkOptions) -> None:
+        self._wait_s = 0 if options.allow_weak else max(options.timeout_s / 2, _WAIT_MIN_S)
+        self._deadline = 0.0
         self.reset()
 
     def reset(self) -> None:

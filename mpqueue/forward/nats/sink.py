@@ -102,7 +102,7 @@ class NatsSubject(BaseSink):
         self._count = 0  # The number of messages in the subject when the settings were last read.
         self._removed = 0  # The stream's total of removed messages, modulo REMOVED_MODULUS.
         self._stored = 0  # The number of messages in the subject when `_removed` was read.
-        self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
+        self._rollout = Rollout(options)
         self._removals = losses.Removals(self._describe)
         self._baselines: dict[str, Baseline] = {}  # The last check's observations, by subject.
         self._repair_until: Offset = NO_OFFSET  # Messages before this offset may be missing.

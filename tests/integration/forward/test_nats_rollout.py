@@ -30,6 +30,7 @@ class Follower:
 
     running = current = True
     now = contact = 0.0
+    step_s = period_s = 0.25  # The duration of a request, and the interval between contacts.
     group = "first"
     elected: str | None = None
 
@@ -41,8 +42,8 @@ def follower(nats: Nats, clustered: None, monkeypatch: pytest.MonkeyPatch) -> Fo
     async def request(sink: Any, operation: str, **arguments: Any) -> Any:
         response = await original(sink, operation, **arguments)
         if operation == "STREAM.INFO":
-            peer.contact = peer.now if peer.running else peer.contact
-            peer.now += 0.25
+            peer.contact = peer.now - peer.now % peer.period_s if peer.running else peer.contact
+            peer.now += peer.step_s
             state = {"current": peer.current, "active": int((peer.now - peer.contact) * 1e9)}
             response["cluster"]["replicas"] = [{"name": "follower", **state}]
             response["cluster"]["raft_group"] = peer.group
@@ -82,6 +83,11 @@ def test_the_first_item_waits_for_every_replica(follower: Follower, run: Any, fa
     assert WAITING in run(code=74)
     setattr(follower, fault, True)
     assert "5 sent" in run()
+
+
+def test_a_short_timeout_leaves_time_to_see_a_healthy_replica(follower: Follower, run: Any) -> None:
+    follower.step_s, follower.period_s = 0.05, 1.0
+    assert "5 sent" in run("--timeout", "2s")
 
 
 def test_allow_weak_applies_to_one_run(follower: Follower, q: mpqueue.Queue, run: Any) -> None:
