@@ -17,7 +17,6 @@ _T_co = TypeVar("_T_co", default=bytes, covariant=True)
 DEBUG: Final[bool]
 EVENT_LOSS: Final[int]
 EVENT_TAKEOVER: Final[int]
-EVENT_WEAK: Final[int]
 EVENT_LOCK_WAIT: Final[int]
 EVENT_RECOVERED: Final[int]
 EVENT_NO_SEMAPHORE: Final[int]

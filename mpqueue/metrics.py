@@ -202,7 +202,7 @@ FAMILIES: tuple[Family, ...] = (
     Family(
         "weak_liveness",
         "gauge",
-        "1 if the filesystem lacks a locking feature that mpqueue needs to reuse segment files.",
+        "1 if a memory mapping cannot hold a file lock, as on overlayfs.",
     ),
     Family("fault", "gauge", "1 if the queue rejects puts because an internal check failed."),
     Family(

@@ -774,12 +774,6 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 f"process {producer}" if producer else "an unknown process",
                 producer or "PID",
             )
-        if events & _native.EVENT_WEAK:
-            log.warn_if_configured(
-                "%s: this filesystem cannot hold file locks through a memory mapping, so file "
-                "descriptors stay open and segment files are not reused",
-                path,
-            )
         # Skip this warning if the semaphore could not be created, which was already logged.
         if events & _native.EVENT_NO_SEMAPHORE and self._has_semaphore:
             log.warn_if_configured(

@@ -140,7 +140,7 @@ class Stats:
         poisoned: Whether puts are rejected because a flush failed.
         poison_errno: The errno of the failed flush, or 0.
         weak_liveness: Whether the filesystem cannot hold file locks through a memory mapping. Locks
-            then depend on open file descriptors, and segment files are not reused.
+            then depend on open file descriptors, and zero-copy views are replaced by copies.
         fault: Whether puts are rejected because of an internal error.
     """
 

@@ -28,12 +28,11 @@
 #include "ack/inflight.h"
 #include "ack/trim.h"
 
-/* Returns true if the file of a freed segment may be kept for reuse instead of being deleted. All
+/* Returns true if the file of a freed segment may be kept for reuse instead of being deleted. Both
  * of these conditions must hold:
  * - The segment is close enough to the start of the ring for producers to find its file.
  * - Keeping the file exceeds neither keep_segments nor max_segments. The check of max_segments
- *   allows for one preallocated segment after the tail.
- * - The handle does not have `weak_lock` set. Such a handle never reuses files. */
+ *   allows for one preallocated segment after the tail. */
 static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
 {
     const struct mpq_control *control = queue->control;
@@ -43,7 +42,7 @@ static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
     for (uint64_t back = 1; back <= MPQ_KEPT_RANGE && back <= oldest; back++)
         kept += mpq_ring_is_kept(queue, oldest - back);
     return oldest - generation < MPQ_KEPT_RANGE / 2 && kept < mpq_load(control->keep_segments) &&
-           live + kept <= mpq_ring_limit(queue) && !queue->weak_lock;
+           live + kept <= mpq_ring_limit(queue);
 }
 
 /* Returns true if a segment file is suitable for reuse. A file that received a large body is slow

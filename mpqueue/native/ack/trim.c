@@ -80,8 +80,7 @@ static bool is_private(const struct trim *trim)
     char name[MPQ_NAME_MAX];
     struct stat now;
     mpq_segment_name(trim->mapping->generation, name);
-    const int fd =
-        trim->queue->weak_lock ? -1 : io->open(io, mpq_dir_fd(trim->queue), name, O_RDWR, 0);
+    const int fd = io->open(io, mpq_dir_fd(trim->queue), name, O_RDWR, 0);
     if (fd < 0)
         return false;
     const bool result = io->fstat(io, fd, &now) == 0 && now.st_nlink == 1 &&

@@ -9,7 +9,9 @@
  *     valid.
  * I2. A view keeps the disk blocks of its whole segment from being freed (see trim.c). If slow
  *     items already keep many segments on disk, no further segment is mapped for views, and bodies
- *     are copied instead. */
+ *     are copied instead.
+ * I3. Bodies are always copied if a mapping cannot keep a lock, as on overlayfs (see
+ *     shm/file_lock.c), because nothing would then protect a view. */
 #include <fcntl.h>
 
 #include "shm/control.h"
@@ -38,6 +40,8 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
+    if (queue->weak_lock)
+        return NULL;
     struct mpq_segment *view = NULL;
     bool local = mpq_consumer_lock_if_local(consumer);
     if (local && consumer->view != NULL &&

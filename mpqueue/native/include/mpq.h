@@ -564,9 +564,9 @@ MPQ_CHECKED mpq_status mpq_check_item_resolved(struct mpq_consumer *consumer,
                                                struct mpq_error *error);
 /* Creates a second mapping of the item's segment for a zero-copy view, and points *body into it.
  * The file is not reused while this process or a forked child references the mapping. If the result
- * is NULL, the caller must copy the body instead. That happens on failure. It also happens if the
- * queue is short of space, because a view keeps the segment's disk blocks from being freed (see
- * ack/view.c). */
+ * is NULL, the caller must copy the body instead. That happens on failure and on overlayfs. It also
+ * happens if the queue is short of space, because a view keeps the segment's disk blocks from being
+ * freed (see ack/view.c). */
 struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mpq_item *item,
                                   const uint8_t **body);
 
@@ -770,7 +770,7 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 /* Events that the binding should log as warnings. */
 #define MPQ_EVENT_LOSS (1u << 0)
 #define MPQ_EVENT_TAKEOVER (1u << 1)
-#define MPQ_EVENT_WEAK_LOCK (1u << 2)
+#define MPQ_EVENT_END_UNKNOWN (1u << 2) /* The newest segment is gone, and may have had items. */
 #define MPQ_EVENT_LOCK_WAIT (1u << 3) /* waited over 10 s for the header lock */
 #define MPQ_EVENT_RECOVERED (1u << 4)
 #define MPQ_EVENT_NO_SEMAPHORE (1u << 5) /* lock waits fall back to a futex */
@@ -779,7 +779,6 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 /* An unfinished put has blocked delivery for 2 s. mpq_event_info.producer_pid is its process. */
 #define MPQ_EVENT_STALLED_PUT (1u << 7)
 #define MPQ_EVENT_RESTORED (1u << 8) /* This is the first open of a backup. */
-#define MPQ_EVENT_END_UNKNOWN (1u << 9) /* The newest segment is gone, and may have had items. */
 struct mpq_event_info {
     uint64_t lost_items, lost_bytes, lock_holder_pid, producer_pid, torn_items, recovered_at_most;
     mpq_status dead_status;

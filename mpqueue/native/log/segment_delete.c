@@ -17,7 +17,7 @@
 int mpq_segment_delete(struct mpq_queue *queue, const char *name)
 {
     mpq_io *io = queue->io;
-    const int fd = queue->weak_lock ? -1 : io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
+    const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
     const int rc = io->unlink(io, mpq_dir_fd(queue), name), failed = errno;
     struct stat now;
     /* Free the disk blocks now, unless something still needs the contents: another hard link, or a

@@ -68,7 +68,7 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
     struct mpq_control *control = queue->control;
     mpq_io *io = queue->io;
     uint64_t oldest = mpq_load(control->oldest_generation);
-    if (queue->weak_lock || bytes != queue->segment_size)
+    if (bytes != queue->segment_size)
         return -1;
     for (uint64_t back = 1; back <= MPQ_KEPT_RANGE && back <= oldest; back++) {
         uint64_t generation = oldest - back;

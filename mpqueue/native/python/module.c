@@ -242,7 +242,6 @@ static int module_exec(PyObject *module)
         return -1;
     if (PyModule_AddIntConstant(module, "EVENT_LOSS", MPQ_EVENT_LOSS) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_TAKEOVER", MPQ_EVENT_TAKEOVER) < 0 ||
-        PyModule_AddIntConstant(module, "EVENT_WEAK", MPQ_EVENT_WEAK_LOCK) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_LOCK_WAIT", MPQ_EVENT_LOCK_WAIT) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_STALLED_PUT", MPQ_EVENT_STALLED_PUT) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_RECOVERED", MPQ_EVENT_RECOVERED) < 0 ||

@@ -176,8 +176,6 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
     queue->incarnation = incarnation;
     queue->weak_lock = queue->member_lock.weak != NULL;
     member_register(queue);
-    if (queue->weak_lock)
-        mpq_event_post(queue, MPQ_EVENT_WEAK_LOCK);
     /* This store comes last, because it allows other threads to use the handle. */
     atomic_store_explicit(&queue->fork->incarnation, incarnation, memory_order_release);
     return MPQ_OK;

@@ -39,7 +39,7 @@ _LEVELS = {"ok": ("ok", "green"), "warning": ("warning", "yellow"), "corrupt": (
 _UNSUPPORTED = ("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster", "afs", "lustre")
 _LIMITATIONS = {
     "tmpfs": "tmpfs is stored in memory, so a reboot or power cut loses all items",
-    "overlay": "segment files cannot be reused on overlayfs; put the queue on a mounted volume",
+    "overlay": "a container's own filesystem is deleted with the container; use a mounted volume",
     "btrfs": "on btrfs, disable copy-on-write with `chattr +C DIR` before creating the queue",
 }
 _UNWRAPPED_WIDTH = 10_000  # Wide enough that redirected output has one line per finding.
@@ -261,14 +261,6 @@ def _members(view: Inspection) -> Iterator[Advice]:
         dead = len(members) - len(alive)
         text = f"{count(len(alive), 'handle')} attached, {dead} exited (max_members is {limit})"
         yield Advice("ok", "members", text)
-    if any(member.weak for member in alive):
-        text = (
-            "mappings do not keep file locks on this filesystem, so segment files are not reused; "
-            "use ext4 or XFS to avoid this"
-        )
-        yield Advice("warning", "liveness", text)
-    else:
-        yield Advice("ok", "liveness", "file locks reliably detect dead processes")
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < 256:
         text = f"the open file limit is only {soft}; raise it with `ulimit -n 1024`"
