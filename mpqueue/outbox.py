@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import json
 import math
-import sqlite3
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -153,8 +152,9 @@ class Outbox:
         recreating the table or adding a PostgreSQL inheritance child. If you omit it after adding a
         partition, the relay only logs a warning.
 
-        In SQLite, a write also fails if it fires another trigger that changes the same row again.
-        This applies only to TEMP triggers and to triggers that were created after this call.
+        In SQLite, this method stores a copy of the table, from which the triggers learn which rows
+        REPLACE has deleted. Two changes to a row are merged if the second is made by a foreign key
+        action, a TEMP trigger or a trigger that was created after this call.
 
         Args:
             table: The table to watch. Its name can have up to 63 letters, digits and underscores.
@@ -170,12 +170,11 @@ class Outbox:
                 self._database.run(statement)
 
     def _triggers(self, table: str, watched: str) -> list[str]:
-        prefix = f"{self._name}_{table}".replace(".", "_")
         if self._database.kind == "postgres":
-            return self._postgres_triggers(watched, prefix)
+            return self._postgres_triggers(watched, f"{self._name}_{table}".replace(".", "_"))
         if table.lower() == self._name.lower():  # SQLite ignores the case of names.
             raise ValueError(_IS_OUTBOX.format(table))
-        return self._sqlite_triggers(table, prefix)
+        return sqlite_triggers.statements(self._database, self._name, table)
 
     def _postgres_triggers(self, watched: str, prefix: str) -> list[str]:
         query = (
@@ -254,123 +253,6 @@ class Outbox:
                         f'CREATE TRIGGER "!truncate_{prefix[:52]}{suffix}" AFTER TRUNCATE '
                         f"ON {target} EXECUTE FUNCTION {call}"
                     )
-        return statements
-
-    def _sqlite_triggers(self, table: str, prefix: str) -> list[str]:
-        if sqlite3.sqlite_version_info < (3, 26):  # That version added PRAGMA table_xinfo.
-            raise ValueError(
-                f"cannot watch {table} with SQLite {sqlite3.sqlite_version}; upgrade to SQLite "
-                "3.26 or later, or call Outbox.add() instead"
-            )
-        columns = [
-            _database.text(row[1])
-            for row in self._database.read(f'PRAGMA main.table_xinfo("{table}")')
-        ]
-        if not columns:
-            raise ValueError(f"there is no table {table} to watch; create it first")
-        if table.upper() in ("NEW", "OLD"):
-            raise ValueError(
-                f"cannot watch {table}, because triggers use that name for the changed row; "
-                "rename the table"
-            )
-        # Bodies must be UTF-8, but a cast to BLOB uses the database's encoding. If that is not
-        # UTF-8, store the body as TEXT instead, and let the relay encode it as UTF-8.
-        encoding = _database.text(self._database.read("PRAGMA encoding")[0][0])
-        body_type = "BLOB" if encoding == "UTF-8" else "TEXT"
-
-        def body(operation: str, **rows: str) -> str:
-            fields = "".join(
-                f""","{name}":{{' || {sqlite_triggers.json_members(row, columns)} || '}}"""
-                for name, row in rows.items()
-            )
-            return f"""CAST('{{"op":"{operation}","table":"{table}"{fields}}}' AS {body_type})"""
-
-        # By default, REPLACE fires no delete triggers. A BEFORE trigger therefore saves the rows
-        # that conflict with a write, and an AFTER trigger reports those that the write deleted or
-        # overwrote.
-        key = sqlite_triggers.row_key(self._database, table, columns)
-        saved, saved_key = f'"{prefix}_conflicts"', [f"key{n}" for n in range(len(key))]
-        copy = ", ".join(f"{saved}.{name}" for name in saved_key)
-        old, new, live = (
-            ", ".join(f"{row}.{name}" for name in key) for row in ("OLD", "NEW", f'"{table}"')
-        )
-        exists = f'EXISTS (SELECT 1 FROM "{table}" WHERE ({live}) = ({copy}))'
-        deleted = body("delete", row=f'"{table}"')
-        candidate = f'"{prefix}_candidate"'
-        conditions, fill = sqlite_triggers.conflicts(self._database, table, columns, candidate)
-        conflicts = " UNION ".join(
-            f'SELECT {live} FROM "{table}" WHERE {condition}'
-            for condition in [f"({live}) = ({new})", *conditions]
-        )
-        save = (
-            f"DELETE FROM {saved} WHERE {exists}; INSERT INTO {saved} SELECT {live}, {deleted} "
-            f'FROM "{table}" WHERE ({live}) IN (SELECT * FROM ({conflicts}))'
-        )
-        add = f'INSERT INTO "{self._name}" (body) SELECT'
-        report = (
-            f"{add} mpqueue_body FROM {saved} WHERE ({new}) = ({copy}) OR NOT {exists}; "
-            f"DELETE FROM {saved}"
-        )
-        forget = f"DELETE FROM {saved} WHERE ({old}) = ({copy})"
-        # After a schema change, these triggers could omit new columns or miss deleted rows. SQLite
-        # has no triggers for schema changes, so each write to the table checks the schema and
-        # aborts if it has changed.
-        schema = (
-            "FROM sqlite_master WHERE (type = 'table' OR type = 'index' AND sql LIKE "
-            "'CREATE UNIQUE%') AND tbl_name COLLATE NOCASE ="
-        )
-        known = _database.text(
-            self._database.read(f"SELECT group_concat(quote(sql)) {schema} ?", [table])[0][0]
-        )
-        # Ask which table the trigger belongs to, because the table may have been renamed.
-        owner = (
-            "(SELECT tbl_name FROM sqlite_master "
-            f"WHERE type = 'trigger' AND name = '{prefix}_insert')"
-        )
-        guard = (
-            f"SELECT RAISE(ABORT, 'mpqueue: the schema of {table} has changed, so the outbox would "
-            f'miss data; call Outbox.watch("{table}") again, or with its new name if renamed\') '
-            f"{schema} {owner} AND sql NOT IN ({known})"
-        )
-        # Also remove what watch() installed under an earlier name of the table.
-        earlier = self._database.read(
-            "SELECT substr(name, 1, length(name) - 7) FROM main.sqlite_master "
-            "WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE "
-            "AND name GLOB '*_insert' AND instr(sql, ?)",
-            [table, f"{add} mpqueue_body"],
-        )
-        statements = [
-            f'DROP {kind} IF EXISTS main."{stem}_{name}"'
-            for stem in (prefix, *(_database.text(row[0]) for row in earlier))
-            for kind, names in (
-                ("TRIGGER", ("preinsert", "preupdate", "insert", "update", "delete")),
-                ("TABLE", ("conflicts", "candidate")),
-            )
-            for name in names
-        ]
-        statements.append(f"CREATE TABLE main.{saved} ({', '.join(saved_key)}, mpqueue_body)")
-        before = {"insert": save, "update": f"{save} AND ({live}) != ({old})"}
-        if fill:
-            definitions = sqlite_triggers.column_definitions(self._database, table, columns)
-            statements.append(f"CREATE TABLE main.{candidate} ({definitions})")
-            before = {
-                event: f"{fill}; {sql}; DELETE FROM {candidate}" for event, sql in before.items()
-            }
-        for name, event, action in (
-            ("preinsert", "BEFORE INSERT", before["insert"]),
-            ("preupdate", "BEFORE UPDATE", before["update"]),
-            ("insert", "AFTER INSERT", f"{report}; {add} {body('insert', row='NEW')}"),
-            ("update", "AFTER UPDATE", f"{report}; {add} {body('update', row='NEW', old='OLD')}"),
-            ("delete", "AFTER DELETE", f"{forget}; {add} {body('delete', row='OLD')}"),
-        ):
-            check = ""
-            if event.startswith("AFTER"):
-                order = sqlite_triggers.order_guard(self._database, table, key, prefix, name)
-                check = f"{guard}; {order}; "
-            statements.append(
-                f'CREATE TRIGGER main."{prefix}_{name}" {event} ON "{table}" '
-                f"BEGIN {check}{action}; END"
-            )
         return statements
 
 

@@ -11,12 +11,13 @@ _POSTGRES_MIN = 14
 # The second column is true if no changes are captured, and false if only TRUNCATE is missed.
 INCOMPLETE = {
     # Find the watched tables that were dropped and created again. Dropping a table drops its
-    # triggers, but leaves the `_conflicts` helper table that watch() created for it. So look for
-    # helper tables that no trigger uses.
+    # triggers, but leaves the `_mirror` helper table that watch() created for it (`_conflicts` in
+    # earlier versions). So look for helper tables that no trigger uses.
     "sqlite": "SELECT watched.name, 1 FROM main.sqlite_master AS watched, main.sqlite_master AS "
-    "helper WHERE watched.type = 'table' AND helper.name = ? || '_' || watched.name || "
-    "'_conflicts' COLLATE NOCASE AND NOT EXISTS (SELECT 1 FROM main.sqlite_master WHERE tbl_name "
-    "= watched.name COLLATE NOCASE AND instr(sql, helper.name))",
+    "helper, (SELECT '_mirror' AS suffix UNION SELECT '_conflicts') WHERE watched.type = 'table' "
+    "AND helper.name = ? || '_' || watched.name || suffix COLLATE NOCASE AND NOT EXISTS (SELECT 1 "
+    "FROM main.sqlite_master WHERE tbl_name = watched.name COLLATE NOCASE AND "
+    "instr(sql, helper.name))",
     # Find the tables for which watch() must be called again:
     # - A watched table that has no TRUNCATE trigger (the flag 32 in tgtype). Foreign tables are
     #   exempt, because watch() gives them none.

@@ -1,4 +1,17 @@
-"""Build parts of the SQLite triggers that `Outbox.watch()` installs."""
+"""Build the SQLite tables and triggers that `Outbox.watch()` installs.
+
+SQLite's triggers do not describe every change. REPLACE deletes rows without firing a trigger, and
+a trigger that fires before the outbox's can change a row again. The changes are therefore derived
+from a *mirror*, a copy of the watched table. A row of the mirror is *stale* if the watched table
+has no equal row with the same key.
+
+I1  Only the triggers on the mirror add items, one for each change to it. Replaying the items
+    therefore reproduces the mirror.
+I2  A write can make a row stale only if the row has the write's old or new key, or shares a value
+    of a unique index with the new row. The write's AFTER trigger checks all of these rows.
+I3  Rows are copied from the table, not from NEW, which may be outdated. With I2, the mirror equals
+    the table at the end of each statement, regardless of the order in which the triggers fire.
+"""
 
 from __future__ import annotations
 
@@ -6,44 +19,326 @@ import json
 import re
 import sqlite3
 
-from mpqueue._sinks.sql import database as _database
-from mpqueue._sinks.sql.database import Database
+from mpqueue._sinks.sql.database import Database, identifier, text
 
 # Matches one token of SQLite's SQL. Group 1 is the token, or is empty if the match is a comment.
 _SQL_TOKEN = re.compile(
     r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('.*?'|".*?"|`.*?`|\[.*?]|[\w$\x80-\U0010ffff]+|.)""", re.DOTALL
 )
 _SORT_ORDER = re.compile(r"\b(ASC|DESC)\s*$", re.IGNORECASE)
-# Matches a quoted or bare name, other than the keywords that have a value.
-_NAME = re.compile(
-    r"""["`[].*|(?!(NULL|TRUE|FALSE|CURRENT_(DATE|TIME|TIMESTAMP))$|[0-9])[\w$\x80-\U0010ffff]+""",
-    re.IGNORECASE | re.DOTALL,
-)
+_EVENTS = ("insert", "update", "delete")
+# The suffixes of the objects that this version or an earlier one installs.
+_TRIGGERS = (*_EVENTS, *(f"pre{event}" for event in _EVENTS))
+_TABLES = ("mirror", "candidate", "rowids", "conflicts")
+
+# The values that identify a row in an index. Each is a SQL expression and its collation.
+_Key = list[tuple[str, str]]
 
 
-def row_key(database: Database, table: str, columns: list[str]) -> list[str]:
-    """Return the SQL names of the columns that identify a row: the rowid or the primary key."""
-    primary = database.read(
-        "SELECT part.name, cid, key FROM pragma_index_list(?, 'main') AS list, "
-        "pragma_index_xinfo(list.name, 'main') AS part WHERE origin = 'pk' ORDER BY seqno",
-        [table],
+def statements(database: Database, outbox: str, table: str) -> list[str]:
+    """Return the statements that start watching a table, or that renew its triggers."""
+    if sqlite3.sqlite_version_info < (3, 26):  # That version added PRAGMA table_xinfo.
+        raise ValueError(
+            f"cannot watch {table} with SQLite {sqlite3.sqlite_version}; upgrade to SQLite "
+            "3.26 or later, or call Outbox.add() instead"
+        )
+    if table.upper() in ("NEW", "OLD"):
+        raise ValueError(
+            f"cannot watch {table}, because triggers use that name for the changed row; "
+            "rename the table"
+        )
+    mirror = _Mirror(database, outbox, table)
+    triggers = mirror.triggers()
+    query = "SELECT name, sql FROM main.sqlite_master WHERE type = 'trigger'"
+    installed = {text(name): text(sql) for name, sql in database.read(query)}
+    if all(installed.get(name, "").endswith(sql) for name, sql in triggers.items()):
+        # The mirror is current, so do not copy the table again. Create the triggers anew all the
+        # same, because SQLite fires the newest trigger first.
+        setup = [f'DROP TRIGGER main."{name}"' for name in triggers]
+    else:
+        # Also remove what watch() installed under an earlier name of the table.
+        earlier = database.read(
+            "SELECT substr(name, 1, length(name) - 7) FROM main.sqlite_master "
+            "WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE "
+            "AND name GLOB '*_insert' AND (instr(sql, ?) OR instr(sql, ?))",
+            [table, mirror.signature, f'INSERT INTO "{outbox}" (body) SELECT mpqueue_body'],
+        )
+        setup = [
+            f'DROP {kind} IF EXISTS main."{stem}_{suffix}"'
+            for stem in (mirror.prefix, *(text(row[0]) for row in earlier))
+            for kind, suffixes in (("TRIGGER", _TRIGGERS), ("TABLE", _TABLES))
+            for suffix in suffixes
+        ]
+        setup += mirror.tables()
+    return setup + [f'CREATE TRIGGER main."{name}" {sql}' for name, sql in triggers.items()]
+
+
+class _Mirror:
+    """The SQL that maintains the mirror of one table.
+
+    In addition to the table's columns, the mirror stores each row's values for every key.
+    """
+
+    def __init__(self, database: Database, outbox: str, table: str) -> None:
+        self._database, self._outbox, self._table = database, outbox, table
+        self.prefix = f"{outbox}_{table}"
+        self.signature = f"/* outbox {outbox} */"
+        self._name, self._candidate, self._rowids = (
+            f'"{self.prefix}_{suffix}"' for suffix in ("mirror", "candidate", "rowids")
+        )
+        info = database.read("SELECT name, pk FROM pragma_table_xinfo(?, 'main')", [table])
+        if not info:
+            raise ValueError(f"there is no table {table} to watch; create it first")
+        self._columns = [text(name) for name, _ in info]
+        self._list = ", ".join(map(identifier, self._columns))
+        primary, self._unique, has_rowid = _unique_keys(database, table)
+        self._rowid = _rowid_name(table, self._columns) if has_rowid else ""
+        # The only primary key without an index is INTEGER PRIMARY KEY, which names the rowid.
+        self._hidden_rowid = has_rowid and bool(primary or not any(pk for _, pk in info))
+        self._key = [(self._rowid, "BINARY")] if has_rowid else primary
+        if not has_rowid:
+            self._unique.remove(primary)
+        self._cascades = _cascades(database, table)
+        # The names of the mirror's columns for each key, starting with `_key`.
+        self._stored = [
+            [f"mpqueue_key{number}_{part}" for part in range(len(key))]
+            for number, key in enumerate([self._key, *self._unique])
+        ]
+        if has_rowid:
+            self._stored[0] = ["mpqueue_id"]
+        terms = [term for key in (self._key, *self._unique) for term, _ in key]
+        self._targets = ", ".join([self._list, *(x for names in self._stored for x in names)])
+        self._rows = f'SELECT {self._list}, {", ".join(terms)} FROM "{table}"'
+        self._copy = f"INSERT INTO {self._name} ({self._targets}) {self._rows}"
+
+    def tables(self) -> list[str]:
+        """Return the statements that create and fill the helper tables."""
+        columns = _column_definitions(self._database, self._table, self._columns)
+        keys = [
+            ", ".join(f"{x} COLLATE {order}" for x, (_, order) in zip(names, key, strict=True))
+            for names, key in zip(self._stored, [self._key, *self._unique], strict=True)
+        ][bool(self._rowid) :]
+        definitions = ", ".join([columns, "mpqueue_id INTEGER PRIMARY KEY", *keys])
+        found = [f"CREATE TABLE main.{self._name} ({definitions})"]
+        # Name the schema, because a TEMP table can have the name of the watched table.
+        head, _, tail = self._copy.rpartition(" FROM ")
+        found.append(f"{head} FROM main.{tail}")
+        keys += [", ".join(parent for parent, _ in pairs) for pairs in self._cascades]
+        found += [
+            f'CREATE INDEX main."{self.prefix}_mirror_{number}" ON {self._name} ({key})'
+            for number, key in enumerate(keys)
+        ]
+        if self._unique:
+            found.append(f"CREATE TABLE main.{self._candidate} ({columns})")
+        if self._hidden_rowid:
+            found.append(f"CREATE TABLE main.{self._rowids} (unused)")
+            found.append(f"INSERT INTO {self._rowids} (rowid) VALUES (2)")
+        return found
+
+    def triggers(self) -> dict[str, str]:
+        """Map the name of each trigger to the rest of its definition."""
+        found, reporting, before = {}, "", self._guards()
+        if self._hidden_rowid:
+            # VACUUM, or a dump and restore, can renumber hidden rowids. That also changes the only
+            # rowid of `_rowids` from 2 to 1. The next write then first copies the table again. This
+            # adds no items, because the mirror already had the same rows.
+            aligned = f"EXISTS (SELECT 1 FROM {self._rowids} WHERE rowid = 2)"
+            reporting = f"WHEN {aligned} "
+            lowest = f"(SELECT -9e999 WHERE NOT {aligned})"  # A NULL bound avoids a table scan.
+            before += [
+                f"DELETE FROM {self._name} WHERE mpqueue_id > {lowest}",
+                f"{self._copy} WHERE {self._rowid} > {lowest}",
+                f"INSERT INTO {self._rowids} (rowid) SELECT 2 WHERE NOT {aligned}",
+                f"DELETE FROM {self._rowids} WHERE rowid != 2",
+            ]
+        for event, actions in self._actions().items():
+            start = f'{event} ON "{self._table}" BEGIN {self.signature}'
+            found[f"{self.prefix}_pre{event}"] = f"BEFORE {start} {'; '.join(before)}; END"
+            found[f"{self.prefix}_{event}"] = f"AFTER {start} {'; '.join(actions)}; END"
+            found[f"{self.prefix}_mirror_on{event}"] = (
+                f"AFTER {event} ON {self._name} {reporting}"
+                f'BEGIN INSERT INTO "{self._outbox}" (body) VALUES ({self._body(event)}); END'
+            )
+        return found
+
+    def _actions(self) -> dict[str, list[str]]:
+        """Return the statements with which each kind of write updates the mirror."""
+        mirror, table = self._name, f'"{self._table}"'
+        old, new, live = ([f"{row}.{x}" for x, _ in self._key] for row in ("OLD", "NEW", table))
+        stored = [f"{mirror}.{name}" for name in self._stored[0]]
+        at_old, at_new, live_old, live_new, live_stored, same_key = (
+            _match(self._key, left, right)
+            for left, right in (
+                (stored, old),
+                (stored, new),
+                (live, old),
+                (live, new),
+                (live, stored),
+                (old, new),
+            )
+        )
+        exists = f"EXISTS (SELECT 1 FROM {table} WHERE"
+        stale = f"NOT {exists} {live_stored} AND {self._equal(table, mirror)})"
+        # This is false if another trigger or a foreign key action has changed the row again. The
+        # trigger of that second write has then already copied the row.
+        current = f"{exists} {live_new} AND {self._equal(table, 'NEW')})"
+        # This selects the row to update in place, unless another row has taken its key.
+        source = f"{at_old} AND {current} AND ({same_key} OR NOT {exists} {live_old}))"
+        # A replaced row is not stale if the new row is equal to it.
+        replaced = f"{at_new} AND {current}"
+        missing = f"NOT EXISTS (SELECT 1 FROM {mirror} WHERE {at_new})"
+        copy = f"{self._copy} WHERE {live_new} AND {missing}"
+
+        conflicts = []
+        for key, names in zip(self._unique, self._stored[1:], strict=True):
+            values = [f"(SELECT {term} FROM {self._candidate} AS {table})" for term, _ in key]
+            conflicts.append(_match(key, names, values))
+
+        def delete(keys: list[str], condition: str) -> list[str]:
+            sql = f"DELETE FROM {mirror} WHERE ({' OR '.join(keys + conflicts)}) AND {condition}"
+            if not conflicts:
+                return [sql]
+            # Evaluate the indexes for a copy of NEW, because NEW lacks the columns' type affinity.
+            names = [*map(identifier, self._columns), *filter(None, [self._rowid])]
+            return [
+                f"INSERT INTO {self._candidate} ({', '.join(names)}) "
+                f"VALUES ({', '.join(f'NEW.{name}' for name in names)})",
+                sql,
+                f"DELETE FROM {self._candidate}",
+            ]
+
+        # UPDATE OR REPLACE ends without an AFTER trigger if deleting a replaced row cascades to the
+        # row that is being updated. The last child of a deleted row therefore checks its parent.
+        deleted = [f"{at_old} AND {stale}"]
+        for pairs in self._cascades:
+            parent = " AND ".join(f"{mirror}.{a} = OLD.{b}" for a, b in pairs)
+            child = " AND ".join(f"{mirror}.{a} = {table}.{b}" for a, b in pairs)
+            deleted.append(f"{parent} AND CASE WHEN {stale} THEN NOT {exists} {child}) END")
+
+        return {
+            "insert": [*delete([at_new], f"({stale} OR {replaced})"), copy],
+            "update": [
+                *delete([at_old, at_new], f"({stale} OR {replaced}) AND NOT ({source})"),
+                f"UPDATE {mirror} SET ({self._targets}) = ({self._rows} WHERE {live_new}) "
+                f"WHERE {source}",
+                # If an update changed nothing, leave a missing row to the write that added it.
+                f"{copy} AND NOT ({same_key} AND {self._equal('OLD', 'NEW')})",
+            ],
+            "delete": [f"DELETE FROM {mirror} WHERE {rows}" for rows in deleted],
+        }
+
+    def _equal(self, left: str, right: str) -> str:
+        """Return a condition that compares all columns of two rows, ignoring their collations."""
+        names = list(map(identifier, self._columns))
+        return (
+            f"({', '.join(f'{left}.{name} COLLATE BINARY' for name in names)}) IS "
+            f"({', '.join(f'{right}.{name}' for name in names)})"
+        )
+
+    def _body(self, event: str) -> str:
+        """Return an expression for the body of the item that reports a change to the mirror."""
+        rows = {"row": "OLD" if event == "delete" else "NEW"}
+        if event == "update":
+            rows["old"] = "OLD"
+        fields = "".join(
+            f""","{name}":{{' || {_json_members(row, self._columns)} || '}}"""
+            for name, row in rows.items()
+        )
+        # Bodies must be UTF-8, but a cast to BLOB uses the database's encoding. If that is not
+        # UTF-8, store the body as TEXT instead, and let the relay encode it as UTF-8.
+        kind = "BLOB" if text(self._database.read("PRAGMA encoding")[0][0]) == "UTF-8" else "TEXT"
+        return f"""CAST('{{"op":"{event}","table":"{self._table}"{fields}}}' AS {kind})"""
+
+    def _guards(self) -> list[str]:
+        """Return statements that abort a write if a schema change could hide it from the outbox.
+
+        SQLite has no triggers for schema changes, so each write must check for them.
+        """
+        table = self._table
+        schema = (
+            "FROM sqlite_master WHERE (type = 'table' OR type = 'index' AND sql LIKE "
+            "'CREATE UNIQUE%') AND tbl_name COLLATE NOCASE ="
+        )
+        query = f"SELECT group_concat(quote(sql)) {schema} ?"
+        known = text(self._database.read(query, [table])[0][0])
+        # Ask which table the trigger belongs to, because the table may have been renamed.
+        # Use the last of the triggers, so that the others do not count as newer.
+        own = f"FROM sqlite_master WHERE type = 'trigger' AND name = '{self.prefix}_delete'"
+        # A newer AFTER trigger fires first, and can skip the outbox's without undoing the write.
+        code = "upper(replace(replace(replace(sql, ' ', ''), char(9), ''), char(10), ''))"
+        skips = (f"{code} GLOB '*AFTER*RAISE[(]{action}*'" for action in ("FAIL", "IGNORE"))
+        abort = (
+            f"SELECT RAISE(ABORT, 'mpqueue: the schema of {table} has changed, so the outbox would "
+            f'miss data; call Outbox.watch("{table}") again, or with its new name if renamed\')'
+        )
+        return [
+            f"{abort} {schema} (SELECT tbl_name {own}) AND sql NOT IN ({known})",
+            f"{abort} FROM sqlite_master WHERE rowid > (SELECT rowid {own}) AND type = 'trigger' "
+            f"AND tbl_name = '{table}' COLLATE NOCASE AND ({' OR '.join(skips)})",
+        ]
+
+
+def _match(key: _Key, left: list[str], right: list[str]) -> str:
+    """Return a condition that compares two values of a key in the same way as its index."""
+    parts = zip(left, key, right, strict=True)
+    return "(" + " AND ".join(f"{a} COLLATE {order} = {b}" for a, (_, order), b in parts) + ")"
+
+
+def _unique_keys(database: Database, table: str) -> tuple[_Key, list[_Key], bool]:
+    """Return the indexed primary key, all unique keys, and whether the table has a rowid."""
+    query = (
+        "SELECT name, origin, sql FROM pragma_index_list(?, 'main') AS list "
+        'LEFT JOIN main.sqlite_master USING (name) WHERE "unique" '
+        "AND type IS NOT 'trigger' ORDER BY name"  # A trigger can have the same name as an index.
     )
-    # The primary key's index includes the rowid (cid -1), except in a WITHOUT ROWID table.
-    if primary and all(cid != -1 for _, cid, _ in primary):
-        return [_database.identifier(_database.text(name)) for name, _, key in primary if key]
+    describe = "SELECT name, coll, key, cid FROM pragma_index_xinfo(?, 'main') ORDER BY seqno"
+    primary, keys, has_rowid = [], [], True
+    for index, origin, sql in database.read(query, [table]):
+        parts = database.read(describe, [text(index)])
+        if sql:  # Only the SQL text has the expressions and the WHERE clause of an index.
+            terms, rest = _split_list(text(sql))
+            terms = [f"({_without_sort_order(database, table, term)})" for term in terms]
+            if where := "".join(token for token in rest if token.upper() != "WHERE").strip():
+                # A row that the index excludes gets NULL, which conflicts with nothing. The
+                # expression is not evaluated for such a row, because it could raise an error.
+                terms = [f"CASE WHEN {where} THEN {term} END" for term in terms]
+        else:
+            terms = [identifier(text(name)) for name, _, is_key, _ in parts if is_key]
+        collations = [identifier(text(name)) for _, name, is_key, _ in parts if is_key]
+        keys.append(list(zip(terms, collations, strict=True)))
+        if text(origin) == "pk":
+            # This index includes the rowid (cid -1), except in a WITHOUT ROWID table.
+            primary, has_rowid = keys[-1], any(cid == -1 for *_, cid in parts)
+    return primary, keys, has_rowid
+
+
+def _cascades(database: Database, table: str) -> list[list[tuple[str, str]]]:
+    """Return the (parent, child) columns of each ON DELETE CASCADE from the table to itself."""
+    query = (
+        "SELECT id, name, [from] FROM pragma_foreign_key_list(?, 'main'), "
+        "pragma_table_xinfo(?, 'main') WHERE [table] = ? COLLATE NOCASE AND on_delete = 'CASCADE' "
+        "AND coalesce(name = [to] COLLATE NOCASE, pk = seq + 1) ORDER BY id, seq"
+    )
+    found: dict[int, list[tuple[str, str]]] = {}
+    for number, parent, child in database.read(query, [table] * 3):
+        found.setdefault(number, []).append((identifier(text(parent)), identifier(text(child))))
+    return list(found.values())
+
+
+def _rowid_name(table: str, columns: list[str]) -> str:
     for alias in ("_rowid_", "rowid", "oid"):
         if alias not in map(str.lower, columns):
-            return [alias]
+            return alias
     raise ValueError(
         f"cannot watch {table}, because its columns _rowid_, rowid and oid hide the rowid; "
         "rename one of them"
     )
 
 
-def column_definitions(database: Database, table: str, columns: list[str]) -> str:
+def _column_definitions(database: Database, table: str, columns: list[str]) -> str:
     """Return the names, types and collations of a SQLite table's columns, without constraints."""
     # Create a temporary index, because SQLite reports collations only for indexed columns.
-    names = ", ".join(map(_database.identifier, columns))
+    names = ", ".join(map(identifier, columns))
     database.run(f'CREATE INDEX main.mpqueue_collations ON "{table}" ({names}) WHERE 0')
     # CREATE TABLE AS replaces each declared type, which can be any text, with its affinity.
     database.run(f'CREATE TABLE main.mpqueue_affinities AS SELECT * FROM main."{table}" WHERE 0')
@@ -55,55 +350,7 @@ def column_definitions(database: Database, table: str, columns: list[str]) -> st
     )
     database.run("DROP TABLE main.mpqueue_affinities")
     database.run("DROP INDEX main.mpqueue_collations")
-    return ", ".join(_database.text(row[0]) for row in rows)
-
-
-def conflicts(
-    database: Database, table: str, columns: list[str], candidate: str
-) -> tuple[list[str], str]:
-    """Return SQLite conditions that find the rows with which a trigger's NEW row conflicts.
-
-    There is one condition for each unique index. If the conditions read the scratch table named
-    `candidate`, the second result is a statement that copies NEW into that table, which the trigger
-    must run first. Otherwise, it is empty.
-    """
-    new = {name: f"NEW.{_database.identifier(name)}" for name in columns}
-    query = (
-        "SELECT name, sql, partial AND -2 IN "  # -2 denotes an expression.
-        "(SELECT cid FROM pragma_index_xinfo(list.name, 'main')) "
-        "FROM pragma_index_list(?, 'main') AS list "
-        'LEFT JOIN main.sqlite_master USING (name) WHERE "unique" '
-        "AND type IS NOT 'trigger'"  # A trigger can have the same name as an index.
-    )
-    constraint = (
-        """SELECT '(' || group_concat(printf('"%w" COLLATE "%w"', name, coll)) || ')' """
-        "FROM pragma_index_xinfo(?, 'main') WHERE key"
-    )
-    indexes = []
-    for name, sql, guarded in database.read(query, [table]):
-        # Only the SQL text has the expressions and the WHERE clause of an index.
-        source = _database.text(sql or database.read(constraint, [_database.text(name)])[0][0])
-        terms, rest = _split_list(source)
-        where = "".join(token for token in rest if token.upper() != "WHERE").strip() or "1"
-        indexes.append(([_without_sort_order(database, table, x) for x in terms], where, guarded))
-    indexed = " ".join(part for terms, where, _ in indexes for part in (*terms, where))
-    defaults = _null_replacements(database, table, indexed)
-    conditions = []
-    for terms, where, guarded in indexes:
-        # `guarded` is true for a partial index on an expression. The expression may raise an error
-        # for rows that the index excludes, so evaluate it only if NEW satisfies the WHERE clause.
-        # Use the copy of NEW in `candidate` for that test, because NEW itself lacks the columns'
-        # type affinity and could compare differently. The same applies to a default value.
-        if guarded or defaults:
-            row = f'{candidate} AS "{table}" WHERE {where}'
-        else:
-            row = f"(SELECT {', '.join(f'{new[x]} AS {_database.identifier(x)}' for x in new)})"
-        equal = [f"({term}) = (SELECT {term} FROM {row})" for term in terms]
-        conditions.append(" AND ".join([f"({where})", *equal]))
-    if not (defaults or any(guarded for _, _, guarded in indexes)):
-        return conditions, ""
-    new |= {name: f"coalesce({new[name]}, {value})" for name, value in defaults.items()}
-    return conditions, f"INSERT INTO {candidate} VALUES ({', '.join(new.values())})"
+    return ", ".join(text(row[0]) for row in rows)
 
 
 def _split_list(sql: str) -> tuple[list[str], list[str]]:
@@ -120,59 +367,6 @@ def _split_list(sql: str) -> tuple[list[str], list[str]]:
     return elements, list(tokens)
 
 
-def _null_replacements(database: Database, table: str, indexed: str) -> dict[str, str]:
-    """Map column names to SQL expressions for the values that REPLACE stores instead of NULL.
-
-    The result covers only the NOT NULL columns that have a default and that the SQL text `indexed`
-    may use, directly or through a generated column.
-
-    REPLACE stores the default of a NOT NULL column instead of NULL, but only after the BEFORE
-    triggers have run. Those triggers must predict the value in order to find the conflicting rows.
-    If they cannot, the expression aborts the statement. That is the case if the default may call a
-    function, such as random(), or if an indexed generated column depends on it.
-    """
-    query = "SELECT sql FROM main.sqlite_master WHERE type = 'table' AND name = ? COLLATE NOCASE"
-    sql = "".join(_database.text(row[0]) for row in database.read(query, [table]))
-    query = "SELECT name, hidden, [notnull], dflt_value FROM pragma_table_xinfo(?, 'main')"
-    columns = [(_database.text(name), *rest) for name, *rest in database.read(query, [table])]
-    generated = {
-        name: definition
-        for (name, hidden, _, _), definition in zip(columns, _split_list(sql)[0], strict=False)
-        if hidden
-    }
-    derived = ""  # The definitions of the generated columns on which the indexes depend.
-    while used := [name for name in generated if _mentions(f"{indexed} {derived}", name)]:
-        derived = " ".join([derived, *map(generated.pop, used)])
-    replacements = {}
-    for name, _, not_null, default in columns:
-        if not (not_null and default and _mentions(f"{indexed} {derived}", name)):
-            continue
-        tokens = [token or " " for token in _SQL_TOKEN.findall(_database.text(default))]
-        value = "".join(tokens).strip()
-        if "(" in tokens or _mentions(derived, name):
-            value = "RAISE(ABORT, {})".format(
-                _literal(
-                    f"mpqueue: {table}.{name} is NOT NULL, and the outbox cannot tell which rows "
-                    "its default would replace; omit the column or give it a value other than NULL"
-                )
-            )
-        elif _NAME.fullmatch(value):  # SQLite reads a default that is only a name as a string.
-            quote = value[0]
-            value = _literal(value[1:-1].replace(quote * 2, quote) if quote in '"`[' else value)
-        replacements[name] = value
-    return replacements
-
-
-def _mentions(sql: str, column: str) -> bool:
-    """Return whether `sql` may refer to a column. A string or keyword can also match the name."""
-    sql, column = (re.sub("[\"'`]+", " ", text).strip().lower() for text in (sql, column))
-    return bool(re.search(rf"(?<!\w){re.escape(column)}(?!\w)", sql))
-
-
-def _literal(text: str) -> str:
-    return "'" + text.replace("'", "''") + "'"
-
-
 def _without_sort_order(database: Database, table: str, term: str) -> str:
     """Remove a final ASC or DESC from an index term, unless SQLite parses it as a column name."""
     if order := _SORT_ORDER.search(term):
@@ -183,7 +377,7 @@ def _without_sort_order(database: Database, table: str, term: str) -> str:
     return term
 
 
-def json_members(row: str, columns: list[str]) -> str:
+def _json_members(row: str, columns: list[str]) -> str:
     """Return a SQLite expression that formats the columns of `row` as JSON object members.
 
     json_object() is unsuitable: it rounds floats to 15 digits, writes infinities as invalid JSON,
@@ -192,10 +386,10 @@ def json_members(row: str, columns: list[str]) -> str:
     # Split the columns in halves to stay below SQLite's limit on expression depth.
     if len(columns) > 1:
         half = len(columns) // 2
-        left, right = json_members(row, columns[:half]), json_members(row, columns[half:])
+        left, right = _json_members(row, columns[:half]), _json_members(row, columns[half:])
         return f"({left} || ',' || {right})"
     name = json.dumps(columns[0]).replace("'", "''")
-    value = f"{row}.{_database.identifier(columns[0])}"
+    value = f"{row}.{identifier(columns[0])}"
     return (
         f"('{name}:' || CASE typeof({value}) WHEN 'blob' THEN json_quote(hex({value})) "
         # Print 20 digits. SQLite's float formatting is inexact, so the usual 17 digits do not
@@ -204,55 +398,4 @@ def json_members(row: str, columns: list[str]) -> str:
         # Appending '' turns the result of a JSON function into plain text. Otherwise json_quote()
         # would leave it unquoted.
         f"WHEN 'text' THEN json_quote({value} || '') ELSE json_quote({value}) END)"
-    )
-
-
-def order_guard(database: Database, table: str, key: list[str], prefix: str, event: str) -> str:
-    """Return a statement that aborts an AFTER trigger if another trigger has changed its row.
-
-    SQLite fires TEMP triggers and newer triggers before the outbox's trigger. If one of them
-    changes the row again, that second change reaches the outbox before the first one.
-
-    `key` has the quoted names of the columns that identify a row.
-    """
-    info = database.read("SELECT name, pk FROM pragma_table_xinfo(?, 'main')", [table])
-    columns = {_database.identifier(_database.text(name)): primary for name, primary in info}
-
-    def same(names: list[str], row: str, collation: str = "") -> str:
-        stored = ", ".join(f"live.{name}{collation}" for name in names)
-        return f"({stored}) IS ({', '.join(f'{row}.{name}' for name in names)})"
-
-    source = f'FROM "{table}" AS live WHERE'
-    if event == "delete":
-        primary_key = [name for name, primary in columns.items() if primary] or key
-        changed = f"EXISTS (SELECT 1 {source} {same(primary_key, 'OLD')})"
-    else:
-        equal = same(list(columns), "NEW", " COLLATE BINARY")
-        changed = f"NOT EXISTS (SELECT 1 {source} {same(key, 'NEW')} AND {equal})"
-    # The row may have been changed by another trigger, which is an error, or by a foreign key
-    # action such as ON UPDATE CASCADE, which is allowed. Abort if the table has a trigger that was
-    # created after the outbox's (`newer`). TEMP triggers cannot be listed from inside a trigger, so
-    # also abort if no foreign key action can explain the change (`no_action`). That is the case
-    # after an insert, and after an update that changed no unique key.
-    no_action = "1" if event == "insert" else "0"
-    if event == "update":
-        unique = database.read(
-            "SELECT part.name FROM pragma_index_list(?, 'main') AS list, "
-            "pragma_index_info(list.name, 'main') AS part WHERE list.[unique] AND cid >= 0",
-            [table],
-        )
-        names = [*key, *(_database.identifier(_database.text(row[0])) for row in unique)]
-        no_action = " AND ".join(f"OLD.{name} COLLATE BINARY IS NEW.{name}" for name in names)
-    # Look for a newer trigger on the table. Ignore those that watch() created, because they never
-    # change the row. They are recognized by their use of a `_conflicts` table.
-    newer = (
-        f"SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND tbl_name = '{table}' COLLATE "
-        """NOCASE AND NOT instr(sql, '_conflicts"') AND rowid > (SELECT rowid FROM """
-        f"sqlite_master WHERE type = 'trigger' AND name = '{prefix}_{event}')"
-    )
-    return (
-        f"SELECT RAISE(ABORT, 'mpqueue: a trigger changed a row of {table} before the outbox had "
-        "recorded it, so the outbox would be out of order; create that trigger without TEMP, and "
-        f'then call Outbox.watch("{table}") again\') '
-        f"WHERE CASE WHEN {changed} THEN {no_action} OR EXISTS ({newer}) END"
     )

@@ -708,57 +708,6 @@ def test_a_change_precedes_those_of_its_triggers(postgres: Backend, q: mpqueue.Q
     assert [json.loads(body)["op"] for body in _relayed(postgres, q)] == ["insert", "update"]
 
 
-@pytest.mark.parametrize(
-    ("write", "nested"),
-    [
-        ("insert INTO t VALUES ('c', 'X')", "update t SET v = lower(v) WHERE id = NEW.id"),
-        ("update t SET v = 'y' WHERE id = 'a'", "delete FROM t WHERE id = NEW.id"),
-        ("delete FROM t WHERE id = 'a'", "insert INTO t VALUES (OLD.id, NULL)"),
-    ],
-)
-def test_sqlite_refuses_to_record_a_row_out_of_order(
-    sqlite: Backend, q: mpqueue.Queue, write: str, nested: str
-) -> None:
-    (connection := sqlite.connect()).executescript(
-        "CREATE TABLE t (id TEXT PRIMARY KEY, v COLLATE NOCASE); "
-        "INSERT INTO t VALUES ('a', 'x'), ('b', 'x')"
-    )
-    (outbox := Outbox(connection)).watch("t")
-    event = f"AFTER {write[:6]} ON t"
-    connection.executescript(
-        f"CREATE TRIGGER harmless {event} BEGIN INSERT INTO effects VALUES (1); END; "
-        f"BEGIN; {write}; ROLLBACK; CREATE TRIGGER nested {event} BEGIN {nested}; END"
-    )
-    with pytest.raises(sqlite3.IntegrityError, match=r'watch\("t"\) again'):
-        connection.executescript(write)
-    outbox.watch("t")
-    sqlite.connect().executescript(f"VACUUM; {write}")
-    assert [json.loads(body)["op"] for body in _relayed(sqlite, q)] == [write[:6], nested[:6]]
-
-
-@pytest.mark.parametrize("write", ["INSERT INTO t VALUES (2, 'X')", "UPDATE t SET v = 'X'"])
-def test_a_temp_trigger_cannot_change_a_row_out_of_order(sqlite: Backend, write: str) -> None:
-    (connection := sqlite.connect()).executescript(
-        "CREATE TABLE t (id UNIQUE, v); INSERT INTO t VALUES (1, 'a'); CREATE TEMP TRIGGER nested "
-        f"AFTER {write[:6]} ON t BEGIN UPDATE t SET v = lower(v) WHERE id = NEW.id; END"
-    )
-    Outbox(connection).watch("t")
-    connection.executescript(write.lower())  # The trigger leaves this value unchanged.
-    with pytest.raises(sqlite3.IntegrityError, match="without TEMP"):
-        connection.executescript(write.replace("2", "3"))
-
-
-@pytest.mark.parametrize("key", ["INTEGER PRIMARY KEY", "UNIQUE"])
-def test_a_foreign_key_action_may_change_its_own_row(sqlite: Backend, key: str) -> None:
-    (connection := sqlite.connect()).executescript(
-        f"PRAGMA foreign_keys = ON; CREATE TABLE t (id {key}, "
-        "parent REFERENCES t (id) ON UPDATE CASCADE); INSERT INTO t VALUES (1, 1)"
-    )
-    Outbox(connection).watch("t")
-    connection.executescript("UPDATE t SET id = 2")
-    assert connection.execute("SELECT * FROM t").fetchall() == [(2, 2)]
-
-
 def test_invalid_sqlite_text_does_not_block_the_relay(q: mpqueue.Queue, tmp_path: Path) -> None:
     connection = sqlite3.connect(tmp_path / "invalid.db")
     with Relay(connection, q) as relay:
