@@ -229,7 +229,9 @@ def _share_with_parent(puts: _Puts, key: int) -> None:
         _loop_puts.add(task, puts, puts[key][0])
 
 
-def record_append(batch: object, entries: list[Any], committed: list[int]) -> None:
+def record_append(
+    batch: object, entries: list[Any], committed: list[int], moving: list[bool], loss: list[Any]
+) -> None:
     """Record an append to a batch, so that the caller's item is not acked before the commit.
 
     `entries` is the batch's list of pending items, which a commit empties. The append is finished
@@ -237,13 +239,19 @@ def record_append(batch: object, entries: list[Any], committed: list[int]) -> No
     the same batch. The append therefore also counts as finished once a commit that began after it
     has succeeded. `committed[0]` shows that: it is the value that `puts_started()` had when the
     batch's last successful commit began.
+
+    Another thread can also empty the list without putting the items. `moving` has a true element
+    while a thread is putting or discarding items, and `loss` is not empty if another thread has
+    discarded items of the caller's thread.
     """
     before, alive = puts_started(), weakref.ref(batch)
-    _record(
-        id(entries),
-        lambda: entries and committed[0] <= before and (alive() is not None or _ABANDONED),
-        _UNCOMMITTED,
-    )
+
+    def is_unfinished() -> object:
+        # Read in the order in which the items pass through these states, so that none is missed.
+        pending = (entries or any(moving) or entries) and committed[0] <= before
+        return (pending or loss) and (alive() is not None or _ABANDONED)
+
+    _record(id(entries), is_unfinished, _UNCOMMITTED)
 
 
 def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:

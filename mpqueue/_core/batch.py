@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import errno
 import operator
+import sys
 import threading
 import warnings
 from functools import partial
@@ -14,6 +15,7 @@ from typing_extensions import Buffer, TypeVar
 
 import mpqueue
 from mpqueue import _native
+from mpqueue._checks.call_stack import running_loop
 from mpqueue._checks.uncommitted import puts_started, record_append
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._native import process_key
@@ -21,8 +23,10 @@ from mpqueue._util.deadlines import monotonic
 from mpqueue.exceptions import Closed, LockTimeout, MpqueueError, Poisoned, TooLarge
 
 T = TypeVar("T", default=bytes)
-# A pending item: its body, deduplication key and delay.
-_Entry = tuple[bytes, bytes | str | None, float | None]
+# The message for a thread whose items another thread has discarded. It is empty if there is none.
+_Loss = list[str]
+# A pending item: its body, deduplication key and delay, and the `_Loss` of its thread.
+_Entry = tuple[bytes, bytes | str | None, float | None, _Loss]
 # A commit may wait this much longer than its timeout for another thread's commit to end. Without
 # this margin, a commit with a timeout of 0 would fail on any contention, and a commit to a full
 # queue could raise LockTimeout instead of Full.
@@ -41,6 +45,11 @@ class Batch(Generic[T]):
     acked. Otherwise `with item:`, `task_done()` and `Inbox.once()` raise `UnsettledItem` instead of
     acking, and a worker pool fails the job.
 
+    Threads can share a batch, and a commit puts the items of all of them. If a failure in one
+    thread empties the batch, each other thread that had items in it gets an `MpqueueError` from its
+    next append or commit. Entering the batch raises RuntimeError while another thread or asyncio
+    task is in a `with` block for it, because a block commits or discards the items of both.
+
     Attributes:
         seqs: The result of the latest commit(), or None before the first one.
     """
@@ -54,6 +63,10 @@ class Batch(Generic[T]):
         self._committed = [0]  # puts_started() as of the start of the last successful commit.
         self._process = process_key()
         self._committing = threading.RLock()
+        self._removing = threading.RLock()  # Held briefly, unlike `_committing`.
+        self._moving = [False, False]  # Whether a commit, and whether a discard, is in progress.
+        self._thread = threading.local()
+        self._blocks: list[tuple[int, object, _Loss]] = []  # The thread and task of each block.
         self._failure: MpqueueError | None = None  # The last error that emptied the batch.
         self.seqs: range | list[int] | None = None
 
@@ -86,15 +99,18 @@ class Batch(Generic[T]):
             TypeError: The item or key has an unsupported type.
             ValueError: The key or delay is invalid.
             Closed: The batch belongs to the parent process.
+            MpqueueError: Another thread has discarded items that this thread appended earlier.
         """
         self._check_process()
+        if loss := self._own_loss():
+            raise MpqueueError(loss.pop())
         encode = self._queue._encode
         body = _native.body_of(item if encode is None else encode(item))
         if key is not None:
             self._queue._check_key(key)
         check_delay(delay)
-        self._entries.append((body, key, delay))
-        record_append(self, self._entries, self._committed)
+        self._entries.append((body, key, delay, loss))
+        record_append(self, self._entries, self._committed, self._moving, loss)
 
     def commit(self) -> range | list[int]:
         """Put the appended items atomically, and empty the batch so that it can be reused.
@@ -107,8 +123,9 @@ class Batch(Generic[T]):
         timeout, and can exceed it by up to 250 ms.
 
         Returns:
-            The sequence numbers as a range, or as a list if any item has a deduplication key. A
-            duplicate has the sequence number of the original item.
+            The sequence numbers of the items that this call put, whichever thread appended them.
+            They are a range, or a list if any item has a deduplication key. A duplicate has the
+            sequence number of the original item.
 
         Raises:
             Full: No space became available in time.
@@ -116,6 +133,8 @@ class Batch(Generic[T]):
             TooLarge: An item or the whole batch exceeds a size limit. Nothing is added.
             Sealed: The queue is sealed or its handle is shut down.
             Closed: The handle is closed, or the batch belongs to the parent process.
+            MpqueueError: Another thread has discarded items that this thread appended. Nothing is
+                added.
         """
         return self._commit(even_if_empty=True)
 
@@ -123,6 +142,8 @@ class Batch(Generic[T]):
         self._check_process()
         results: list[range | list[int]] = []
         locked: list[bool] = []
+        entries: list[_Entry] = []
+        loss, nested = self._own_loss(), False
         timeout, started, earlier_failure = self._timeout, monotonic(), self._failure
         wait = -1 if timeout is None else min(float(timeout) + _LOCK_GRACE_S, threading.TIMEOUT_MAX)
         try:
@@ -136,22 +157,28 @@ class Batch(Generic[T]):
                     f"{self._queue.path}: another thread was still committing this batch after "
                     f"{wait:g} s; commit again, or use a separate batch in each thread",
                 )
+            nested, self._moving[0] = self._moving[0], True
             if self._failure and self._failure is not earlier_failure:
+                loss.clear()
                 raise copy.copy(self._failure)
-            if not (even_if_empty or self._entries or self.seqs is None):
-                return self.seqs
             if timeout is not None:
                 timeout = max(0.0, float(timeout) - (monotonic() - started))
-            appends, count = puts_started(), len(self._entries)
-            # Take the entries out of the batch in one statement that calls no function. A signal
-            # handler can raise at any call, which could otherwise leave the removal half done.
-            entries, self._entries[:count] = self._entries[:count], []
+            appends, count = puts_started(), 0
             try:
-                keys = [key for _, key, _ in entries]
-                delays = tuple(delay for _, _, delay in entries)
+                with self._removing:
+                    if loss:
+                        raise MpqueueError(loss.pop())
+                    count = len(self._entries)
+                    # Take the entries out of the batch in one statement that calls no function. A
+                    # signal handler can raise at any call, which could leave the removal half done.
+                    entries, self._entries[:count] = self._entries[:count], []
+                if not (even_if_empty or entries or self.seqs is None):
+                    return self.seqs
+                keys = [entry[1] for entry in entries]
+                delays = tuple(entry[2] for entry in entries)
                 put = partial(
                     self._queue._put_encoded,
-                    [body for body, _, _ in entries],
+                    [entry[0] for entry in entries],
                     timeout=timeout,
                     keys=keys if keys.count(None) < count else None,
                     delay=delays if any(delays) else None,
@@ -163,25 +190,65 @@ class Batch(Generic[T]):
             except BaseException as error:
                 accepted = count if results else getattr(error, "accepted", 0)
                 if not accepted and not isinstance(error, TooLarge | Poisoned):
-                    self._entries[:0] = entries
-                elif isinstance(error, MpqueueError):
-                    self._failure = copy.copy(error)  # The copy has no traceback to keep alive.
+                    with self._removing:
+                        self._entries[:0] = entries
+                elif not results:
+                    self._notify_threads(entries, error)
+                    if isinstance(error, MpqueueError):
+                        self._failure = copy.copy(error)  # The copy keeps no traceback alive.
                 raise
             self.seqs, self._committed[0] = results[0], appends
         finally:
             if locked == [True]:
+                self._moving[0] = nested
                 self._committing.release()
         return results[0]
+
+    def _own_loss(self) -> _Loss:
+        loss: _Loss = self._thread.__dict__.setdefault("loss", [])
+        return loss
+
+    def _notify_threads(self, entries: list[_Entry], cause: object) -> None:
+        """Leave an error for the other threads that appended `entries` or are in a block."""
+        message = (
+            f"{self._queue.path}: {type(cause).__name__} in another thread emptied this batch, so "
+            "the items that this thread appended may not have been put; append them again, and "
+            "use a separate batch in each thread"
+        )
+        for *_, loss in (*entries, *self._blocks):
+            loss[:] = [message]
+        self._own_loss().clear()
+
+    def _discard(self, cause: object) -> None:
+        if self._process != process_key():  # A thread of the parent may have held the lock.
+            self._entries.clear()
+            return
+        with self._removing:
+            try:
+                self._moving[1], count = True, len(self._entries)
+                entries, self._entries[:count] = self._entries[:count], []
+                self._notify_threads(entries, cause)
+            finally:
+                self._moving[1] = False
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def __enter__(self) -> Self:
+        task = (loop := running_loop()) and sys.modules["asyncio"].current_task(loop)
+        self._blocks.append(block := (threading.get_ident(), task, self._own_loss()))
+        if self._blocks[0] != block:
+            self._blocks.remove(block)
+            raise RuntimeError(
+                f"{self._queue.path}: another thread or task is in a `with` block for this batch; "
+                "use a separate batch for each block, as in `with q.batch() as batch:`"
+            )
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: object, *_: object) -> None:
         discard = True
         try:
+            del self._blocks[:1]
             if kind is None:
                 # The batch also looks empty during another thread's commit, which can still fail.
                 if self._entries or self._process == process_key():
@@ -193,7 +260,7 @@ class Batch(Generic[T]):
                 self._warn_discarded(len(self), f"call commit() before {error!r} ends the block")
         finally:
             if discard:
-                self._entries.clear()
+                self._discard(sys.exception() or error)
 
     def __del__(self) -> None:
         # `_entries` is missing if a signal interrupted __init__().
@@ -201,7 +268,7 @@ class Batch(Generic[T]):
             # Free the bodies, but leave a placeholder in the list. An enclosing `with item:` block
             # must not ack after these items were lost, and it refuses to ack only if this list is
             # not empty.
-            self._entries[:] = [(b"", None, None)]
+            self._entries[:] = [(b"", None, None, [])]
         self._warn_discarded(lost, "use `with q.batch()` or call commit()")
 
     def _warn_discarded(self, lost: int, remedy: str) -> None:
