@@ -14,6 +14,7 @@ from typing import Any, Generic, Literal, TypeVar
 
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base
+from mpqueue.codecs.dicts import dict_subclasses, require_own_items, require_single_values
 from mpqueue.codecs.plain import check_json_keys
 from mpqueue.codecs.schema import fingerprint, has_loose_equality, time_fields
 
@@ -49,8 +50,16 @@ class Msgpack(Base):
             TypeError: The value contains an unsupported type.
             OverflowError: An integer does not fit in 64 bits.
             ValueError: The value could not be decoded again, for example a dict with tuple keys.
+                Also raised if a multidict, such as a web form, has several values for a key.
         """
-        body = self._pack(value)
+        try:
+            body = self._pack(value, strict_types=True)
+        except TypeError:  # The value has a tuple, a subclass or an unsupported type.
+            body = b""
+        if not body:
+            body = self._pack(value)
+            for mapping in dict_subclasses(value):
+                require_single_values(mapping)
         _check_decodable(self.decode, body)
         return body
 
@@ -126,6 +135,9 @@ class Msgspec(Base, Generic[T]):
                 such as 1 and "1".
         """
         body = self._encode(value)
+        if isinstance(value, dict) and (b"{}" if self._is_json else b"\x80") in body:  # Empty dict
+            for mapping in dict_subclasses(value):
+                require_own_items(mapping)
         if not self._loose_equality:
             try:
                 if self._decode(body) == value and (

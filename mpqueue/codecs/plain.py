@@ -11,6 +11,7 @@ from typing_extensions import Buffer
 
 from mpqueue._native import body_of
 from mpqueue.codecs.base import Base
+from mpqueue.codecs.dicts import dict_subclasses, require_own_items, require_single_values
 
 # A JSON key that may have been converted from a number, a bool or None.
 _CONVERTED_KEY = re.compile(rb'"(?:[-0-9][-+.e0-9]*|true|false|null)":')
@@ -60,9 +61,14 @@ class Json(Base):
         Raises:
             TypeError: The value contains a type that JSON does not support.
             ValueError: The value contains NaN, infinity, a lone surrogate or a circular reference,
-                or dict keys that are equal in JSON, such as 1 and "1".
+                or dict keys that are equal in JSON, such as 1 and "1". Also raised if a multidict,
+                such as a web form, has several values for a key.
         """
         body = self._to_text(value).encode()
+        if type(value) is not dict or body.rfind(b"{"):  # A flat dict has no other dict to check.
+            for mapping in dict_subclasses(value):
+                require_single_values(mapping)
+                require_own_items(mapping)
         check_json_keys(body)
         return body
 

@@ -1,0 +1,55 @@
+"""Detect dict subclasses, such as the forms of web frameworks, that lose values when encoded."""
+
+from __future__ import annotations
+
+import marshal
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+
+def dict_subclasses(value: object) -> list[dict[Any, Any]]:
+    """Return the instances of dict subclasses in a value, which must have no reference cycle."""
+    try:
+        # marshal refuses every subclass of a built-in type, and is much faster than a Python loop.
+        # Version 2 saves the time that later versions spend on tracking shared references.
+        marshal.dumps(value, 2)
+    except ValueError:
+        return list(_search(value))
+    return []
+
+
+def _search(value: object) -> Iterator[dict[Any, Any]]:
+    pending = [value]
+    while pending:
+        if isinstance(part := pending.pop(), dict):
+            if type(part) is not dict:
+                yield part
+            pending += [field for _, field in part.items()]
+        elif isinstance(part, list | tuple):
+            pending += part
+
+
+def require_single_values(mapping: Any) -> None:
+    """Raise ValueError if `items()` shows only one of several values that a key has."""
+    if not hasattr(type(mapping), "getlist"):
+        return
+    for key, shown in mapping.items():
+        values = []
+        with suppress(TypeError):  # An unrelated method can have the same name.
+            values = list(mapping.getlist(key))
+        if len(values) > 1 and shown in values:
+            raise ValueError(
+                f"the consumer would receive only one of the {len(values)} values that a "
+                f"{type(mapping).__name__} has for the key {key!r}; put dict(value.lists()) to "
+                "keep all values, or dict(value.items()) to keep one for each key"
+            )
+
+
+def require_own_items(mapping: dict[Any, Any]) -> None:
+    """Raise ValueError for a view of other dicts, which json and msgspec encode as empty."""
+    if not dict.__len__(mapping) and len(mapping):
+        raise ValueError(
+            f"the consumer would receive a {type(mapping).__name__} as an empty dict; convert it "
+            "to a plain dict, for example with dict(value.lists()) or dict(value.items())"
+        )
