@@ -167,19 +167,17 @@ class QueueHandler(logging.handlers.QueueHandler):
             # Report no error in that case. The listener would retry the handler, but the put cannot
             # succeed until the listener itself frees space.
             if cause:
-                self._count_drop(report=False)
+                self._count_overflow(report=False)
             # If another queue's listener is calling this handler, the record is not dropped: that
             # listener sees the error and retries.
-            elif current() or self._count_drop(report=True):
+            elif current() or self._count_overflow(report=True):
                 self.handleError(record)
         except (mpqueue.TooLarge, mpqueue.NoSpace) as error:
             # Do not count a drop if a listener is calling this handler, because the listener will
             # retry or dead-letter the record.
             if not current():
                 self._too_large |= isinstance(error, mpqueue.TooLarge)
-                self._count_drop(report=True)
-                with contextlib.suppress(mpqueue.MpqueueError):
-                    self.queue._count_dropped()
+                self._count_overflow(report=True)
             self.handleError(record)
         except Exception:
             self.handleError(record)
@@ -222,12 +220,9 @@ class QueueHandler(logging.handlers.QueueHandler):
         while True:
             queue = self.queue
             try:
-                if queue.put(body, True, timeout, on_full="drop") is not None:
-                    return
-                raise mpqueue.Full(
-                    f"{queue.path}: the queue is full, so the log record was dropped; start or "
-                    "speed up the listener, or raise the queue's limits"
-                )
+                # on_full="drop" would also count a record that a listener retries.
+                queue.put(body, True, timeout)
+                return
             except mpqueue.Closed as error:
                 if self._path is None or error.accepted:
                     raise
@@ -244,6 +239,12 @@ class QueueHandler(logging.handlers.QueueHandler):
     def _is_listener_thread(self) -> bool:
         found = listeners.get(threading.get_ident())
         return found is not None and found.uuid == self.queue.uuid
+
+    def _count_overflow(self, *, report: bool) -> bool:
+        """Like `_count_drop()`, for a record that did not fit, which the queue also counts."""
+        with contextlib.suppress(mpqueue.MpqueueError):
+            self.queue._count_dropped()
+        return self._count_drop(report=report)
 
     def _count_drop(self, *, report: bool) -> bool:
         """Count a dropped record, and return whether to pass it to `handleError()`.

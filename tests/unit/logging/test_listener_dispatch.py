@@ -123,7 +123,7 @@ def test_a_full_destination_queue_is_an_outage(open_queue: OpenQueue, tmp_path: 
     with Queue(tmp_path / "destination", capacity=1) as destination:
         handler = QueueHandler(destination, timeout=0)
         assert listen(q, handler) == listen(q, handler, records=0) == (2, 0)
-        assert (len(destination), handler.dropped) == (1, 0)
+        assert (len(destination), handler.dropped, destination.stats().items_dropped) == (1, 0, 0)
 
 
 @pytest.mark.parametrize("method", ["prepare", "handle"])

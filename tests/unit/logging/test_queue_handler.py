@@ -68,6 +68,19 @@ def test_full_queue_drops_and_counts_records_and_reports_once(
     assert _messages(q) == ["and no second notice"]
 
 
+def test_a_record_is_counted_if_its_put_would_wait_forever(
+    logger: Logger, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse() -> None:
+        raise mpqueue.Full("the only thread of this process is also the consumer")
+
+    log, handler = logger(q := open_queue(capacity=1), timeout=None)
+    monkeypatch.setattr(q, "_put_blocked", refuse)
+    log.info("kept")
+    log.info("dropped")
+    assert handler.dropped == q.stats().items_dropped == 1
+
+
 def test_timeout_none_blocks_on_a_full_queue(logger: Logger, open_queue: OpenQueue) -> None:
     q = open_queue(capacity=1)
     log, handler = logger(q, timeout=None)
