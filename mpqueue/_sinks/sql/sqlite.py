@@ -169,9 +169,10 @@ class Sqlite:
             if self._always_open and self._connection.in_transaction:
                 self.run("COMMIT")  # The open transaction has not written anything.
             statement = "BEGIN IMMEDIATE"
-            if self._unsafe_attachments():
-                # BEGIN IMMEDIATE would lock every database, so require_atomic() could not tell
-                # which were written. This pragma locks only the main one, and changes no data.
+            if self._attachments() if self._relay_lock else self._unsafe_attachments():
+                # BEGIN IMMEDIATE would lock every database. A relay would then wait for databases
+                # that it does not use, and require_atomic() could not tell which were written. This
+                # pragma locks only the main one, and changes no data.
                 self.run("BEGIN")
                 statement = "PRAGMA main.incremental_vacuum(1)"
             sqlite_locks.retry(
@@ -217,19 +218,21 @@ class Sqlite:
                 raise
             raise ended_inside() from error
 
+    def _attachments(self) -> list[str]:
+        return [text(row[1]) for row in self._query("PRAGMA database_list")[1:] if row[2]]
+
     def _unsafe_attachments(self) -> list[str]:
         """Return the attached databases that cannot commit atomically with the main database.
 
         An atomic commit of several files requires a durable rollback journal for each. See
         https://sqlite.org/lang_attach.html.
         """
-        attached = [text(row[1]) for row in self._query("PRAGMA database_list")[1:] if row[2]]
 
         def is_safe(schema: str) -> bool:
             settings, weakness = self._settings_of(schema)
             return not weakness and settings["journal_mode"] != "wal"
 
-        return [name for name in attached if not (is_safe("main") and is_safe(name))]
+        return [name for name in self._attachments() if not (is_safe("main") and is_safe(name))]
 
     def require_atomic(self) -> None:
         """Implement `Database.require_atomic`."""
@@ -242,6 +245,11 @@ class Sqlite:
                 "the risk",
                 self._settings_of(name)[0],
             )
+
+    def _has_written(self) -> bool:
+        """Like `has_written()`, but never wait for a database that another connection locks."""
+        rows = self._query("PRAGMA database_list")
+        return any(self._has_write_lock(text(row[1])) for row in rows)
 
     def _has_write_lock(self, schema: str) -> bool:
         """Like `_is_writing()`, but return False at once if another connection has the lock."""
@@ -261,7 +269,7 @@ class Sqlite:
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""
         self._require_same_file()
-        if has_written(self._connection) if self._always_open else self._connection.in_transaction:
+        if self._has_written() if self._always_open else self._connection.in_transaction:
             raise TransactionError(
                 "the connection is already in a transaction; commit it or roll it back first"
             )
@@ -307,7 +315,7 @@ class Sqlite:
         try:
             return self._query(sql, arguments)
         finally:
-            if self._always_open and not self._inside and not has_written(self._connection):
+            if self._always_open and not self._inside and not self._has_written():
                 # End the read transaction, so that the next query sees newer commits.
                 self._connection.commit()
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import pickle
 import sqlite3
-from contextlib import nullcontext
+import sys
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -309,3 +310,22 @@ def test_a_lock_on_an_unused_attached_database_does_not_block_the_inbox(
             pass
         loader.close()
     assert len(q) == 0
+
+
+@pytest.mark.parametrize("main", ["wal", "delete"])
+@pytest.mark.parametrize("autocommit", [None, False])
+def test_a_lock_on_an_attached_database_does_not_block_the_relay(
+    tmp_path: Path, q: mpqueue.Queue, main: str, autocommit: bool | None
+) -> None:
+    if autocommit is not None and sys.version_info < (3, 12):
+        pytest.skip("sqlite3 has autocommit from 3.12 on")
+    connection, loader = _attach(tmp_path, main, "delete"), sqlite3.connect(tmp_path / "other.db")
+    with closing(connection), closing(loader):
+        Outbox(connection).add(b"row")
+        connection.commit()
+        if autocommit is not None:
+            connection.autocommit = autocommit
+        loader.execute("BEGIN EXCLUSIVE")
+        with Relay(connection, q) as relay:
+            relay.run(until_empty=True, stall_timeout=0)
+            assert (relay.pending(), len(q)) == (0, 1)
