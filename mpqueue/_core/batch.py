@@ -215,7 +215,7 @@ class Batch(Generic[T]):
             "the items that this thread appended may not have been put; append them again, and "
             "use a separate batch in each thread"
         )
-        for *_, loss in (*entries, *self._blocks):
+        for loss in [entry[3] for entry in entries] + [block[2] for block in self._blocks.copy()]:
             loss[:] = [message]
         self._own_loss().clear()
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 
-def dict_subclasses(value: object) -> list[dict[Any, Any]]:
+def dict_subclasses(value: Any) -> list[dict[Any, Any]]:
     """Return the instances of dict subclasses in a value, which must have no reference cycle."""
     try:
         # marshal refuses every subclass of a built-in type, and is much faster than a Python loop.
