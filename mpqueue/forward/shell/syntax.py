@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 _HERE_DOCUMENT = re.compile(r"""(?ms)(?<!<)<<-? *(['"\\]?)(\w+)['"]?([^\n]*)\n(.*?)^\t*\2$""")
 _QUOTED = r"""'[^']*'|\\.|"(?:\\.|[^"\\])*\""""
 _NESTED_SHELL = re.compile(
-    r"(?:^|[ /])((?:ba|da)?sh [-\w ]*c|(?:flock|su|runuser) (?:(?!\S*sh )\S+ )*?-c) +"
+    r"(?:^|[ /])((?:ba|da)?sh [-\w ]*c|(?:flock|su|runuser) (?:(?!\S*sh )\S+ )*?-c) +(?:-- +)?"
     rf"((?:{_QUOTED})+)"
 )
 _TRAP = re.compile(rf"trap +(?:-- +)?(?!-)((?:{_QUOTED}|\S)+) (.*)", re.DOTALL)
@@ -96,6 +96,7 @@ class _Parser:
 
     def _pipeline(self) -> Node:
         self._skip_separators()
+        self._token(r"time(?: +-p)? +(?=[{(]|(?:if|for|while|until|case) )")
         if self._token("!" + _WORD_END):
             return Node("!", [self._pipeline()])
         node = self._command()
@@ -185,11 +186,12 @@ def _unquote(word: str) -> str:
 def _replace_here_document(document: re.Match[str]) -> str:
     """Return the text that replaces a here-document before the command is parsed.
 
-    That text consists of the `$(...)` substitutions that the document's body runs, followed by the
+    That text consists of the substitutions that the document's body runs, followed by the
     rest of the line on which the `<<` operator appears.
     """
     quote, _, rest, body = document.groups()
-    return " ".join([*([] if quote else re.findall(rf"\${_PARENTHESES}", body)), rest])
+    found = [] if quote else re.findall(rf"\\.|(\${_PARENTHESES}|`[^`]*`)", body)
+    return " ".join([*filter(None, found), rest])
 
 
 def parse(command: str) -> Node:

@@ -334,3 +334,18 @@ def test_a_failed_command_leaves_no_helper_running(
     with Path("lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # Wait until the helper has exited.
     assert not Path("survived").exists()
+
+
+@pytest.mark.parametrize(
+    ("command", "refused"),
+    [
+        ("cat <<EOF\n`send`\nEOF", True),
+        ("cat >>out <<EOF\n\\`send\\` \\$(send)\nEOF", False),
+        ("sh -c -- 'send; date'", True),
+        ("sh -ec -- 'send; date'", False),
+        ("time { send && date; }; date", True),
+        ("time -p (send; date)", False),
+    ],
+)
+def test_alternative_syntax_does_not_affect_the_check(command: str, refused: bool) -> None:
+    assert (HIDDEN in (find_problem(command) or "")) == refused
