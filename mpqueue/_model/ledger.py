@@ -424,27 +424,28 @@ def skip_until(bases: Bases, position: Position, uuid: str) -> Bases:
 
 
 def check_bases(
-    bases: Bases, sink_offset: Callable[[Base], Position]
+    bases: Bases, examine: Callable[[Base], tuple[Position, int]]
 ) -> tuple[Bases, list[tuple[Position, Position]]]:
     """Check whether the sink still has the records that were sent under earlier UUIDs or names.
 
-    `sink_offset(base)` returns the last position that the sink stores under the UUID of `base`.
-    Ranges that the operator chose not to resend are not checked.
+    `examine(base)` returns the last position that the sink stores under the UUID and name of
+    `base`, and the sink's current receipt. Ranges that the operator chose not to resend are not
+    checked.
 
     Returns:
-        The bases without the records that the sink has lost, and the ascending ranges
-        (after, until] of those records.
+        The bases with their current receipts and without the records that the sink has lost, and
+        the ascending ranges (after, until] of those records.
     """
     first = len(bases) - len(checked(bases))
     kept, gaps, start = bases[:first], [], end_of(bases[:first])
     for base in bases[first:]:
-        stored = max(start, sink_offset(base))
-        if stored >= base.position:
-            kept += (base,)
+        stored, receipt = examine(base)
+        if (stored := max(start, stored)) >= base.position:
+            kept += (base._replace(receipt=receipt),)
         else:
             gaps.append((stored, base.position))
             if stored > start:
-                kept += (base._replace(position=stored, receipt=invalidated(base.receipt)),)
+                kept += (base._replace(position=stored, receipt=invalidated(receipt)),)
         start = base.position
     return kept, gaps
 

@@ -304,7 +304,7 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
         outcome = outcome._replace(answered=(*outcome.answered, Problem(Reason.RESTORED)))
         named = tuple(base._replace(name=base.name or found.state.name) for base in found.bases)
         watches += watches_for(facts.ledger, named, 0, found.state.sink)
-        bases, _ = check_bases(found.bases, lambda base: 0)
+        bases, _ = check_bases(found.bases, lambda base: (0, 0))
         doubted.append((end_of(bases), position_of(found.state.offset)))
         found = found._replace(bases=bases, gaps=tuple(doubted))
     if acked == "resend" and (questions.doubt or questions.renaming):

@@ -279,11 +279,10 @@ class Prober:
         exception is a run that switches to an unused name. In such a run, "skip" only means that
         the new name does not need the acked items, so the records that are gone count as missing.
         """
-        verified: dict[Base, Base] = {}  # The checked bases, with their current receipts.
         abandoned: list[Base] = []
         renaming = self.questions.renaming
 
-        def offset_under(base: Base) -> Position:
+        def examine(base: Base) -> tuple[Position, int]:
             epoch, seq = offset_of(base.position)
             if self._sink._shared_with_backups and not base.name:
                 # The original queue and this restored one write to the same file. Make the sink
@@ -306,29 +305,20 @@ class Prober:
                 error.args = (f"{error} ({advice.format(base.name, self._file.state.name)})",)
                 self._require_skip(error, state, messages.UNREADABLE.format(base.name))
                 abandoned.append(base)
-                return 0
-            receipt = base.receipt if self._sink.receipt is None else self._sink.receipt
-            if position >= base.position:
-                verified[base] = base._replace(receipt=receipt)
-            elif self._sink_problem and self._sink._limits_resend:
-                # The PostgreSQL table was replaced or rewritten, and the operator has answered with
-                # --acked. Save the new table's receipt with the records that the table still has.
-                # With the old receipt, the next connection would report the same change again.
-                part = base._replace(position=position, receipt=invalidated(base.receipt))
-                verified[part] = part._replace(receipt=invalidated(receipt))
+                return 0, base.receipt
             may_skip = base.name and not (position or renaming) and self.questions.acked == "skip"
             if may_skip and self._choice(reconciliation.gone(base, self._queue.uuid).summary):
                 abandoned.append(base)
-            return position
+            return position, base.receipt if self._sink.receipt is None else self._sink.receipt
 
-        bases, gaps = check_bases(saved, offset_under)
+        bases, gaps = check_bases(saved, examine)
         if abandoned:
             base = abandoned[0]
             if base != checked(saved)[0]:
                 # Drop only this former name's range, so that the earlier ranges are still checked.
                 return self._check_bases(state, tuple(each for each in saved if each != base))
             return self._check_bases(state, skip_until(saved, base.position, self._queue.uuid))
-        return saved, tuple(verified.get(base, base) for base in bases), gaps
+        return saved, bases, gaps
 
     def _destination(self) -> Probe:
         """Adapt the saved state to the current sink, queue name and queue UUID.

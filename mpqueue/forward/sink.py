@@ -220,14 +220,12 @@ class BaseSink(Sink):
     # Describes an event that can make the sink lose its newest confirmed records, such as "a
     # failover, because replication is asynchronous". It is "" if there is no such event.
     _rollback_risk = ""
-    # The forwarder reads the next three attributes when the sink reports a possible loss by calling
+    # The forwarder reads the next two attributes when the sink reports a possible loss by calling
     # `Source.acked()`.
     # A description of the loss if it can affect every UUID and name of the queue, or else "".
     _problem = ""
     # Whether the sink resets its offset as soon as `Source.acked()` returns "resend".
     _resends_everything = False
-    # Whether the sink implements `_limit_resend()`, and so may reset its offset only partly.
-    _limits_resend = False
 
     @property
     def receipt(self) -> int | None:

@@ -218,7 +218,7 @@ class PostgresTables(BaseSink):
     """A `Sink` that copies records into a PostgreSQL table."""
 
     receipt = 0
-    _limits_resend = _calls_before_commit = True
+    _calls_before_commit = True
     _may_prepare = True  # False once a session has lost a prepared statement.
 
     def __init__(self, url: str, options: SinkOptions) -> None:

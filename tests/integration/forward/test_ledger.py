@@ -66,7 +66,9 @@ def test_a_connection_resends_or_counts_what_the_sink_lacks(sent: list[int], pic
     former, own = (part[: pick.randint(0, len(part))] for part in (sent[:split], sent[split:]))
     facts, stored = having_sent(sent), {*former, *own}
     ledger, spans = facts.ledger, facts.ledger.spans.copy()
-    bases, gaps = check_bases((Base(sent[split - 1], "uuid"),), lambda _: max(former, default=0))
+    base = Base(sent[split - 1], "uuid", receipt=1)
+    bases, gaps = check_bases((base,), lambda _: (max(former, default=0), 2))
+    assert [each.receipt for each in bases] == [~2 if gaps else 2] * bool(former)
     last = offset_of(own[-1]) if own else None
     found = Probe(facts.before, bases, last, gaps, has_sent=True, next_put=NEXT_PUT)
     questions = Questions(pick.choice([None, "resend"]), doubt=pick.randint(0, 1))

@@ -450,3 +450,19 @@ def test_a_redis_backup_is_neither_a_failover_nor_a_replica(
         text = forward_once(server.url, code=code)
         assert ("at least 3 items were removed" in text) == bool(code)
         assert "failover" not in text
+
+
+def test_one_skip_is_enough_for_a_former_name_that_was_trimmed_and_rolled_back(
+    server: Any, client: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    forward_once(server.url)
+    key, _ = read(client, 2)
+    replica = client.dump(key)
+    open_queue().put_many([b"x"] * 2)
+    forward_once(server.url)
+    forward_once(server.url, "--name=new", "--acked=skip")
+    client.restore(key, 0, replica, replace=True)
+    client.xtrim(key, 5, approximate=False)
+    assert "3 items were removed" in forward_once(server.url, code=7)
+    assert "2 resent, 0 lost" in forward_once(server.url, "--acked=skip")
+    forward_once(server.url)
