@@ -42,7 +42,6 @@ _GONE_REMEDY = (
     "that name's items"
 )
 
-SINK_IS_UNSURE = "the sink may have lost items that were not read (name {}, UUID {})"
 UNREADABLE = "no items can be read under the former name {}"
 UNWATCHED = "the items that could not be resent cannot be checked (name {}, UUID {})"
 WATCHED = "this error concerns the items that were sent earlier under the name {} and the UUID {}"
@@ -81,6 +80,18 @@ _OVERTAKEN = (
 _RESEND = (
     "if the snapshot retains the items, pass --acked resend with another --name to send them again"
 )
+
+
+class Doubt(enum.Enum):
+    """A kind of possible loss that a sink reports. Each value is the template for its summary.
+
+    The summary identifies the problem in the state file, and is shown if --acked resolves it.
+    """
+
+    UNREAD = "the sink may have lost items that were not read (name {}, UUID {})"
+    # This loss can affect every UUID and name of the queue, as after the truncation of a table.
+    STORAGE = "the sink may have lost items that were not read"
+    FORMER_PRIMARY = "the server may be a former primary"
 
 
 class Reason(enum.Enum):

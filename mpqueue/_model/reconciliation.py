@@ -12,8 +12,8 @@ caller supplies. `mpqueue.forward.probe` examines a sink and returns a `Probe`.
    and the forwarder resends them. `count_lost()` counts the records that could not be resent, and
    those from step 1.
 
-A sink can also report a possible loss while it is being opened, and needs the operator's answer at
-once. `Questions.ask_for_sink()` decides on that answer.
+A sink can also report a possible loss (a `Doubt`) while it is being opened, and needs the
+operator's answer at once. `Questions.ask_for_sink()` decides on that answer.
 
 A question is a possible loss that stops the forwarder until the operator answers it with `--acked
 resend` or `--acked skip`. "resend" answers every question, because the items are then sent again or
@@ -36,8 +36,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from mpqueue._model.forward_file import State, join_scopes
-from mpqueue._model.forward_messages import Problem, Reason, Report
+from mpqueue._model.forward_file import ALL_NAMES, State, join_scopes, scope_of
+from mpqueue._model.forward_messages import Doubt, Problem, Reason, Report
 from mpqueue._model.ledger import (
     Base,
     Bases,
@@ -107,9 +107,15 @@ class Questions(NamedTuple):
         return asked, asked.answer(summary)
 
     def ask_for_sink(
-        self, summary: str, scope: int, has_ledger: bool
+        self, doubt: Doubt, uuid: str, name: str, has_ledger: bool
     ) -> tuple[Questions, str | None]:
-        """Like `ask()`, but for a possible loss that the sink reports for the names in `scope`."""
+        """Like `ask()`, but for a possible loss that the sink reports for a UUID and name."""
+        summary = doubt.value.format(name, uuid)
+        # A former primary's offset shows exactly which records it lacks, so ask for the operator's
+        # choice without recording a possible loss.
+        if doubt is Doubt.FORMER_PRIMARY:
+            return self.ask(summary)
+        scope = ALL_NAMES if doubt is Doubt.STORAGE else scope_of(uuid, name)
         asked = self._replace(doubt=join_scopes(self.doubt, scope))
         # "skip" cannot dismiss a loss in a run that switches to an unused name.
         if self.renaming and self.acked == "skip":

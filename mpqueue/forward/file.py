@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from mpqueue._model.forward_messages import Doubt
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import source_uuid
 from mpqueue._sinks.files.line_audit import Audit, FileVanished, checksum
@@ -40,8 +41,7 @@ _IDENTITIES = 1 << 31
 class LinesFile(BaseSink):
     """A `Sink` that appends to a rotating file."""
 
-    _problem = "the sink may have lost items that were not read"
-    _resends_everything = _shared_with_backups = True
+    _shared_with_backups = True
     _min_retain_s = COPY_WINDOW_S
     receipt = 0
 
@@ -98,7 +98,8 @@ class LinesFile(BaseSink):
         # Use the original queue's UUID, so that a restored backup can append to the same file.
         self._queue = source.origin_uuid or source.uuid
         self._is_backup, self._unsaved_omissions = self._queue != source.uuid, ""
-        self._decrypted_from, self._acked = source.decrypted_from, source.acked
+        self._decrypted_from = source.decrypted_from
+        self._acked = partial(source.acked, Doubt.STORAGE, lambda *_: 0)  # A resend starts over.
         self.receipt = max(source.receipt, ~source.receipt)
         self._found_every_record = False
         self._has_history = bool(source.receipt and source.confirmed)

@@ -35,7 +35,7 @@ from mpqueue._core.queue import Queue
 from mpqueue._model import forward_messages as messages
 from mpqueue._model import reconciliation
 from mpqueue._model.forward_file import ALL_NAMES, NAME, LastReceipt, State, scope_of
-from mpqueue._model.forward_messages import Problem, Reason
+from mpqueue._model.forward_messages import Doubt, Problem, Reason
 from mpqueue._model.ledger import (
     NO_EVIDENCE,
     Base,
@@ -68,16 +68,10 @@ from mpqueue._util import descriptors
 from mpqueue.forward import history
 from mpqueue.forward.omissions import OmissionList
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import (
-    FORMER_PRIMARY,
-    BaseSink,
-    SinkChanged,
-    SinkError,
-    SinkRefused,
-    SinkUnavailable,
-)
+from mpqueue.forward.sink import BaseSink, SinkChanged, SinkError, SinkRefused, SinkUnavailable
 
 _NO_END: Position = 1 << 128
+_Rewind = Callable[[Callable[[Iterator[Offset]], Position], Iterator[Record]], Position]
 
 
 def address_of(sink: BaseSink) -> str:
@@ -226,11 +220,11 @@ class Prober:
                 gone instead.
         """
 
-        def answer() -> str | None:
+        def answer(doubt: Doubt = Doubt.UNREAD, *_: object) -> str | None:
             # Give the sink the --acked choice only if it asks whether to use a server that may be a
             # former primary. That choice applies to all names and UUIDs.
-            asks = self._sink._problem == FORMER_PRIMARY
-            return self._answer_sink(watch.uuid, watch.name, 0) if asks else None
+            asks = doubt is Doubt.FORMER_PRIMARY
+            return self._answer_sink(watch.uuid, watch.name, 0, doubt) if asks else None
 
         state = found.state
         skipped = any(not base.uuid and base.position >= watch.until for base in found.bases)
@@ -470,27 +464,30 @@ class Prober:
             self._run.on_choice(problem)
         return choice
 
-    def _answer_sink(self, uuid: str, name: str, after: Position) -> str | None:
-        """Implement `Source.acked`, which the sink calls to report a possible loss.
+    def _answer_sink(
+        self,
+        uuid: str,
+        name: str,
+        after: Position,
+        doubt: Doubt = Doubt.UNREAD,
+        rewind: _Rewind | None = None,
+    ) -> str | None:
+        """Implement `Source.acked`. The last two arguments come from a built-in sink.
 
-        If the sink has set `_problem`, the report covers every UUID and name of the queue.
-        Otherwise, it covers only the given ones.
+        A sink passes `rewind` if it resets its offset as soon as the result is "resend". That
+        function returns the position up to which the stored records need no resend. It receives a
+        function that computes that position from the ascending offsets of the stored records, and
+        the sent records that the queue still stores, for comparison.
         """
-        own, has_ledger = self._sink._problem, self._file.state.sink and not self._file.bases_lost
-        self._sink_problem = own or messages.SINK_IS_UNSURE.format(name, uuid)
-        # A former primary's offset shows exactly which records it lacks, so ask for the operator's
-        # choice without recording a possible loss.
-        if own == FORMER_PRIMARY:
-            return self._choice(own)
-        self.questions, choice = self.questions.ask_for_sink(
-            self._sink_problem, ALL_NAMES if own else scope_of(uuid, name), bool(has_ledger)
-        )
-        # The file and PostgreSQL sinks forget their progress as soon as they are told to resend. If
-        # --strict forbids the resend because some items are gone, raise before that happens.
-        if choice == "resend" and self._sink._resends_everything:
+        has_ledger = bool(self._file.state.sink) and not self._file.bases_lost
+        self._sink_problem = doubt.value.format(name, uuid)
+        self.questions, choice = self.questions.ask_for_sink(doubt, uuid, name, has_ledger)
+        # If --strict forbids the resend because some items are gone, raise before the sink forgets
+        # its progress.
+        if choice == "resend" and rewind:
             verify = partial(history.verified_until, self._queue, self._ledger)
             records = self._records_between(0, self._ledger.confirmed)
-            self._require_resendable(max(after, self._sink._limit_resend(verify, records)))
+            self._require_resendable(max(after, rewind(verify, records)))
         if choice:
             self._run.on_choice(self._sink_problem)
         return choice

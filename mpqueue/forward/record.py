@@ -108,12 +108,13 @@ class Source(NamedTuple):
     """Whether `name` has changed. If so, the sink must ignore the previous name's records."""
     decrypted_from: str = ""
     """The queue's codec, such as "json+aes", if the bodies have been decrypted, or else ""."""
-    acked: Callable[[], str | None] = lambda: None
+    acked: Callable[..., str | None] = lambda *_: None
     """A function that reports a possible loss and returns the operator's `--acked` choice.
 
     The sink calls it if it cannot tell whether it has lost the record at the offset `confirmed`.
     For "resend", the sink must treat the record as lost, and for "skip" as delivered. For None, the
-    sink must refuse to continue. The result must not be reused for a later loss.
+    sink must refuse to continue. The result must not be reused for a later loss. Only the built-in
+    sinks may pass arguments.
     """
     offered: Offset = (0, 0)
     """An upper bound on the offsets of the unconfirmed records that this queue may have sent."""

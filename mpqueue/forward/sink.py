@@ -16,8 +16,9 @@ records. The forwarder detects that for a sink that stores `Omissions`. Any othe
 detect that it is connected to a former leader again.
 
 If a sink may have lost confirmed records, it calls `Source.acked()`. The call reports the possible
-loss and returns the operator's `--acked` choice, or None if no choice applies. The report normally
-covers only the records sent under the queue UUID and name with which the sink was opened.
+loss and returns the operator's `--acked` choice, or None if no choice applies. The report covers
+the records sent under the queue UUID and name with which the sink was opened. A built-in sink can
+pass a `Doubt` to report another kind of loss.
 
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.
@@ -35,7 +36,6 @@ from functools import partial
 from importlib import import_module
 from typing import Any, NamedTuple, Protocol, Self, cast
 
-from mpqueue._model.ledger import Position
 from mpqueue._model.offset import Offset
 from mpqueue._util import log
 from mpqueue._util.extras import library, load_plugin
@@ -46,7 +46,6 @@ GROUP = "mpqueue.sinks"
 IN_DOUBT = "an earlier run found that unread items may have been lost"
 NO_RESPONSE = "the server did not respond within --timeout"
 ASYNC_FAILOVER = "a failover, because replication is asynchronous"  # See `BaseSink._rollback_risk`.
-FORMER_PRIMARY = "the server may be a former primary"
 
 _MODULES = {
     "exec": "exec",
@@ -220,12 +219,6 @@ class BaseSink(Sink):
     # Describes an event that can make the sink lose its newest confirmed records, such as "a
     # failover, because replication is asynchronous". It is "" if there is no such event.
     _rollback_risk = ""
-    # The forwarder reads the next two attributes when the sink reports a possible loss by calling
-    # `Source.acked()`.
-    # A description of the loss if it can affect every UUID and name of the queue, or else "".
-    _problem = ""
-    # Whether the sink resets its offset as soon as `Source.acked()` returns "resend".
-    _resends_everything = False
 
     @property
     def receipt(self) -> int | None:
@@ -277,16 +270,6 @@ class BaseSink(Sink):
         It is called only if `_load_omissions()` returns None or `_has_outgrown()` returns True.
         """
         return iter(())
-
-    def _limit_resend(
-        self, verify: Callable[[Iterator[Offset]], Position], records: Iterator[Record]
-    ) -> Position:
-        """Return the position up to which the stored records are intact and need no resend.
-
-        `verify` computes that position from the ascending offsets of the records in the sink.
-        `records` yields the sent records that the queue still stores, for comparison.
-        """
-        return 0
 
     def _await_replicas(self, seconds: float) -> str:
         """Wait for the replicas to catch up. Return "", or the reason why one may be behind.

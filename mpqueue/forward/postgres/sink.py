@@ -50,6 +50,7 @@ import psycopg
 from psycopg import errors, pq, sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from mpqueue._model.forward_messages import Doubt
 from mpqueue._model.ledger import Position, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.sql.database import WeakDurability
@@ -78,7 +79,6 @@ from mpqueue.forward.postgres.receipt import (
 )
 from mpqueue.forward.record import Record, Source, batches, total_size
 from mpqueue.forward.sink import (
-    FORMER_PRIMARY,
     IN_DOUBT,
     BaseSink,
     LoginFailed,
@@ -141,7 +141,6 @@ _CLAIM = (
     "ON CONFLICT (queue) DO UPDATE SET name = EXCLUDED.name, host = EXCLUDED.host "
     f"WHERE old.name = EXCLUDED.name OR old.epoch = 0 RETURNING {_SHOW_WARNINGS}"
 )
-_ROWS_IN_DOUBT = "the sink may have lost items that were not read"
 _NO_STANDBY = "no synchronous standby has confirmed the last commit; check pg_stat_replication"
 _MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
 # Lists the tables that store rows, and any default partition that is itself partitioned.
@@ -251,7 +250,7 @@ class PostgresTables(BaseSink):
         # the table mpq_message, or its headers or payload column, is dropped and recreated.
         self._table = b""
         self._location = b""  # The table's OID and files and the server's start time, as last read.
-        self._acked: Callable[[], str | None]
+        self._acked: Callable[..., str | None]
         self._plain = False  # Whether both tables are ordinary, without triggers or partitions.
         self._has_triggers = False
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
@@ -366,8 +365,7 @@ class PostgresTables(BaseSink):
         timeline, empty = read_timeline(self._session), oldest is None
         checks = self._count_rows, partial(find_incomplete, self._session)
         receipt, changed = renew(self.receipt, identity, listing, last[1], empty, timeline, *checks)
-        self._problem = FORMER_PRIMARY
-        if is_former_primary(self.receipt, receipt) and not self._acked():
+        if is_former_primary(self.receipt, receipt) and not self._acked(Doubt.FORMER_PRIMARY):
             raise SinkUnavailable(
                 f"{self._server.address} is on an earlier timeline than the server that was used "
                 "last, so it may be a former primary whose rows will be discarded. Start the "
@@ -419,10 +417,8 @@ class PostgresTables(BaseSink):
         return _LOCATION % (_PLAIN_FILE if self._plain else _ALL_FILES)
 
     def _must_resend(self, replaced: bool, last: Offset) -> bool:
-        self._resends_everything = True  # With --acked resend, the offset is reset immediately.
-        self._problem = _ROWS_IN_DOUBT
         self._resend_from, self._doubted = (0, 0), last
-        if (choice := self._acked()) is None:
+        if (choice := self._acked(Doubt.STORAGE, self._limit_resend)) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
                 "partitions, or another table shadows it in search_path, or a hash or default "
@@ -714,8 +710,7 @@ class PostgresTables(BaseSink):
             if is_corruption(error):
                 # This call makes the forwarder remember that rows may be lost, so that it still
                 # requires --acked after the database has been repaired.
-                self._problem, self._resends_everything = _ROWS_IN_DOUBT, False
-                self._acked()
+                self._acked(Doubt.STORAGE)
                 raise SinkRefused(f"{_line(error)}; {CORRUPT}") from error
             # After several attempts, psycopg reports the last error and then lists all of them.
             text = _line(error).rpartition("All failures were: - ")[2]

@@ -15,8 +15,8 @@ from conftest import OpenQueue
 from mpqueue._core import forward_state
 from mpqueue._core.forward_state import StateFile
 from mpqueue._model import reconciliation
-from mpqueue._model.forward_file import State, _decode
-from mpqueue._model.forward_messages import Report
+from mpqueue._model.forward_file import ALL_NAMES, State, _decode, scope_of
+from mpqueue._model.forward_messages import Doubt, Report
 from mpqueue._model.ledger import (
     Base,
     Change,
@@ -154,6 +154,42 @@ def test_an_ambiguous_state_is_never_skipped(sent: list[int], signs: set[str]) -
     assert (decide("skip", reported).action is Action.REFUSE) == ("restored queue" in signs)
     if len(signs) > 1 or "previous sink" in signs:
         assert decide("skip", set()).action is Action.REFUSE
+
+
+DOUBTS = st.tuples(st.sampled_from(Doubt), st.sampled_from("ab"))
+
+
+@settings(max_examples=60)
+@given(
+    st.lists(DOUBTS, min_size=1),
+    st.lists(DOUBTS, max_size=2),
+    st.sampled_from([None, "skip", "resend"]),
+    st.sampled_from(["unchanged", "switching", "renaming", "no ledger"]),
+)
+def test_skip_dismisses_only_the_doubts_of_a_sink_that_were_shown(
+    raised: list[tuple[Doubt, str]], shown: list[tuple[Doubt, str]], acked: str | None, run: str
+) -> None:
+    def identity(doubt: Doubt, name: str) -> object:
+        return doubt if doubt in (Doubt.STORAGE, Doubt.FORMER_PRIMARY) else (doubt, name)
+
+    hashes = frozenset(Questions().hash_of(each.value.format(name, "u")) for each, name in shown)
+    switching, renaming = run in ("switching", "renaming"), run == "renaming"
+    questions = Questions(acked, skippable=hashes, switching=switching, renaming=renaming)
+    answers = []
+    for doubt, name in raised:
+        questions, answer = questions.ask_for_sink(doubt, "u", name, run != "no ledger")
+        answers.append(answer)
+    # If nothing was shown, "skip" answers the first question, which may concern the missing ledger.
+    reserved = switching or (run == "no ledger" and raised[0][0] is not Doubt.FORMER_PRIMARY)
+    skippable = {identity(*each) for each in (shown if shown or reserved else raised[:1])}
+    for (doubt, name), answer in zip(raised, answers, strict=True):
+        is_loss = doubt is not Doubt.FORMER_PRIMARY
+        dismissed = identity(doubt, name) in skippable and not (renaming and is_loss)
+        assert answer == (acked if dismissed or acked != "skip" else None)
+        # The saved scope makes later runs repeat the question for every name that it can affect.
+        for each in ("ab" if doubt is Doubt.STORAGE else name) if is_loss else ():
+            assert questions.doubt in (ALL_NAMES, scope_of("u", each))
+    assert bool(questions.doubt) == any(each is not Doubt.FORMER_PRIMARY for each, _ in raised)
 
 
 @settings(max_examples=60)

@@ -27,4 +27,4 @@ def test_a_proxy_keeps_the_loss_checks_of_a_built_in_sink() -> None:
             return getattr(sink, name)
 
     sink = open_sink("file:/unused")
-    assert adapt(Proxy())._resends_everything
+    assert adapt(Proxy())._shared_with_backups

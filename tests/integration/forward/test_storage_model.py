@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 
 import mpqueue
 from instruments import size
+from mpqueue._model.forward_messages import Doubt
 from mpqueue.forward import Forwarder, Record, SinkRefused, Source
 from mpqueue.forward.postgres.receipt import after_write, renew
 from mpqueue.forward.sink import BaseSink
@@ -33,7 +34,6 @@ class Tables(Broker, BaseSink):
     """A sink whose servers each store all of their streams in one table."""
 
     receipt = 0
-    _problem = "the table was replaced"
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -56,7 +56,7 @@ class Tables(Broker, BaseSink):
     def last_offset(self) -> tuple[int, int] | None:
         in_doubt, self.in_doubt = self.in_doubt, False
         if (self.was_replaced() or in_doubt) and self.stream:
-            if (choice := self.acked()) is None:
+            if (choice := self.acked(Doubt.STORAGE)) is None:
                 raise SinkRefused("the table was replaced; pass --acked resend")
             if choice == "resend":
                 self.stream.clear()
