@@ -85,10 +85,12 @@ _RESEND = (
 class Doubt(enum.Enum):
     """A kind of possible loss that a sink reports. Each value is the template for its summary.
 
-    The summary identifies the problem in the state file, and is shown if --acked resolves it.
+    The summary identifies the problem in the state file, and is shown if --acked resolves it. One
+    `--acked skip` dismisses all reports of a kind, so independent checks must use different kinds.
     """
 
     UNREAD = "the sink may have lost items that were not read (name {}, UUID {})"
+    INCOMPLETE = "the sink may be an incomplete copy (name {}, UUID {})"
     # This loss can affect every UUID and name of the queue, as after the truncation of a table.
     STORAGE = "the sink may have lost items that were not read"
     FORMER_PRIMARY = "the server may be a former primary"

@@ -18,6 +18,7 @@ from typing import Any
 from redis import exceptions as errors
 
 from mpqueue import _native
+from mpqueue._model.forward_messages import Doubt
 from mpqueue._model.ledger import Kind, Sent, count_certain, offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
@@ -94,7 +95,7 @@ class RedisStream(BaseSink):
         self.unverified = []
         self._warned = self._warned_of_groups = self._in_doubt = False
         self._receipt = Receipt()
-        self._acked: Callable[[], str | None]
+        self._acked: Callable[..., str | None]
         self._sent: Sent
         self._key = ""
         self._last_id = NO_ID
@@ -322,17 +323,24 @@ class RedisStream(BaseSink):
                 "whether entries were deleted, because that check requires Redis 7"
             )
             return
-        absent = known.count_never_added(counters(stream), self._sent, self._count_presumed)
-        if not absent:
-            self._check_inherited(stream, known)
-        # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
-        elif self._acked() != "skip":
-            raise SinkRefused(
+        if absent := known.count_never_added(counters(stream), self._sent, self._count_presumed):
+            problem = (
                 f"at least {count(absent, 'acked item', 'were')} never added to {self._key}. "
                 "Either the stream was replaced by a copy or another stream, or a failover has "
                 "brought back a server that has those items only under a former name or UUID of "
-                f"this queue. {_RECOVERY}"
+                "this queue"
             )
+        elif self._may_lack_inherited(stream, known):
+            problem = (
+                f"{self._key} may be an incomplete copy: Redis reports too few added entries to "
+                f"confirm that the stream received all items up to {self._ledger_end}"
+            )
+        else:
+            return
+        # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
+        if self._acked(Doubt.INCOMPLETE) != "skip":
+            raise SinkRefused(f"{problem}. {_RECOVERY}")
+        self._in_doubt = False  # Ask about removed entries only if there is evidence of their loss.
 
     def _check_removals(
         self, stream: dict[str, Any], since: Comparison, undone: bool
@@ -405,8 +413,8 @@ class RedisStream(BaseSink):
                 "that it has deleted"
             )
 
-    def _check_inherited(self, stream: dict[str, Any], known: Receipt) -> None:
-        """Raise SinkRefused if the stream of a former UUID or name may be an incomplete copy.
+    def _may_lack_inherited(self, stream: dict[str, Any], known: Receipt) -> bool:
+        """Return whether the stream of a former UUID or name may be an incomplete copy.
 
         The check compares the stream's count of added entries with the ledger. If this queue was
         restored from a backup, the original queue may have added entries that the ledger does not
@@ -414,7 +422,7 @@ class RedisStream(BaseSink):
         """
         now = counters(stream)
         if self._ledger_end is None or known.trimmed >= self._ledger_end:
-            return
+            return False
         end = max(self._ledger_end, known.seq)
 
         def is_short(later: int) -> bool:
@@ -422,16 +430,11 @@ class RedisStream(BaseSink):
             return known.count_never_added(then, self._sent, self._count_presumed) > 0
 
         if now.seq <= end or not is_short(now.seq - end):
-            return
+            return False
         # is_short() was told that every sequence number after `end` has an entry, but the original
         # queue may have skipped some numbers. Count the actual entries and test again.
         start = max(end, *removed_until(stream))
-        later = start - end + self._count_after(start, last_id_of(stream))
-        if is_short(later) and self._acked() != "skip":
-            raise SinkRefused(
-                f"{self._key} may be an incomplete copy: Redis reports too few added entries to "
-                f"confirm that the stream received all items up to {self._ledger_end}. {_RECOVERY}"
-            )
+        return is_short(start - end + self._count_after(start, last_id_of(stream)))
 
     def _count_after(self, seq: int, last_id: bytes) -> int:
         """Return an upper bound on the entries after the sequence number `seq`, up to `last_id`."""

@@ -452,6 +452,28 @@ def test_a_redis_backup_is_neither_a_failover_nor_a_replica(
         assert "failover" not in text
 
 
+@pytest.mark.parametrize("acked", [0, 3])
+def test_accepting_an_incomplete_copy_does_not_dismiss_a_trim(
+    server: Any, client: Any, forward_once: ForwardOnce, acked: int
+) -> None:
+    """The copy lacks five processed entries. A later trim removes three more."""
+    forward_once(server.url)
+    key, ids = read(client, 5)
+    client.delete(key)
+    for name in ids[5:]:
+        client.xadd(key, {"d": "x"}, name)
+    client.xgroup_create(key, "g", ids[4])
+    client.xgroup_createconsumer(key, "g", "reader")
+    if acked:
+        client.xreadgroup("g", "reader", {key: ">"}, acked, noack=True)
+    client.xtrim(key, 2, approximate=False)
+    assert "5 acked items were never added" in forward_once(server.url, code=7)
+    if not acked:
+        assert "3 items were removed" in forward_once(server.url, "--acked=skip", code=7)
+    forward_once(server.url, "--acked=skip")
+    forward_once(server.url)
+
+
 def test_one_skip_is_enough_for_a_former_name_that_was_trimmed_and_rolled_back(
     server: Any, client: Any, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:

@@ -158,7 +158,8 @@ class Deployment:
         source = Source("uuid", "q", "host", None, receipt=self.receipt, notes=self.notes)
         sink: Any = open_sink(self.server.url)
         with closing(sink):
-            sink.open(source._replace(sent=ledger_of(self.last, Kind.SENT), acked=lambda: choice))
+            sent = ledger_of(self.last, Kind.SENT)
+            sink.open(source._replace(sent=sent, acked=lambda *_: choice))
             try:
                 sink.last_offset()
             except SinkRefused as error:
