@@ -203,6 +203,15 @@ def inode_generation(descriptor: int) -> int:
         return 0
 
 
+def has_nocow_flag(path: Path) -> bool:
+    """Return whether a file has the attribute that `chattr +C` sets. See ioctl_iflags(2)."""
+    fs_ioc_getflags, fs_nocow_fl = 0x80006601 | struct.calcsize("l") << 16, 0x800000
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        flags = struct.unpack_from("I", fcntl.ioctl(file, fs_ioc_getflags, bytes(8)))[0]
+        return bool(flags & fs_nocow_fl)
+    return False
+
+
 def descriptor_link(fd: int) -> str:
     """Return a path that opens the file of a descriptor, even after a rename."""
     return f"/proc/self/fd/{fd}"

@@ -226,7 +226,7 @@ static mpq_status create_queue(struct mpq_queue *queue, const struct mpq_open_ar
     if (mpq_filesystem_disable_cow(io, mpq_dir_fd(queue)) != 0) {
         mpq_fail(error, MPQ_FILESYSTEM,
                  "%s: cannot disable copy-on-write (NOCOW) on btrfs, so a full disk would crash "
-                 "processes with SIGBUS; run `chattr +C` on the empty directory",
+                 "processes with SIGBUS; run `chattr +C` on the empty directory as its owner",
                  queue->path);
         if (error != NULL)
             error->fstype = "btrfs";

@@ -19,7 +19,7 @@ from rich.text import Text
 from mpqueue._core import semaphore
 from mpqueue._model import layout, sizing
 from mpqueue._util.display import human_time, item_name
-from mpqueue._util.linux import filesystem
+from mpqueue._util.linux import filesystem, has_nocow_flag
 from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import blockage, space
 from mpqueue.cli.support import arguments, exit_codes, output, queues, render
@@ -40,7 +40,6 @@ _UNSUPPORTED = ("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster
 _LIMITATIONS = {
     "tmpfs": "tmpfs is stored in memory, so a reboot or power cut loses all items",
     "overlay": "a container's own filesystem is deleted with the container; use a mounted volume",
-    "btrfs": "on btrfs, disable copy-on-write with `chattr +C DIR` before creating the queue",
 }
 _UNWRAPPED_WIDTH = 10_000  # Wide enough that redirected output has one line per finding.
 _MANY_ATTEMPTS = 10
@@ -204,6 +203,12 @@ def _location(view: Inspection) -> Iterator[Advice]:
         yield Advice("warning", "permissions", text)
     if kind.startswith(_UNSUPPORTED):
         text = f"{kind} does not support coherent shared mappings; move the queue to a local disk"
+        yield Advice("warning", "filesystem", text)
+    elif kind == "btrfs" and not has_nocow_flag(view.path / "meta"):
+        text = (
+            "the files use copy-on-write, so an ack can fail if the disk is full; run `chattr +C` "
+            "on an empty directory, stop all processes and copy the queue's files into it"
+        )
         yield Advice("warning", "filesystem", text)
     elif kind in _LIMITATIONS:
         yield Advice("warning", "filesystem", _LIMITATIONS[kind])
