@@ -20,6 +20,7 @@ import mpqueue
 from mpqueue._checks import uncommitted
 from mpqueue._core import semaphore
 from mpqueue._model import layout
+from mpqueue._util.linux import filesystem
 
 # Shells start background jobs with SIGINT ignored, and subprocesses would inherit that setting.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -145,6 +146,12 @@ def tmp_path(tmp_path: Path) -> Iterator[Path]:
 def spool(tmp_path: Path) -> Path:
     """Return a path for a queue that does not exist yet."""
     return tmp_path / "spool"
+
+
+@pytest.fixture
+def on_overlayfs(tmp_path: Path) -> bool:
+    """Whether the tests run on overlayfs, as in a container. Views are then copies."""
+    return filesystem(tmp_path) == "overlay"
 
 
 @pytest.fixture

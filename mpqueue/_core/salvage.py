@@ -22,7 +22,7 @@ from mpqueue._native import xxh64
 from mpqueue._util import descriptors, linux, log
 from mpqueue._util.queue_files import has_queue, open_file, read_file
 from mpqueue.exceptions import FormatError, NoSpace, NotAQueue, QueueInUse
-from mpqueue.reader.control import read_control
+from mpqueue.reader.control import has_weak_member, read_control
 from mpqueue.reader.files import (
     Meta,
     UnsupportedVersion,
@@ -77,8 +77,12 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
                 f"{directory}: the file `meta` is missing or corrupt, so a dry run cannot count "
                 f"the items; run `mpqueue repair` to restore it from {source.name}"
             )
-        for path in (directory / "control", *segments):
-            _require_unused(path)
+        if has_weak_member(directory) or any(map(_has_writer, (directory / "control", *segments))):
+            raise QueueInUse(
+                errno.EAGAIN,
+                f"{directory}: cannot restore `meta` while a process has the queue open; "
+                "stop all producers and the consumer first",
+            )
         try:
             _write_meta(directory, values, source.stat())
         except NoSpace:
@@ -164,23 +168,20 @@ def _snapshots(segment: Path) -> Iterator[dict[str, Any]]:
             yield layout.META_SLOT.unpack(data[start:end].ljust(layout.PAGE, b"\0"))
 
 
-def _require_unused(path: Path) -> None:
-    """Raise QueueInUse if any process has `path` open for writing or mapped for writing.
+def _has_writer(path: Path) -> bool:
+    """Return whether any process has `path` open for writing or mapped for writing.
 
-    The kernel grants a read lease only on a file without writers; see fcntl(2).
+    The kernel grants a read lease only on a file without writers; see fcntl(2). On overlayfs, this
+    test overlooks mappings.
     """
     try:
         descriptor = open_file(path)
     except FileNotFoundError:
-        return
+        return False
     try:
         linux.take_read_lease(descriptor)
     except BlockingIOError:
-        raise QueueInUse(
-            errno.EAGAIN,
-            f"{path.parent}: cannot restore `meta` while a process has the queue open; "
-            "stop all producers and the consumer first",
-        ) from None
+        return True
     except PermissionError as error:
         message = (
             "cannot check that the file is unused, because it belongs to another user; run the "
@@ -189,6 +190,7 @@ def _require_unused(path: Path) -> None:
         raise PermissionError(error.errno, message, str(path)) from None
     finally:
         os.close(descriptor)
+    return False
 
 
 def _shorten_control(directory: Path) -> None:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from mpqueue._model import layout
 from mpqueue._util import descriptors, linux
 from mpqueue._util.linux import boot_id
-from mpqueue._util.queue_files import open_file
+from mpqueue._util.queue_files import open_file, read_file
 from mpqueue.exceptions import Closed
 from mpqueue.reader.files import Meta, check_version, xxh64
 
@@ -281,6 +281,26 @@ def member_entries(control: Control | None) -> Iterator[dict[str, Any]]:
     for offset in range(base, end - layout.MEMBER.size + 1, layout.MEMBER.size):
         if any(control.raw[offset : offset + 8]):
             yield layout.MEMBER.unpack(control.raw, offset)
+
+
+def has_weak_member(directory: Path) -> bool:
+    """Return whether a running process has the queue open with a weak lock, as on overlayfs.
+
+    This reads only the control file, so it also works if `meta` and its locks are gone.
+    """
+    try:
+        raw = read_file(directory / "control")
+    except FileNotFoundError:
+        return False
+    if len(raw) < layout.CONTROL.size:
+        return False
+    values = layout.CONTROL.unpack(raw)
+    return values["boot_id"].rstrip(b"\0") == boot_id().encode() and any(
+        (process := linux.process(entry["pid"]))
+        and (process.start_time == entry["start_time"] and process.state != "Z")
+        for entry in member_entries(Control(False, "", values, {}, {}, {}, raw))
+        if entry["weak"]
+    )
 
 
 def members(control: Control | None, liveness: Liveness) -> Iterator[Member]:

@@ -177,7 +177,7 @@ def test_structs_are_checked_when_they_are_decoded(open_queue: OpenQueue) -> Non
 
 
 def test_array_views_point_into_the_segment_and_stay_valid_after_close(
-    open_queue: OpenQueue,
+    open_queue: OpenQueue, on_overlayfs: bool
 ) -> None:
     q = open_queue(codec="numpy")
     array = numpy.arange(5000, dtype="<f8").reshape(50, 100)
@@ -192,7 +192,7 @@ def test_array_views_point_into_the_segment_and_stay_valid_after_close(
     assert not value.flags.writeable
     at = numpy.frombuffer(body, "u1").__array_interface__["data"][0]
     assert at < address < at + len(body)
-    assert any(
+    assert on_overlayfs or any(
         int(line.split("-")[0], 16) <= address < int(line.split("-")[1].split()[0], 16)
         for line in Path("/proc/self/maps").read_text().splitlines()
         if "segment-" in line or "spool" in line

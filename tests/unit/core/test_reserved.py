@@ -60,7 +60,7 @@ def _mapped_file(address: int) -> str:
 
 
 def test_rows_are_put_as_items_and_reserved_as_one_view(
-    q: mpqueue.Queue, c: mpqueue.Consumer
+    q: mpqueue.Queue, c: mpqueue.Consumer, on_overlayfs: bool
 ) -> None:
     records = _records(300)
     assert q.put_array(records) == range(1, 301)
@@ -68,7 +68,7 @@ def test_rows_are_put_as_items_and_reserved_as_one_view(
         assert taken.array.dtype == RECORD
         assert (taken.array == records[:200]).all()
         assert not taken.array.flags.writeable
-        assert "/segment-" in _mapped_file(taken.array.ctypes.data)
+        assert on_overlayfs or "/segment-" in _mapped_file(taken.array.ctypes.data)
         assert taken.seqs == range(1, 201)
         assert taken[7] == records[7].tobytes()
         assert not taken.settled

@@ -105,7 +105,9 @@ class StatsTracker:
         self.last = now
 
 
-def test_each_operation_changes_only_the_expected_fields(open_queue: OpenQueue) -> None:
+def test_each_operation_changes_only_the_expected_fields(
+    open_queue: OpenQueue, on_overlayfs: bool
+) -> None:
     q = open_queue(durability="none", capacity=3)
     tracker = StatsTracker(q)
     body = b"x" * 100
@@ -193,7 +195,8 @@ def test_each_operation_changes_only_the_expected_fields(open_queue: OpenQueue) 
     other.close()
     now = q.stats()
     assert (now.members_alive, now.unsynced_items) == (1, 0)  # set_options flushed
-    assert now.poisoned is now.fault is now.weak_liveness is False
+    assert now.poisoned is now.fault is False
+    assert now.weak_liveness is on_overlayfs
     assert (now.delayed_items, now.recoveries, now.unreclaimed) == (0, 0, 0)
     assert now.epoch == tracker.last.epoch
 

@@ -80,7 +80,9 @@ def test_trimming_preserves_the_views_of_acked_items(open_queue: OpenQueue) -> N
 
 
 @pytest.mark.parametrize("backlog", [0, 8])
-def test_long_jobs_with_views_do_not_block_puts(open_queue: OpenQueue, backlog: int) -> None:
+def test_long_jobs_with_views_do_not_block_puts(
+    open_queue: OpenQueue, backlog: int, on_overlayfs: bool
+) -> None:
     q = open_queue(max_bytes=MIB, durability="none")
     with q.consumer(views=True) as c:
         jobs = []
@@ -94,7 +96,8 @@ def test_long_jobs_with_views_do_not_block_puts(open_queue: OpenQueue, backlog: 
         c.ack_many(jobs)
         c.checkpoint()
         q.put(b"view")
-        assert {type(item.body.obj).__name__ for item in c.drain(ack="on_read")} == {"View"}
+        kinds = {type(item.body.obj).__name__ for item in c.drain(ack="on_read")}
+        assert kinds == {"bytes" if on_overlayfs else "View"}
 
 
 def test_max_segments_bounds_the_segments_that_cannot_be_trimmed(

@@ -1,0 +1,109 @@
+"""A queue on overlayfs, the root filesystem of most containers, where mappings keep no locks."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+import rig
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+def spool(tmp_path: Path) -> Iterator[Path]:
+    # The layers are on tmpfs, because `tmp_path` may itself be on overlayfs.
+    with rig.tmpfs(tmp_path / "layers", 256 * MIB) as layers:
+        for name in "lower", "upper", "work", "merged":
+            (layers / name).mkdir()
+        options = ",".join(f"{name}dir={layers / name}" for name in ("lower", "upper", "work"))
+        rig.mount("overlay", layers / "merged", "overlay", data=options)
+        try:
+            yield layers / "merged" / "spool"
+        finally:
+            rig.unmount(layers / "merged")
+
+
+def test_slow_items_do_not_block_puts(spool: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with mpqueue.Queue(spool, max_bytes=MIB) as q, q.consumer() as consumer:
+        slow = []
+        for _ in range(100):
+            q.put_many([b"slow", bytes(100_000)], atomic=False, timeout=0)
+            slow.append(consumer.reserve())
+            consumer.take()
+            consumer.checkpoint()
+        assert {item.body for item in slow} == {b"slow"}
+        consumer.ack_many(slow)
+        assert q.stats().weak_liveness
+    assert caplog.messages == []
+
+
+def test_a_view_stays_valid_when_its_segment_is_reused(spool: Path) -> None:
+    with mpqueue.Queue(spool, max_bytes=MIB) as q, q.consumer(views=True) as consumer:
+        views = []
+        for number in range(100):
+            q.put(bytes([number]) * 50_000)
+            with consumer.reserve() as item:
+                views.append(item.body)
+            consumer.checkpoint()
+        assert q.stats().segments_reused > 0
+        assert [set(view) for view in views] == [{number} for number in range(100)]
+
+
+def test_closed_handles_do_not_fill_the_member_table(spool: Path) -> None:
+    with mpqueue.Queue(spool, max_members=8) as q:
+        for _ in range(q.options.max_members):
+            mpqueue.Queue(spool).close()
+        with mpqueue.Queue(spool):
+            assert [member.alive for member in q.members()] == [True, True]
+
+
+def test_competing_consumers_never_overlap(spool: Path) -> None:
+    script = """
+        with mpqueue.Queue(args[0]) as q:
+            receive()
+            for _ in range(300):
+                try:
+                    with q.consumer():
+                        os.mkdir(args[0] + b"-taken")
+                        os.sched_yield()
+                        os.rmdir(args[0] + b"-taken")
+                except mpqueue.ConsumerBusy:
+                    pass
+    """
+    mpqueue.Queue(spool).close()
+    with (
+        rig.Child(script, spool) as a,
+        rig.Child(script, spool) as b,
+        rig.Child(script, spool) as c,
+    ):
+        for child in a, b, c:
+            child.send()
+        for child in a, b, c:
+            child.expect_exit()
+
+
+def test_a_forked_child_does_not_keep_the_consumer_role(spool: Path) -> None:
+    script = """
+        consumer = mpqueue.Queue(args[0]).consumer()
+        if os.fork() == 0:
+            send("forked")
+        receive()
+        os._exit(0)
+    """
+    with rig.Child(script, spool) as parent:
+        assert parent.receive() == "forked"
+        parent.kill()
+        with mpqueue.Queue(spool) as q, q.consumer():
+            assert q.stats().consumer_pid == os.getpid()
+
+
+def test_meta_is_not_restored_while_the_queue_is_open(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put(b"item")
+        (spool / "meta").unlink()
+        with pytest.raises(mpqueue.QueueInUse):
+            mpqueue.repair(spool)
+    assert mpqueue.repair(spool).items == 1
