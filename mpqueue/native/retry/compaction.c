@@ -9,8 +9,11 @@
  * never depends on compaction. If a segment cannot be compacted, ack/trim.c frees the disk blocks
  * of its resolved frames instead.
  *
- * I1. Compaction cannot go on forever. It selects only segments whose copies fill at most half of a
- *     segment, so each compacted segment frees more space than its copies take.
+ * I1. Compaction cannot go on forever. It selects a file only if the copies take at most half of
+ *     that file, which may be smaller than segment_size. The copies qualify again only if the tail
+ *     leaves their file half empty. In an idle queue, that requires a batch of more than half the
+ *     file's size, which must come from a larger file. A batch thus leaves behind at most one file
+ *     to compact, and that file is smaller than the one that the batch came from.
  * I2. There is space for the copies, because they may use spare segments that producers cannot use.
  * I3. If an item is ready or the reserve is non-blocking, compaction delays the reserve by at most
  *     one batch of moves for every BATCH_ITEMS items that the caller requested. */
@@ -28,9 +31,16 @@
 #define BATCH_ITEMS 256u /* maximum items per flush */
 #define RETRY_NS (1000 * MPQ_MS)
 
+/* Returns true if copies of the held items would take at most half of the segment's file (I1). */
+static bool is_sparse(const struct mpq_queue *queue, const struct mpq_held_segment *segment)
+{
+    return MPQ_SEGMENT_FIRST + 2 * mpq_held_weight(segment) <=
+           mpq_min64(segment->mapping->bytes, queue->segment_size);
+}
+
 /* Returns the segment to compact, or NULL if space is not short or no segment qualifies. A segment
- * qualifies if it is detached, all its held items are delayed, and their copies would fill at most
- * half of a segment. The emptiest such segment is chosen.
+ * qualifies if it is detached and sparse, and all its held items are delayed. The emptiest such
+ * segment is chosen.
  *
  * Space is short if the disk is nearly full. It is also short if at least three quarters of
  * max_segments are in use and at least one quarter of max_segments are detached. */
@@ -49,8 +59,7 @@ static const struct mpq_held_segment *select_segment(const struct mpq_consumer *
             (segment->trimmed_bytes != 0 && segment->active != 0))
             continue;
         detached++;
-        if (segment->active == 0 && segment->mapping != NULL &&
-            2 * mpq_held_weight(segment) <= queue->segment_size - MPQ_SEGMENT_FIRST &&
+        if (segment->active == 0 && segment->mapping != NULL && is_sparse(queue, segment) &&
             (emptiest == NULL || mpq_held_weight(segment) < mpq_held_weight(emptiest)))
             emptiest = segment;
     }

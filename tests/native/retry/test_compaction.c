@@ -1,4 +1,7 @@
 /* test_compaction.c - Test that compaction ends, and that it keeps a sparse queue from filling. */
+#include <errno.h>
+#include <sys/vfs.h>
+
 #include "timed.h"
 
 #define LENGTH 3000u
@@ -232,8 +235,121 @@ static void slow_items_do_not_fill_the_smallest_queue(void)
     end();
 }
 
+/* ---- a simulated disk of `disk_bytes` bytes, which holds the queue's segment files */
+
+static uint64_t disk_bytes, used_bytes;
+
+static int add_usage(const char *path, const struct stat *file, int kind, struct FTW *where)
+{
+    const char *name = path + where->base;
+    if (kind == FTW_F && strcmp(name, "control") != 0 && strcmp(name, "keys") != 0)
+        used_bytes += (uint64_t)file->st_blocks * 512;
+    return 0;
+}
+
+static uint64_t free_bytes(void)
+{
+    static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER; /* The cursor writer calls this. */
+    pthread_mutex_lock(&mutex);
+    used_bytes = 0;
+    (void)nftw(fixture.path, add_usage, 16, FTW_PHYS);
+    const uint64_t bytes = mpq_excess(disk_bytes, used_bytes);
+    pthread_mutex_unlock(&mutex);
+    return bytes;
+}
+
+static int small_statfs(mpq_io *io, int fd, struct statfs *out)
+{
+    const int rc = mpq_io_system.statfs(io, fd, out);
+    out->f_bavail = free_bytes() / (uint64_t)out->f_bsize;
+    return rc;
+}
+
+static int small_allocate(mpq_io *io, int fd, uint64_t bytes)
+{
+    if (bytes <= free_bytes())
+        return mpq_io_system.allocate(io, fd, bytes);
+    errno = ENOSPC;
+    return -1;
+}
+
+/* Puts an item of any length. Returns false if the disk is full. */
+static bool put_sized(uint32_t length, bool delayed)
+{
+    static uint8_t body[512 << 10];
+    uint8_t ext[16] = {MPQ_EXT_NOT_BEFORE, 0, 8, 0};
+    const uint64_t due = fake_wall(NULL) + DELAY;
+    const struct mpq_call now = {.deadline_ns = 0};
+    const struct mpq_item_in in = {.body = body,
+                                   .length = length,
+                                   .ext = ext,
+                                   .ext_length = delayed ? sizeof ext : 0,
+                                   .delayed = delayed};
+    uint64_t seq, ticket;
+    memcpy(ext + 4, &due, sizeof due);
+    const mpq_status status = mpq_put(queue, &in, &now, &seq, &ticket, &error);
+    CHECK(status == MPQ_OK || status == MPQ_FLUSH || status == MPQ_NO_SPACE);
+    return status != MPQ_NO_SPACE;
+}
+
+static uint32_t pick(uint64_t limit)
+{
+    static uint64_t state = 1;
+    return (uint32_t)random_below(&state, limit);
+}
+
+/* Fills part of a disk with delayed and acked items, and then leaves the consumer idle. Returns the
+ * number of moves. */
+static uint64_t check_idle_consumer(uint32_t segment_size, uint64_t disk, uint32_t max_length)
+{
+    start(64, 0);
+    end();
+    fixture_make(&fixture);
+    args.options.segment_size = segment_size;
+    disk_bytes = disk;
+    attach();
+    close_consumer(consumer);
+    table.statfs = small_statfs;
+    table.allocate = small_allocate;
+    const uint32_t period = 1 + pick(4), count = 1 + pick(2 * disk / max_length);
+    uint32_t put = 0, delayed = 0;
+    for (; put < count && put_sized(4 + pick(max_length), put % period == 0); put++)
+        delayed += put % period == 0;
+    consumer = open_consumer(queue);
+    for (uint32_t i = delayed; i < put; i++)
+        ack(take(0));
+    for (uint32_t round = 0, quiet = 0; quiet < 4; round++) {
+        const uint64_t moved = stats().moved_items;
+        CHECK(moved <= 2 * delayed);
+        if (round % 16 == 15) /* The bound must not depend on the memory of one consumer. */
+            restart_consumer();
+        CHECK_EMPTY();
+        checkpoint();
+        monotonic += SECOND; /* A failed move is retried after this time. */
+        quiet = stats().moved_items == moved ? quiet + 1 : 0;
+    }
+    const struct mpq_stats idle = stats();
+    CHECK_EQ(idle.depth, delayed);
+    end();
+    return idle.moved_items;
+}
+
+static void compaction_ends_on_a_disk_of_any_size(void)
+{
+    uint64_t moved = 0;
+    for (int i = 0; i < 100; i++) {
+        const uint32_t segment_size = (64u << 10) << pick(7);
+        /* Every other disk is too small for a file of segment_size. */
+        const uint64_t disk = segment_size / 2 + pick(i % 2 ? segment_size / 2 : 4 * segment_size);
+        const uint32_t max_length = (uint32_t)mpq_min64(segment_size, 512 << 10) >> pick(6);
+        moved += check_idle_consumer(segment_size, disk, max_length);
+    }
+    CHECK(moved != 0);
+}
+
 int main(void)
 {
+    RUN(compaction_ends_on_a_disk_of_any_size);
     RUN(the_queue_is_full_only_if_its_segments_are_dense);
     RUN(compaction_works_in_a_full_queue);
     RUN(compaction_does_not_outlast_a_reserve);
