@@ -659,8 +659,8 @@ static mpq_status wait_for_close_flush(struct mpq_queue *queue, const struct mpq
     return MPQ_FLUSH_FAILED;
 }
 
-mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct mpq_call *call,
-                         struct mpq_error *error)
+mpq_status mpq_finish_put(struct mpq_queue *queue, uint64_t ticket, bool reported,
+                          const struct mpq_call *call, struct mpq_error *error)
 {
     mpq_status status = mpq_enter(queue, call, error);
     if (status == MPQ_CLOSED)
@@ -671,7 +671,9 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
         status = mpq_flush_now(queue, error);
     else if (ticket != 0)
         status = wait_ticket(queue, ticket, call, error);
-    status = mpq_report_failure(queue, outcome_unknown(status, error));
+    status = outcome_unknown(status, error);
+    if (reported)
+        status = mpq_report_failure(queue, status);
     if (status == MPQ_OK) {
         struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
         uint64_t next = MPQ_POSITION_GEN(tail.position) + 1;
@@ -696,6 +698,12 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
     }
     mpq_exit(queue);
     return status;
+}
+
+mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct mpq_call *call,
+                         struct mpq_error *error)
+{
+    return mpq_finish_put(queue, ticket, true, call, error);
 }
 
 static mpq_status flush_published(struct mpq_queue *queue, bool with_acks,

@@ -22,6 +22,11 @@ void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to);
  * put. */
 uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after);
 
+/* Implements mpq_put_flush(). If `reported` is false, the application may never see the result, so
+ * mpq_close() must still report a failure. */
+mpq_status mpq_finish_put(struct mpq_queue *queue, uint64_t ticket, bool reported,
+                          const struct mpq_call *call, struct mpq_error *error);
+
 /* Flushes the handle's unflushed items during close, unless the queue is poisoned. Under the
  * interval policy, also flushes the items of other producers. No other call may be in progress. */
 mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error);

@@ -443,7 +443,7 @@ mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *ite
         return status;
     if (mpq_load(queue->control->durability) == MPQ_DURABILITY_INTERVAL)
         ticket = MPQ_TICKET_OWN; /* The copy must be durable before the original is acked. */
-    return mpq_put_flush(queue, ticket, &unbounded, error);
+    return mpq_finish_put(queue, ticket, false, &unbounded, error);
 }
 
 mpq_status mpq_put_moved(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,

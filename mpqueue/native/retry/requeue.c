@@ -13,6 +13,7 @@
 #include "base/error.h"
 #include "shm/handle.h"
 #include "shm/member.h"
+#include "log/flush.h"
 #include "producer/put.h"
 #include "ack/ack.h"
 #include "ack/corruption.h"
@@ -167,7 +168,7 @@ static mpq_status copy_to_tail(struct mpq_consumer *consumer, uint64_t seq, stru
     mpq_status status = mpq_move_copy(consumer, seq, args, true, &item_copy, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_put_copies(queue, &item_copy->in, 1, error);
+    status = mpq_report_failure(queue, mpq_put_copies(queue, &item_copy->in, 1, error));
     queue->io->free(queue->io, item_copy);
     return status;
 }

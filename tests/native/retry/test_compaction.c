@@ -235,6 +235,32 @@ static void slow_items_do_not_fill_the_smallest_queue(void)
     end();
 }
 
+static int failing_msync(mpq_io *io, void *address, size_t bytes)
+{
+    (void)io, (void)address, (void)bytes;
+    errno = EIO;
+    return -1;
+}
+
+/* Compaction does not return its errors, so close() must report the put that was not flushed. */
+static void close_reports_a_flush_that_failed_during_compaction(void)
+{
+    const struct mpq_call call = FOREVER;
+    const struct mpq_options options = {.durability = MPQ_DURABILITY_INTERVAL};
+    start_with_compaction_due();
+    CHECK_STATUS(mpq_options_set(queue, MPQ_GIVEN_DURABILITY, &options, &call, &error), MPQ_OK,
+                 error);
+    PUT(0, 4, DELAY);
+    table.msync = failing_msync;
+    CHECK_EMPTY();
+    CHECK_EQ(stats().poison_errno, EIO);
+    (void)mpq_consumer_close(consumer, &error);
+    mpq_consumer_free(consumer);
+    CHECK_STATUS(mpq_close(queue, &call, &error), MPQ_POISONED, error);
+    mpq_free(queue);
+    fixture_remove(&fixture);
+}
+
 /* ---- a simulated disk of `disk_bytes` bytes, which holds the queue's segment files */
 
 static uint64_t disk_bytes, used_bytes;
@@ -350,6 +376,7 @@ static void compaction_ends_on_a_disk_of_any_size(void)
 int main(void)
 {
     RUN(compaction_ends_on_a_disk_of_any_size);
+    RUN(close_reports_a_flush_that_failed_during_compaction);
     RUN(the_queue_is_full_only_if_its_segments_are_dense);
     RUN(compaction_works_in_a_full_queue);
     RUN(compaction_does_not_outlast_a_reserve);
