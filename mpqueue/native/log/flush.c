@@ -687,10 +687,11 @@ mpq_status mpq_finish_put(struct mpq_queue *queue, uint64_t ticket, bool reporte
         if (MPQ_POSITION_OFF(tail.position) > mpq_min64(bytes, queue->segment_size) / 2 &&
             MPQ_POSITION_OFF(tail.position) <= queue->segment_size &&
             !mpq_ring_ready(queue, next) && mpq_ring_has_space(queue, next) &&
+            MPQ_STATE_CODE(mpq_load(mpq_ring_at(queue, next)->state)) != MPQ_RING_PREPARING &&
             now >= queue->prepare_after_ns) {
-            /* The segment is not needed yet, so do not wait for the lock on meta, because the
-             * process that holds the lock may be suspended. If the preparation fails, a later put
-             * tries again. */
+            /* The segment is not needed yet, so do not wait for another preparer or for the lock on
+             * meta, because the other process may be suspended. If the preparation fails, a later
+             * put tries again. */
             const struct mpq_call nonblocking = {0, call->check, call->arg};
             if (mpq_segment_prepare(queue, next, queue->segment_size, &nonblocking, NULL) != MPQ_OK)
                 queue->prepare_after_ns = now + MPQ_WAIT_INTERVAL_NS;

@@ -8,8 +8,8 @@
  * I1. A segment's header and name are durable before the tail moves into it.
  * I2. If preparers race, the first link() wins and the others delete their own files. Only
  *     reclamation removes the name of a segment that is in use.
- * I3. A dead preparer's entry is taken over. If a live preparer takes too long, waiters prepare
- *     their own files.
+ * I3. A dead preparer's entry is taken over. If a live preparer takes too long, or a waiter's
+ *     deadline passes, the waiter prepares its own file.
  *
  * Model: tests/models/spin/segment.pml. */
 #include "log/segment_prepare.h"
@@ -333,7 +333,8 @@ static mpq_status prepare(struct mpq_queue *queue, uint64_t generation, uint64_t
             return mpq_fail_ring_full(queue, generation, bytes, error);
         uint64_t now = queue->io->monotonic_ns(queue->io);
         if (deadline == 0)
-            deadline = now + PREPARER_TIMEOUT_NS;
+            deadline = mpq_min64(now + PREPARER_TIMEOUT_NS,
+                                 mpq_max64(call->deadline_ns, now + MPQ_GRACE_NS));
         bool owned = acquire_entry(queue, entry, generation);
         if (owned || now >= deadline) {
             mpq_status status = build(queue, generation, bytes, call, error);
@@ -346,7 +347,8 @@ static mpq_status prepare(struct mpq_queue *queue, uint64_t generation, uint64_t
         if (mpq_ring_ready(queue, generation))
             return MPQ_OK;
         const struct mpq_call unbounded = {UINT64_MAX, call->check, call->arg};
-        mpq_status status = mpq_wait_sleep(queue, &waiter, &unbounded, 20 * MPQ_MS, error);
+        const mpq_status status = mpq_wait_sleep(queue, &waiter, &unbounded,
+                                                 mpq_min64(20 * MPQ_MS, deadline - now), error);
         if (status != MPQ_OK)
             return status;
     }

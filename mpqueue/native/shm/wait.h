@@ -7,10 +7,10 @@
 
 #define MPQ_WAIT_INTERVAL_NS (100 * MPQ_MS) /* the usual limit on the duration of one sleep */
 
-/* The minimum timeout of a wait for the header lock, the open lock or another put of the same
- * deduplication key. A call waits this long even if its deadline has passed, so that it does not
- * fail merely because the process that it waits for was preempted. The header lock is normally held
- * for about a microsecond, and the open lock for about a millisecond. */
+/* The minimum timeout of a wait for the header lock, the open lock, a new segment or another put of
+ * the same deduplication key. A call waits this long even if its deadline has passed, so that it
+ * does not fail merely because the process that it waits for was preempted. The header lock is
+ * normally held for about a microsecond, and the open lock for about a millisecond. */
 #define MPQ_GRACE_NS (250 * MPQ_MS)
 
 struct mpq_waiter {

@@ -2,7 +2,9 @@
  * another handle creates, fills and reclaims the same generation.
  *
  * The other handle runs inside the producer's link() hook, so the interleaving is deterministic. */
+#include "shm/control.h"
 #include "shm/handle.h"
+#include "shm/wait.h"
 #include "log/segment.h"
 #include "ack/cursor.h"
 #include "ack/reclaim.h"
@@ -117,8 +119,54 @@ static void a_reused_generation_is_not_linked_again(void)
     stall_before_link(2, 6);
 }
 
+/* ---- a preparer that is alive but never finishes, and a clock that advances only in sleeps */
+
+static uint64_t clock_ns = 1000 * MPQ_MS;
+
+static uint64_t fake_monotonic(MPQ_UNUSED mpq_io *io)
+{
+    return clock_ns;
+}
+
+static int fake_wait(MPQ_UNUSED mpq_io *io, MPQ_UNUSED _Atomic uint32_t *word,
+                     MPQ_UNUSED uint32_t value, uint64_t timeout_ns)
+{
+    clock_ns += timeout_ns;
+    return 0;
+}
+
+static void a_stalled_preparer_does_not_delay_a_put_past_its_timeout(void)
+{
+    static const uint8_t body[40000];
+    const struct mpq_item_in item = {.body = body, .length = sizeof body};
+    struct mpq_error error;
+    fixture_make(&fixture);
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_GROUP);
+    others = open_queue(&args);
+    struct mpq_io io = mpq_io_system;
+    io.monotonic_ns = fake_monotonic;
+    io.futex_wait = fake_wait;
+    args.io = &io;
+    struct mpq_queue *queue = open_queue(&args);
+    mpq_store(mpq_ring_at(queue, 2)->state, MPQ_STATE(others->incarnation, MPQ_RING_PREPARING));
+    /* The first put only fills half of segment 1, so it has no reason to wait for segment 2. */
+    for (uint64_t generation = 1; generation <= 2; generation++) {
+        const struct mpq_call call = {.deadline_ns = 0};
+        const uint64_t start = clock_ns;
+        uint64_t seq, ticket;
+        CHECK_STATUS(mpq_put(queue, &item, &call, &seq, &ticket, &error), MPQ_FLUSH, error);
+        CHECK_STATUS(mpq_put_flush(queue, ticket, &call, &error), MPQ_OK, error);
+        CHECK_EQ(MPQ_POSITION_GEN(mpq_tail_position(queue->control)), generation);
+        CHECK_EQ(clock_ns - start, (generation - 1) * MPQ_GRACE_NS);
+    }
+    close_queue(queue);
+    close_queue(others);
+    fixture_remove(&fixture);
+}
+
 int main(void)
 {
+    RUN(a_stalled_preparer_does_not_delay_a_put_past_its_timeout);
     RUN(the_freed_generation_has_no_file);
     RUN(a_kept_file_is_left_to_reuse);
     RUN(a_reused_generation_is_not_linked_again);
