@@ -162,11 +162,9 @@ def test_doctor_does_not_blame_the_consumer_for_delayed_items(
 
 
 def test_doctor_reports_in_flight_items_and_a_slow_consumer(
-    open_queue: OpenQueue,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    on_overlayfs: bool,
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    monkeypatch.delitem(doctor._LIMITATIONS, "overlay")  # The tests may run in a container.
     q = open_queue(capacity=10)
     q.put_many([b"x"] * 3)
     with q.consumer() as consumer:
@@ -175,8 +173,7 @@ def test_doctor_reports_in_flight_items_and_a_slow_consumer(
         level, text = _advice(q.path)["consumer"]
         assert (level, text.endswith("and has 1 item in flight")) == ("ok", True)
         main(["doctor", q.path])
-        summary = capsys.readouterr().out.splitlines()[-1]
-        assert summary == ("warnings: filesystem" if on_overlayfs else "no problems found")
+        assert capsys.readouterr().out.splitlines()[-1] == "no problems found"
         monkeypatch.setattr(doctor, "_MAX_AGE_S", 0)
         found = _advice(q.path)
         assert "it is too slow or stuck" in found["consumer"][1]
