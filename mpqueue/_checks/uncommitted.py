@@ -230,7 +230,12 @@ def _share_with_parent(puts: _Puts, key: int) -> None:
 
 
 def record_append(
-    batch: object, entries: list[Any], committed: list[int], moving: list[bool], loss: list[Any]
+    batch: object,
+    entries: list[Any],
+    committed: list[int],
+    moving: list[bool],
+    loss: list[str],
+    earlier: str | None,
 ) -> None:
     """Record an append to a batch, so that the caller's item is not acked before the commit.
 
@@ -242,16 +247,18 @@ def record_append(
 
     Another thread can also empty the list without putting the items. `moving` has a true element
     while a thread is putting or discarding items, and `loss` is not empty if another thread has
-    discarded items of the caller's thread.
+    discarded items of the caller's thread. `earlier` is the element that `loss` had before this
+    append, if any. That loss concerns only earlier appends, whose record must not be replaced.
     """
     before, alive = puts_started(), weakref.ref(batch)
 
     def is_unfinished() -> object:
         # Read in the order in which the items pass through these states, so that none is missed.
         pending = (entries or any(moving) or entries) and committed[0] <= before
-        return (pending or loss) and (alive() is not None or _ABANDONED)
+        lost = loss and any(each is not earlier for each in loss)
+        return (pending or lost) and (alive() is not None or _ABANDONED)
 
-    _record(id(entries), is_unfinished, _UNCOMMITTED)
+    _record(id(earlier or entries), is_unfinished, _UNCOMMITTED)
 
 
 def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:

@@ -47,8 +47,9 @@ class Batch(Generic[T]):
 
     Threads can share a batch, and a commit puts the items of all of them. If a failure in one
     thread empties the batch, each other thread that had items in it gets an `MpqueueError` from its
-    next append or commit. Entering the batch raises RuntimeError while another thread or asyncio
-    task is in a `with` block for it, because a block commits or discards the items of both.
+    next append or commit, except from an append during another thread's `with` block. Entering the
+    batch raises RuntimeError while another thread or asyncio task is in a `with` block for it,
+    because a block commits or discards the items of both.
 
     Attributes:
         seqs: The result of the latest commit(), or None before the first one.
@@ -102,7 +103,10 @@ class Batch(Generic[T]):
             MpqueueError: Another thread has discarded items that this thread appended earlier.
         """
         self._check_process()
-        if loss := self._own_loss():
+        # A thread that helps to fill another thread's block must not fail because an earlier block
+        # was discarded. Its error would discard this block too, and then every later one.
+        earlier = loss[0] if (loss := self._own_loss()) else None
+        if earlier and all(block[2] is loss for block in self._blocks[:1]):
             raise MpqueueError(loss.pop())
         encode = self._queue._encode
         body = _native.body_of(item if encode is None else encode(item))
@@ -110,7 +114,7 @@ class Batch(Generic[T]):
             self._queue._check_key(key)
         check_delay(delay)
         self._entries.append((body, key, delay, loss))
-        record_append(self, self._entries, self._committed, self._moving, loss)
+        record_append(self, self._entries, self._committed, self._moving, loss, earlier)
 
     def commit(self) -> range | list[int]:
         """Put the appended items atomically, and empty the batch so that it can be reused.

@@ -75,6 +75,44 @@ def test_helper_threads_can_fill_a_block(q: Any, other: Any) -> None:
     assert len(q) == 2
 
 
+def test_helper_threads_can_fill_a_block_again_after_a_failure(q: Any, other: Any) -> None:
+    with suppress(KeyError), q.batch() as batch:
+        other.submit(batch.append, b"discarded").result()
+        raise KeyError
+    with batch:
+        list(other.map(batch.append, [b"a", b"b"]))
+    assert len(q) == 2
+    # A thread that commits is not a helper, so it still learns of the loss.
+    with pytest.raises(mpqueue.MpqueueError, match="another thread emptied"):
+        other.submit(batch.commit).result()
+
+
+def test_a_task_can_fill_a_block_with_to_thread_after_a_failure(q: Any, other: Any) -> None:
+    async def main() -> None:
+        asyncio.get_running_loop().set_default_executor(other)
+        with suppress(KeyError), q.batch() as batch:
+            await asyncio.to_thread(batch.append, b"discarded")
+            raise KeyError
+        with q.consumer() as consumer, consumer.reserve(), batch:
+            await asyncio.to_thread(batch.append, b"output")
+
+    q.put(b"input")
+    asyncio.run(main())
+    assert q.get() == b"output"
+
+
+def test_a_later_block_does_not_hide_a_loss_from_the_ack(q: Any, other: Any) -> None:
+    q.put(b"input")
+    batch = q.batch()
+    with q.consumer() as consumer, pytest.raises(mpqueue.UnsettledItem), consumer.reserve():
+        batch.append(b"lost")
+        other.submit(fail_in_block, batch).result()
+        other.submit(batch.__enter__).result()
+        batch.append(b"kept")
+        other.submit(batch.__exit__, None, None).result()
+    assert len(q) == 2
+
+
 @pytest.mark.parametrize("fail", [fail_in_block, fail_in_commit])
 def test_an_item_is_not_acked_after_its_output_was_discarded(q: Any, other: Any, fail: Any) -> None:
     q.put(b"input")
