@@ -5,7 +5,10 @@ from __future__ import annotations
 import marshal
 from collections.abc import Iterator
 from contextlib import suppress
+from operator import itemgetter
 from typing import Any
+
+_CONTAINERS = (dict, list, tuple)
 
 
 def dict_subclasses(value: Any) -> list[dict[Any, Any]]:
@@ -20,14 +23,18 @@ def dict_subclasses(value: Any) -> list[dict[Any, Any]]:
 
 
 def _search(value: object) -> Iterator[dict[Any, Any]]:
-    pending = [value]
-    while pending:
-        if isinstance(part := pending.pop(), dict):
-            if type(part) is not dict:
+    # Search one level of nesting at a time, so that a level of scalars needs no Python loop.
+    level: list[Any] = [value]
+    while kinds := {kind for kind in set(map(type, level)) if issubclass(kind, _CONTAINERS)}:
+        containers, level = [part for part in level if type(part) in kinds], []
+        for part in containers:
+            if type(part) is dict:
+                level += part.values()
+            elif isinstance(part, dict):
                 yield part
-            pending += [field for _, field in part.items()]
-        elif isinstance(part, list | tuple):
-            pending += part
+                level += map(itemgetter(1), part.items())
+            else:
+                level += part
 
 
 def require_single_values(mapping: Any) -> None:
