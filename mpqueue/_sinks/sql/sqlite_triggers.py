@@ -27,6 +27,7 @@ _SQL_TOKEN = re.compile(
 )
 _SORT_ORDER = re.compile(r"\b(ASC|DESC)\s*$", re.IGNORECASE)
 _EVENTS = ("insert", "update", "delete")
+_AFTER_FOLLOWERS = ("INSERT", "UPDATE", "DELETE", "--", "/[*]")
 # The suffixes of the objects that this version or an earlier one installs.
 _TRIGGERS = (*_EVENTS, *(f"pre{event}" for event in _EVENTS))
 _TABLES = ("mirror", "candidate", "rowids", "conflicts")
@@ -123,10 +124,16 @@ class _Mirror:
         # Name the schema, because a TEMP table can have the name of the watched table.
         head, _, tail = self._copy.rpartition(" FROM ")
         found.append(f"{head} FROM main.{tail}")
-        keys += [", ".join(parent for parent, _ in pairs) for pairs in self._cascades]
+        indexes = [*zip(keys, self._stored[bool(self._rowid) :], strict=True)]
+        for pairs in self._cascades:
+            parents = [parent for parent, _ in pairs]
+            indexes.append((", ".join(parents), parents))
+        # Omit NULL keys from the indexes. If there were many, ANALYZE would rate the index as
+        # useless, and every write would scan the mirror.
         found += [
-            f'CREATE INDEX main."{self.prefix}_mirror_{number}" ON {self._name} ({key})'
-            for number, key in enumerate(keys)
+            f'CREATE INDEX main."{self.prefix}_mirror_{number}" ON {self._name} ({key}) '
+            f"WHERE {' AND '.join(f'{name} IS NOT NULL' for name in names)}"
+            for number, (key, names) in enumerate(indexes)
         ]
         if self._unique:
             found.append(f"CREATE TABLE main.{self._candidate} ({columns})")
@@ -265,8 +272,12 @@ class _Mirror:
         # Use the last of the triggers, so that the others do not count as newer.
         own = f"FROM sqlite_master WHERE type = 'trigger' AND name = '{self.prefix}_delete'"
         # A newer AFTER trigger fires first, and can skip the outbox's without undoing the write.
-        code = "upper(replace(replace(replace(sql, ' ', ''), char(9), ''), char(10), ''))"
-        skips = (f"{code} GLOB '*AFTER*RAISE[(]{action}*'" for action in ("FAIL", "IGNORE"))
+        code = "upper(sql)"
+        for space in " \t\n\r":
+            code = f"replace({code}, char({ord(space)}), '')"
+        skips = (f"{code} GLOB '*RAISE[(]{action}*'" for action in ("FAIL", "IGNORE"))
+        # The keyword AFTER precedes an event or a comment, unlike a name such as retry_after.
+        after = (f"{code} GLOB '*AFTER{word}*'" for word in _AFTER_FOLLOWERS)
         abort = (
             f"SELECT RAISE(ABORT, 'mpqueue: the schema of {table} has changed, so the outbox would "
             f'miss data; call Outbox.watch("{table}") again, or with its new name if renamed\')'
@@ -274,7 +285,8 @@ class _Mirror:
         return [
             f"{abort} {schema} (SELECT tbl_name {own}) AND sql NOT IN ({known})",
             f"{abort} FROM sqlite_master WHERE rowid > (SELECT rowid {own}) AND type = 'trigger' "
-            f"AND tbl_name = '{table}' COLLATE NOCASE AND ({' OR '.join(skips)})",
+            f"AND tbl_name = '{table}' COLLATE NOCASE AND ({' OR '.join(skips)}) "
+            f"AND ({' OR '.join(after)})",
         ]
 
 

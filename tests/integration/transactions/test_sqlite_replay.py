@@ -271,3 +271,36 @@ def test_neither_a_write_nor_a_second_watch_scans_the_table(schema: str) -> None
         return len(steps)
 
     assert cost(1000) < cost(10) + 50
+
+
+@pytest.mark.parametrize(
+    "schema",
+    [
+        "(a INTEGER PRIMARY KEY, b UNIQUE, c)",
+        "(a INTEGER PRIMARY KEY, b, c, UNIQUE (c, b))",
+        "(a PRIMARY KEY, b, c) WITHOUT ROWID" + INDEX + "(a) WHERE b > 0",
+    ],
+)
+def test_a_write_does_not_scan_null_keys_after_analyze(schema: str) -> None:
+    def cost(rows: int) -> int:
+        values = ", ".join(f"({n}, NULL, 0)" for n in range(1, rows))
+        steps: list[None] = []
+        with watched(schema, f"INSERT INTO t VALUES {values}") as table:
+            table.source.execute("ANALYZE")
+            table.source.set_progress_handler(lambda: steps.append(None), 10)
+            table.source.executescript(
+                "REPLACE INTO t VALUES (2, 3, 4); UPDATE t SET b = 1 WHERE a = 5"
+            )
+        return len(steps)
+
+    assert cost(1000) < cost(100) + 50
+
+
+def test_a_newer_before_trigger_can_mention_after() -> None:
+    with watched("(a, b, retry_after)") as table:
+        table.source.execute(
+            "CREATE TRIGGER not_after_hours BEFORE INSERT ON t WHEN NEW.retry_after < 0 "
+            "BEGIN SELECT RAISE(FAIL, 'too early'); END"
+        )
+        table.source.execute("INSERT INTO t VALUES (1, 2, 3)")
+        assert table.source.execute("SELECT count(*) FROM mpqueue_outbox").fetchone() == (1,)
