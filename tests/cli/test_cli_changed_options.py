@@ -54,17 +54,15 @@ def test_a_log_is_synced_under_a_new_durability(
         assert (log.stat().st_ino, 1) in synced
 
 
-def test_a_new_lease_is_extended(
+def test_a_new_lease_does_not_expire(
     spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with mpqueue.Queue(spool) as queue, (tmp_path / "out").open("w") as out:
-        queue.put(b"job")
-        extended: list[mpqueue.Item] = []
-        set_after_start(monkeypatch, spool, "lease_timeout=1s")
+        queue.put_many([b"a", b"b", b"c"])
+        set_after_start(monkeypatch, spool, "lease_timeout=0.000001s")
         monkeypatch.setattr(sys, "stdout", out)
-        monkeypatch.setattr(get, "_extend_leases", extended.extend)
-        assert main(["get", str(spool)]) == 0
-        assert [item.seq for item in extended] == [1]
+        assert main(["get", str(spool), "-n", "3"]) == 0
+        assert ((tmp_path / "out").read_text(), len(queue)) == ("a\nb\nc\n", 0)
 
 
 def test_space_is_freed_for_put_even_before_a_limit_is_set(

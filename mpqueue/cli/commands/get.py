@@ -39,7 +39,7 @@ from mpqueue.cli.support import (
     stdout_pipe,
 )
 from mpqueue.codecs.registry import require_key
-from mpqueue.exceptions import CodecError, Corrupt, KeyMismatch, MpqueueError, Sealed, StaleItem
+from mpqueue.exceptions import CodecError, Corrupt, KeyMismatch, MpqueueError, Sealed
 
 EXAMPLES = """
 # Wait up to ten seconds for one item.
@@ -58,7 +58,6 @@ BATCH = 256
 FILE_BATCH = 4096  # Output to a file is synced after each batch, so use larger batches for it.
 BATCH_BYTES = 16 << 20
 PIPE_CHECK_S = 0.5
-LEASE_S = 86_400.0
 
 
 def _count(text: str) -> int:
@@ -231,6 +230,15 @@ class _ItemWriter:
         """
         return self._counted and self.done > 0 and not self._output_failed
 
+    def supervise(self) -> None:
+        """Make the consumer deliver without leases and without counting attempts.
+
+        An item is acked as soon as it has been read, so an unacked item cannot have failed. If its
+        delivery counted, killing `get` would delay it and eventually dead-letter it. Call this
+        before each reserve, because max_attempts can change at any time.
+        """
+        self._consumer._supervise(self._consumer.queue.options.max_attempts or 0)
+
     def _dead_lettered(self) -> int:
         """Count the new dead letters. The consumer creates one if an item has no attempts left."""
         return self._consumer.queue._counter_stats().dead_items - self._dead_before
@@ -247,9 +255,6 @@ class _ItemWriter:
         cannot be removed, unless this is a counted get that has already written an item. If writing
         stops early, the remaining items return to the queue without counting an attempt.
         """
-        # Extend the leases, so that they do not expire while stdout is being read slowly.
-        if self._consumer.queue.options.lease_timeout is not None:
-            _extend_leases(items)
         try:
             error = self._write_and_ack(items)
         except BaseException:
@@ -400,12 +405,6 @@ class _ItemWriter:
         return exit_codes.OK if self.done else if_empty
 
 
-def _extend_leases(items: list[mpqueue.Item]) -> None:
-    for item in items:
-        with contextlib.suppress(StaleItem):
-            item.extend_lease(LEASE_S)
-
-
 def _release(items: list[mpqueue.Item]) -> None:
     """Return the unacked items to the queue, without counting an attempt toward max_attempts."""
     for item in items:
@@ -430,13 +429,10 @@ def _extend_until_corruption(
     consumer: mpqueue.Consumer, items: list[mpqueue.Item], wanted: int
 ) -> None:
     """Append ready items to `items` until it has `wanted` items or the next one is corrupt."""
-    size, leased = 0, consumer.queue.options.lease_timeout is not None
+    size = 0
     with contextlib.suppress(Sealed):
         while len(items) < wanted:
             size += len(items[-1].body)
-            # Extend the item's lease. If it expired, the next reserve would return the item again.
-            if leased:
-                _extend_leases(items[-1:])
             if size >= BATCH_BYTES or not consumer.wait(0) or _next_is_corrupt(consumer):
                 return
             if not (more := consumer.reserve_many(1, timeout=0)):
@@ -451,6 +447,7 @@ def _wait(attempt: Callable[..., T], timeout: float | None, writer: _ItemWriter)
     """
     end = math.inf if timeout is None else time.monotonic() + timeout
     while True:
+        writer.supervise()
         left = min(PIPE_CHECK_S, max(0.0, end - time.monotonic()))
         if (result := attempt(timeout=left)) or time.monotonic() >= end:
             return result
