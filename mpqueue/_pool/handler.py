@@ -31,8 +31,7 @@ from mpqueue._pool import (
     subprocesses,
 )
 from mpqueue._pool.channel import Kind, Report, WorkerEnd
-from mpqueue._pool.shutdown import TERMINATING
-from mpqueue._util.signals import keep_exit_statuses
+from mpqueue._util.signals import TERMINATING, keep_exit_statuses, not_ignored
 from mpqueue._util.signatures import signature_of
 from mpqueue.codecs.registry import require_key
 from mpqueue.exceptions import KeyMismatch, Reject, Retry
@@ -407,7 +406,8 @@ def _disregard_termination() -> None:
     Service managers signal every process of a service, but only the supervisor may stop a job.
     """
     signal.set_wakeup_fd(-1)
-    for number in TERMINATING:
+    # Leave an ignored SIGHUP alone, so that nohup also protects the subprocesses of jobs.
+    for number in (signal.SIGINT, signal.SIGTERM, *not_ignored(signal.SIGHUP)):
         # Install a handler that does nothing. SIG_IGN would be inherited by the programs that jobs
         # run, whereas exec() resets a handler to the default action.
         fork_signals.install(number, _ignore, in_child=signal.SIG_DFL)

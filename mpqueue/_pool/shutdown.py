@@ -16,9 +16,7 @@ from socket import socket, socketpair
 from types import FrameType
 
 from mpqueue._pool import fork_signals
-from mpqueue._util.signals import DUPLICATE_WINDOW_S, not_ignored
-
-TERMINATING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+from mpqueue._util.signals import DUPLICATE_WINDOW_S, TERMINATING, not_ignored
 
 
 class Shutdown:

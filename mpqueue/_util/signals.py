@@ -3,6 +3,9 @@
 import signal
 from collections.abc import Callable
 
+TERMINATING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+"""The signals that request a clean stop."""
+
 DUPLICATE_WINDOW_S = 0.1
 """Signals that arrive within this many seconds of the first signal count as duplicates.
 
@@ -31,12 +34,12 @@ def not_ignored(*numbers: int) -> list[int]:
 
 
 def call_uninterrupted(function: Callable[[], bool]) -> bool:
-    """Call `function` with SIGINT and SIGTERM blocked in this thread, and return its result."""
+    """Call `function` with termination signals blocked in this thread, and return its result."""
     # Save the mask in a separate call. The call that blocks the signals can run a pending signal
     # handler, and if that handler raised, the old mask would be lost.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
-        signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM))
+        signal.pthread_sigmask(signal.SIG_BLOCK, TERMINATING)
         return function()
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)

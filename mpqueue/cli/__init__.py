@@ -20,7 +20,7 @@ def main(argv: Sequence[str] | None = None, *, exiting: bool = False) -> int:
 
     Args:
         argv: The arguments after the program name. The default is `sys.argv[1:]`.
-        exiting: Whether the process exits after the call. SIGINT and SIGTERM may then be left
+        exiting: Whether the process exits after the call. Termination signals may then be left
             ignored, so that they cannot replace the exit code.
 
     Raises:
@@ -42,7 +42,9 @@ def run_command(command: Callable[[], int], exiting: bool = False) -> int:
         return 128 + signals.number if stalled else code
     except (KeyboardInterrupt, exit_codes.Terminated) as interrupt:
         discard(sys.stdout.fileno())  # The flush at exit must not fail or block.
-        return 128 + (signal.SIGINT if isinstance(interrupt, KeyboardInterrupt) else signal.SIGTERM)
+        return 128 + (
+            signal.SIGINT if isinstance(interrupt, KeyboardInterrupt) else interrupt.number
+        )
     finally:
         watchdog.stop()
 

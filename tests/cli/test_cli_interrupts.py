@@ -112,7 +112,7 @@ def _has_sigterm_handler(pid: int) -> bool:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("twice", [False, True])
-@pytest.mark.parametrize("number", SIGNALS)
+@pytest.mark.parametrize("number", [*SIGNALS, signal.SIGHUP])
 @pytest.mark.parametrize(
     "args",
     [
@@ -307,3 +307,76 @@ def test_infinite_input_uses_bounded_memory(tmp_path: Path, args: list[str]) -> 
     # With --frame, zero bytes parse as empty items, which eventually fill the queue.
     assert done.returncode == (6 if "--frame" in args else 2), done.stderr
     assert b"Traceback" not in done.stderr
+
+
+def _start_get(path: object, **options: object) -> subprocess.Popen[bytes]:
+    """Start `get -n all`, and wait until it has written an item to its pipe."""
+    command = [*MPQUEUE, "get", str(path), "-n", "all"]
+    process = forked.Popen(command, stdout=subprocess.PIPE, **options)
+    select.select([process.stdout], [], [])
+    return process
+
+
+@pytest.mark.parametrize("max_attempts", [None, 1])
+def test_killing_get_neither_delays_nor_dead_letters_unread_items(
+    spool: Path, max_attempts: int | None
+) -> None:
+    bodies = [b"%d" % number for number in range(20)]
+    with mpqueue.Queue(spool, max_attempts=max_attempts) as q:
+        q.put_many(bodies)
+    for _ in range(4):
+        with _start_get(spool) as process:
+            process.kill()
+            process.wait()
+    done = _run(["get", str(spool), "-n", "all"], stdout=subprocess.PIPE)
+    assert (done.returncode, done.stdout.split(), done.stderr) == (0, bodies, b"")
+
+
+def test_get_stops_cleanly_on_sighup(path: str) -> None:
+    with _start_get(path) as process:
+        process.send_signal(signal.SIGHUP)
+        assert process.wait() == 129
+    assert _run(["get", path], stdout=subprocess.PIPE).stdout == b"0\n"
+
+
+def test_put_reports_its_count_on_sighup(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as consumer:
+        command = [*MPQUEUE, "put", str(spool)]
+        with forked.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+            os.write(process.stdin.fileno(), b"a\n")
+            consumer.wait()
+            process.send_signal(signal.SIGHUP)
+            assert process.wait() == 129
+            assert b"1 item was put" in process.stderr.read()
+
+
+def test_forward_does_not_report_success_on_sighup(spool: Path, tmp_path: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put(b"a")
+        command = [*MPQUEUE, "forward", str(spool), f"file:{tmp_path / 'out'}"]
+        with forked.Popen(command, stderr=subprocess.PIPE) as process:
+            while len(q) and process.poll() is None:
+                time.sleep(0.001)
+            process.send_signal(signal.SIGHUP)
+            assert process.wait() == 129
+            assert b" sent, " in process.stderr.read()
+
+
+def _nohup() -> None:
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+
+
+def test_get_ignores_sighup_under_nohup(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"a", b"b"])
+    with _start_get(spool, preexec_fn=_nohup) as process:
+        process.send_signal(signal.SIGHUP)
+        assert (process.communicate()[0], process.returncode) == (b"a\nb\n", 0)
+
+
+@pytest.mark.extended
+def test_nohup_protects_the_subprocesses_of_a_job(spool: Path) -> None:
+    with mpqueue.Queue(spool, codec="json", max_attempts=1) as q:
+        q.put(["sh", "-c", "kill -HUP $$"])
+    command = ["work", str(spool), "subprocess:check_call", "-j", "1", "--until-empty"]
+    assert _run(command, preexec_fn=_nohup).returncode == 0

@@ -5,7 +5,7 @@ increase in queue order. The file F has a companion, F.mark, which stores a chec
 F, its committed size S, and the position P of the last entry.
 
 A batch is written in four steps: (1) the checkpoint is flagged as appending, (2) the entries are
-appended, (3) the checkpoint is advanced, and (4) the caller acks the items. SIGINT and SIGTERM are
+appended, (3) the checkpoint is advanced, and (4) the caller acks the items. Termination signals are
 deferred until step 3 ends, because an interrupted batch cannot be resumed once F is compressed.
 
 I1  Bytes after S come from an interrupted batch or from another program. Recovery never removes

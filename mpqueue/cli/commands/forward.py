@@ -9,6 +9,7 @@ import argparse
 import math
 import os
 import shlex
+import signal
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -198,10 +199,12 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
             interval=notifier.interval,
         )
         failed = False
-    except exit_codes.Terminated:
+    except exit_codes.Terminated as stop:
         # SIGTERM normally gives status 0. With --once, that would wrongly say that every ready item
-        # was sent, so exit with 143 unless there is a loss to report.
-        if once and not (forwarder.lost or forwarder.missing or forwarder.loss_events):
+        # was sent, so exit with 143 unless there is a loss to report. SIGHUP is often not a request
+        # to stop, so it gives 129, after which a service manager restarts the forwarder.
+        unfinished = once or stop.number == signal.SIGHUP
+        if unfinished and not (forwarder.lost or forwarder.missing or forwarder.loss_events):
             raise
         failed, stopped = False, True
     finally:

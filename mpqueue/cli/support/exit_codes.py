@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import signal
 from collections.abc import Iterator
 
 from mpqueue import exceptions
@@ -35,6 +36,7 @@ DESCRIPTIONS = (
     ("10", "`put --print-seq` processed all of its input, but could not write to stdout"),
     ("74", "I/O error on the queue, stdin or stdout, or a worker's output is incomplete"),
     ("124", "a timeout expired"),
+    ("129", "interrupted by SIGHUP, as when the terminal is closed"),
     ("130, 143", "interrupted by SIGINT (130) or SIGTERM (143)"),
     ("141", "the reader of stdout closed the pipe"),
 )
@@ -42,7 +44,10 @@ DESCRIPTIONS = (
 
 
 class Terminated(BaseException):
-    """Raised on SIGTERM, like KeyboardInterrupt on SIGINT, so that cleanup code runs."""
+    """Raised on SIGTERM or SIGHUP, like KeyboardInterrupt on SIGINT, so that cleanup code runs."""
+
+    def __init__(self, number: int = signal.SIGTERM) -> None:
+        self.number = number
 
 
 class UsageError(Exception):

@@ -9,13 +9,13 @@ import time
 from types import FrameType
 from typing import Any, ClassVar, Self
 
-from mpqueue._util.signals import DUPLICATE_WINDOW_S, keep_exit_statuses, not_ignored
+from mpqueue._util.signals import DUPLICATE_WINDOW_S, TERMINATING, keep_exit_statuses, not_ignored
 from mpqueue.cli.support import exit_codes
 from mpqueue.cli.support.watchdog import watchdog
 
 # The signals whose default action ends the process and that can be handled, apart from those that
 # report a hardware fault.
-_TERMINATING = signal.valid_signals() - {
+_FATAL = signal.valid_signals() - {
     *(signal.SIGCHLD, signal.SIGCONT, signal.SIGURG, signal.SIGWINCH),
     *(signal.SIGKILL, signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU),
     *(signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV),
@@ -50,7 +50,7 @@ class SignalPipe:
 
 
 class Interrupts:
-    """Context manager that raises KeyboardInterrupt on SIGINT and Terminated on SIGTERM.
+    """Context manager that raises KeyboardInterrupt on SIGINT and Terminated on SIGTERM or SIGHUP.
 
     If the process ignores one of them on entry, it stays ignored. A second signal makes the process
     exit immediately, unless it arrives within `DUPLICATE_WINDOW_S` of the first.
@@ -60,6 +60,7 @@ class Interrupts:
     """
 
     number = 0
+    _raised = 0.0
     status_is_final = False
     _current: ClassVar[Interrupts | None] = None
 
@@ -82,7 +83,7 @@ class Interrupts:
             # Stop the watchdog before ignoring the signals. Stopping it restores the previous
             # SIGALRM handler, which would replace the SIG_IGN that the loop below sets.
             watchdog.stop()
-            for number in _TERMINATING:
+            for number in _FATAL:
                 if signal.getsignal(number) is signal.SIG_DFL:
                     signal.signal(number, signal.SIG_IGN)
             if current.number:
@@ -102,7 +103,7 @@ class Interrupts:
     def __enter__(self) -> None:
         Interrupts._current = self
         self._hook = sys.unraisablehook
-        numbers = not_ignored(signal.SIGINT, signal.SIGTERM)
+        numbers = not_ignored(*TERMINATING)
         self._previous = {number: signal.getsignal(number) for number in numbers}
         sys.unraisablehook = self._unraisable
         for number in self._previous:
@@ -118,24 +119,22 @@ class Interrupts:
         Interrupts._current = None
 
     def _raise(self, number: int, frame: FrameType | None) -> None:
-        self._raised = time.monotonic()
-        for other in self._previous:
-            signal.signal(other, self._on_repeat)
-        self.number = number
+        now = time.monotonic()
+        if self.number:
+            if not self.status_is_final and now - self._raised > DUPLICATE_WINDOW_S:
+                _exit_now(number)
+            return
+        self._raised, self.number = now, number
         watchdog.start()
         if not self.status_is_final:
-            raise KeyboardInterrupt if number == signal.SIGINT else exit_codes.Terminated
-
-    def _on_repeat(self, number: int, frame: FrameType | None) -> None:
-        if not self.status_is_final and time.monotonic() - self._raised > DUPLICATE_WINDOW_S:
-            _exit_now(number)
+            raise KeyboardInterrupt if number == signal.SIGINT else exit_codes.Terminated(number)
 
     def _unraisable(self, error: sys.UnraisableHookArgs) -> None:
         """Exit if an interrupt was raised inside a destructor, where Python would ignore it."""
         if issubclass(error.exc_type, KeyboardInterrupt):
             _exit_now(signal.SIGINT)
-        if issubclass(error.exc_type, exit_codes.Terminated):
-            _exit_now(signal.SIGTERM)
+        if isinstance(error.exc_value, exit_codes.Terminated):
+            _exit_now(error.exc_value.number)
         self._hook(error)
 
 

@@ -14,13 +14,12 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
+from mpqueue._util.signals import TERMINATING, not_ignored
 from mpqueue.cli.support import exit_codes, output, queues
-
-_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def start(target: Callable[..., None], *args: Any) -> BaseProcess:
-    """Fork a child, with SIGINT and SIGTERM masked until it has installed its own handlers."""
+    """Fork a child, with termination signals masked until it has installed its own handlers."""
     process = multiprocessing.get_context("fork").Process(target=_child, args=(target, args))
     with _signals_masked():
         process.start()
@@ -43,7 +42,7 @@ def work_directory(prefix: str, path: str | None) -> Iterator[tuple[Path, str]]:
 
 @contextmanager
 def _signals_masked() -> Iterator[None]:
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, TERMINATING)
     try:
         yield
     finally:
@@ -114,8 +113,9 @@ class StartBarrier:
 def _child(target: Callable[..., None], args: tuple[Any, ...]) -> None:
     # Ctrl-C signals the whole process group. Only the parent handles it, by killing its children.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+    for number in (signal.SIGTERM, *not_ignored(signal.SIGHUP)):
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, TERMINATING)
     try:
         target(*args)
     except Exception as error:
