@@ -219,6 +219,7 @@ def test_get_can_dead_letter_undecodable_items(run: Run, broken: str, keys: str)
     with mpqueue.Queue(broken, raw=True) as queue:
         assert [letter.body for letter in queue.dead] == [b"planted", b"x" * 100]
         assert {letter.reason for letter in queue.dead} == {"cannot be decoded"}
+        assert {letter.attempts for letter in queue.dead} == {1}
         assert len(queue) == 0
 
 

@@ -373,6 +373,7 @@ class _ItemWriter:
         """Dead-letter, delete or keep an undecodable item, as --undecodable specifies."""
         if self._policy == "dead":
             try:
+                item._count_attempt()
                 item.dead_letter("cannot be decoded")
             except (mpqueue.Full, mpqueue.NoSpace) as error:
                 output.report(f"item {item.id} stays queued: {error}")
