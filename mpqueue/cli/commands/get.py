@@ -366,7 +366,10 @@ class _ItemWriter:
             # Ack at once, because the reader may need this item's space for a put before it reads
             # the next item.
             if piped:
-                item.ack()
+                try:
+                    item.ack()
+                except OSError as error:  # If this propagated, it would count as a failed write.
+                    return error
         return None
 
     def _handle_undecodable(self, item: mpqueue.Item) -> None:

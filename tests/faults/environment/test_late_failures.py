@@ -52,7 +52,7 @@ def test_get_succeeds_if_an_ack_takes_effect_and_fails(spool: Path, run_python: 
     with mpqueue.Queue(spool, durability="sync") as q:
         q.put_many([b"a", b"b", b"c"])
     run_python(PRELUDE + "fail_writes()" + COUNTED_GET, spool)
-    assert drain(spool) == [b"c"]
+    assert drain(spool) == [b"b", b"c"]
 
 
 def test_get_succeeds_if_a_later_item_cannot_be_dead_lettered(
