@@ -177,7 +177,7 @@ def test_opening_a_sparse_copy_allocates_its_segments(spool: Path, tmp_path: Pat
     with mpqueue.Queue(spool, **SMALL) as queue:
         queue.put(b"item")
     copy = tmp_path / "copy"
-    subprocess.run(["cp", "-r", "--sparse=always", spool, copy], check=True)
+    subprocess.run(["cp", "-r", "--reflink=never", "--sparse=always", spool, copy], check=True)
 
     def holes() -> list[str]:
         found = {path.name: path.stat() for path in copy.glob("segment-*")}
