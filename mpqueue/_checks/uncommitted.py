@@ -245,15 +245,22 @@ def record_append(
     has succeeded. `committed[0]` shows that: it is the value that `puts_started()` had when the
     batch's last successful commit began.
 
-    Another thread can also empty the list without putting the items. `moving` has a true element
-    while a thread is putting or discarding items, and `loss` is not empty if another thread has
-    discarded items of the caller's thread. `earlier` is the element that `loss` had before this
-    append, if any. That loss concerns only earlier appends, whose record must not be replaced.
+    An empty list does not prove that the items were put, because another thread may still be
+    committing them, or may have discarded them. Three arguments cover these cases:
+
+    - `moving` contains True while a commit or a discard is in progress.
+    - `loss` contains an error message if another thread has discarded items that the calling thread
+      appended.
+    - `earlier` is the message that `loss` contained before this append, or None. That message
+      applies only to earlier appends. This append is then recorded under a separate key, so that it
+      does not replace the record of those appends.
     """
     before, alive = puts_started(), weakref.ref(batch)
 
     def is_unfinished() -> object:
-        # Read in the order in which the items pass through these states, so that none is missed.
+        # Another thread can move the items between these reads. Check the states in the order in
+        # which the items pass through them: in the batch, being committed or discarded, back in the
+        # batch after a failed commit, and lost.
         pending = (entries or any(moving) or entries) and committed[0] <= before
         lost = loss and any(each is not earlier for each in loss)
         return (pending or lost) and (alive() is not None or _ABANDONED)

@@ -23,7 +23,8 @@ from mpqueue._util.deadlines import monotonic
 from mpqueue.exceptions import Closed, LockTimeout, MpqueueError, Poisoned, TooLarge
 
 T = TypeVar("T", default=bytes)
-# The message for a thread whose items another thread has discarded. It is empty if there is none.
+# Each thread has one such list. It contains an error message if another thread has discarded items
+# that this thread appended, and is otherwise empty.
 _Loss = list[str]
 # A pending item: its body, deduplication key and delay, and the `_Loss` of its thread.
 _Entry = tuple[bytes, bytes | str | None, float | None, _Loss]
@@ -45,11 +46,14 @@ class Batch(Generic[T]):
     acked. Otherwise `with item:`, `task_done()` and `Inbox.once()` raise `UnsettledItem` instead of
     acking, and a worker pool fails the job.
 
-    Threads can share a batch, and a commit puts the items of all of them. If a failure in one
-    thread empties the batch, each other thread that had items in it gets an `MpqueueError` from its
-    next append or commit, except from an append during another thread's `with` block. Entering the
-    batch raises RuntimeError while another thread or asyncio task is in a `with` block for it,
-    because a block commits or discards the items of both.
+    Threads can share a batch. A commit puts the items that all threads have appended. If a failure
+    in one thread empties the batch, every other thread that had items in it gets an `MpqueueError`
+    from its next append or commit. However, an append does not raise this error while another
+    thread is in a `with` block for the batch.
+
+    Only one thread or asyncio task at a time can be in a `with` block for a batch, because the end
+    of a block commits or discards all items in the batch. If a second thread or task tries to enter
+    a block, it gets a RuntimeError.
 
     Attributes:
         seqs: The result of the latest commit(), or None before the first one.
@@ -103,8 +107,9 @@ class Batch(Generic[T]):
             MpqueueError: Another thread has discarded items that this thread appended earlier.
         """
         self._check_process()
-        # A thread that helps to fill another thread's block must not fail because an earlier block
-        # was discarded. Its error would discard this block too, and then every later one.
+        # Do not report an earlier loss while another thread is in a `with` block. The error could
+        # propagate to that block and discard its items. That would be a new loss, so each later
+        # block would fail in the same way.
         earlier = loss[0] if (loss := self._own_loss()) else None
         if earlier and all(block[2] is loss for block in self._blocks[:1]):
             raise MpqueueError(loss.pop())

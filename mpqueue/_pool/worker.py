@@ -200,8 +200,8 @@ class Worker(Child):
         if permits:
             keep_first = not self._exited and unstarted == self.first + len(self.items)
             unstarted -= keep_first
-            # Return END even to a dead worker. If the batch is recalled again, a missing END would
-            # mean that the worker has finished every job.
+            # Send the END permit back even if the worker is dead. Otherwise a second recall() would
+            # find no permits, and would wrongly report that the worker had finished every job.
             self.channel.send_permits(JOB * keep_first + END)
         kept = len(self.items) - unstarted
         recalled, self.items = self.items[kept:], self.items[:kept]

@@ -54,7 +54,11 @@ def require_single_values(mapping: Any) -> None:
 
 
 def require_own_items(mapping: dict[Any, Any]) -> None:
-    """Raise ValueError for a view of other dicts, which json and msgspec encode as empty."""
+    """Raise ValueError if a dict subclass has items but stores none of them itself.
+
+    An example is Flask's `request.values`, which reads its items from other dicts. json and msgspec
+    encode such an object as an empty dict.
+    """
     if not dict.__len__(mapping) and len(mapping):
         raise ValueError(
             f"the consumer would receive a {type(mapping).__name__} as an empty dict; convert it "

@@ -474,10 +474,14 @@ class Prober:
     ) -> str | None:
         """Implement `Source.acked`. The last two arguments come from a built-in sink.
 
-        A sink passes `rewind` if it resets its offset as soon as the result is "resend". That
-        function returns the position up to which the stored records need no resend. It receives a
-        function that computes that position from the ascending offsets of the stored records, and
-        the sent records that the queue still stores, for comparison.
+        A sink passes the function `rewind` if it resets its offset as soon as this method returns
+        "resend". `rewind(verify, records)` returns the position up to which the sink's records do
+        not need to be resent. Its arguments are:
+
+        - `verify`: A function that computes that position from the offsets of the sink's records,
+          in ascending order.
+        - `records`: The sent records that the queue still stores, which the sink can compare with
+          its own copies.
         """
         has_ledger = bool(self._file.state.sink) and not self._file.bases_lost
         self._sink_problem = doubt.value.format(name, uuid)

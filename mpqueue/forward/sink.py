@@ -209,7 +209,7 @@ class BaseSink(Sink):
     _calls_before_commit = False
     _before_commit: Callable[[], object] = list
     _min_retain_s = 0.0  # While the forwarder runs, it retains acked items for at least this long.
-    # False if no failover can replace the sink with a server that has received other items.
+    # Whether a failover can replace the sink with a server that has received different items.
     _can_fail_back = True
     _found_every_record = False  # Whether the sink has read back all sent records since `open()`.
     _offset_is_exact = True  # False if records after the reported offset may have been stored.

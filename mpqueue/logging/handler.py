@@ -220,7 +220,8 @@ class QueueHandler(logging.handlers.QueueHandler):
         while True:
             queue = self.queue
             try:
-                # on_full="drop" would also count a record that a listener retries.
+                # Do not pass on_full="drop". The queue would then count the record as dropped even
+                # if a listener is calling this handler and will retry the record.
                 queue.put(body, True, timeout)
                 return
             except mpqueue.Closed as error:
@@ -241,7 +242,7 @@ class QueueHandler(logging.handlers.QueueHandler):
         return found is not None and found.uuid == self.queue.uuid
 
     def _count_overflow(self, *, report: bool) -> bool:
-        """Like `_count_drop()`, for a record that did not fit, which the queue also counts."""
+        """Like `_count_drop()`, but also count the drop in the queue's `items_dropped`."""
         with contextlib.suppress(mpqueue.MpqueueError):
             self.queue._count_dropped()
         return self._count_drop(report=report)

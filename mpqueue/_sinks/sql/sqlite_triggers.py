@@ -146,9 +146,10 @@ class _Mirror:
         """Map the name of each trigger to the rest of its definition."""
         found, reporting, before = {}, "", self._guards()
         if self._hidden_rowid:
-            # VACUUM, or a dump and restore, can renumber hidden rowids. That also changes the only
-            # rowid of `_rowids` from 2 to 1. The next write then first copies the table again. This
-            # adds no items, because the mirror already had the same rows.
+            # VACUUM, or a dump and restore, can renumber hidden rowids. The table `_rowids` detects
+            # this, because the rowid of its only row then changes from 2 to 1. The BEFORE trigger
+            # of the next write then refills the mirror from the watched table. The refill adds no
+            # items to the outbox, because only the rowids have changed.
             aligned = f"EXISTS (SELECT 1 FROM {self._rowids} WHERE rowid = 2)"
             reporting = f"WHEN {aligned} "
             lowest = f"(SELECT -9e999 WHERE NOT {aligned})"  # A NULL bound avoids a table scan.
@@ -214,8 +215,10 @@ class _Mirror:
                 f"DELETE FROM {self._candidate}",
             ]
 
-        # UPDATE OR REPLACE ends without an AFTER trigger if deleting a replaced row cascades to the
-        # row that is being updated. The last child of a deleted row therefore checks its parent.
+        # UPDATE OR REPLACE fires no AFTER UPDATE trigger if the deletion of a replaced row cascades
+        # to the row that is being updated. The replaced row would then stay in the mirror. The
+        # delete trigger of a child row therefore also removes the parent row from the mirror, if
+        # the parent is stale and has no children left.
         deleted = [f"{at_old} AND {stale}"]
         for pairs in self._cascades:
             parent = " AND ".join(f"{mirror}.{a} = OLD.{b}" for a, b in pairs)
@@ -268,8 +271,9 @@ class _Mirror:
         )
         query = f"SELECT group_concat(quote(sql)) {schema} ?"
         known = text(self._database.read(query, [table])[0][0])
-        # Ask which table the trigger belongs to, because the table may have been renamed.
-        # Use the last of the triggers, so that the others do not count as newer.
+        # The guards look up the outbox's own delete trigger in sqlite_master. Its row has the
+        # current name of the table, which may have been renamed. watch() creates this trigger after
+        # its other triggers on the table, so none of those counts as a newer trigger.
         own = f"FROM sqlite_master WHERE type = 'trigger' AND name = '{self.prefix}_delete'"
         # A newer AFTER trigger fires first, and can skip the outbox's without undoing the write.
         code = "upper(sql)"

@@ -133,8 +133,8 @@ class _BatchWriter:
         if self._block_batch:
             seqs: Any = put(atomic=False, block=True)
             return [seqs] if keys else seqs
-        # If this batch does not fit, its items are put again. Do not count it in `Stats.full`,
-        # because each item that finds the queue full is counted then.
+        # repeat_put() keeps a refused batch from being counted in `Stats.full`. The caller retries
+        # the items of that batch, and each item that then finds the queue full is counted once.
         return [_native.repeat_put(lambda _: put(block=False), False, 0)]
 
     def _put_plain(self, entries: list[framing.Entry]) -> None:
@@ -149,8 +149,9 @@ class _BatchWriter:
                 refused = not self._block_batch and isinstance(error, Full | NoSpace | LockTimeout)
                 if not (refused or isinstance(error, ValueError)) or accepted == len(entries):
                     raise
-                # The batch is too large, or an item is invalid or must wait. Bisect the batch, so
-                # that the items before that one are put. A busy lock stops the very first item.
+                # The batch is too large, or one of its items is invalid or must wait for space.
+                # Split the batch in half, so that the items before that item are still put. A
+                # LockTimeout affects the first item, so in that case split off only that item.
                 middle = 1 if isinstance(error, LockTimeout) else (accepted + len(entries)) // 2
             else:
                 for seqs in ranges:

@@ -22,8 +22,8 @@ from mpqueue.forward.sink import RecordRefused
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
 _CLOCK_SKEW_S = 60  # The assumed maximum difference between the clocks of two servers.
-# The oldest NATS version that was tested to keep its messages if a limit is lowered below the
-# stream's current size.
+# The oldest NATS version in which, according to tests, a stream with `discard=new` keeps its
+# messages when a limit is lowered below the stream's current size.
 _KEEPS_EXCESS = (2, 15)
 _SAFE_CLUSTER = (2, 15)
 """The oldest version that was tested to keep its replicas identical.

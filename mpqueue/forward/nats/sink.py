@@ -356,8 +356,8 @@ class NatsSubject(BaseSink):
     async def _describe(self, **arguments: Any) -> Any:
         """Return the stream's raw description. Raise if the stream or its leader has changed.
 
-        A connection is valid for one stream and one election, so that a check never combines the
-        observations of two. The error makes the forwarder reconnect, which searches for gaps.
+        A check must not combine observations of different streams or leader elections. The error
+        therefore makes the forwarder reconnect, and the sink then searches for gaps.
         """
         check_leader(raw := await self._request("STREAM.INFO", **arguments))
         if self._leader and hash_created(raw["created"]) != self._created:

@@ -30,7 +30,8 @@ def has_every_entry(stream: dict[str, Any]) -> bool:
 def removed_until(stream: dict[str, Any]) -> tuple[int, int]:
     """Return two sequence numbers: the one before the first entry, and the highest deleted one.
 
-    The second covers only the entries that XDEL has removed, and is 0 if there are none.
+    If the stream is empty, the first number is that of the last entry that was added. The second
+    number covers only the entries that XDEL has removed, and is 0 if there are none.
     """
     trimmed = (
         seq_of(stream["first-entry"][0]) - 1 if stream["length"] else seq_of(last_id_of(stream))

@@ -340,7 +340,9 @@ class RedisStream(BaseSink):
         # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
         if self._acked(Doubt.INCOMPLETE) != "skip":
             raise SinkRefused(f"{problem}. {_RECOVERY}")
-        self._in_doubt = False  # Ask about removed entries only if there is evidence of their loss.
+        # The operator has accepted the incomplete copy. _check_removals() must now ask for --acked
+        # only if it finds evidence that unread entries were removed.
+        self._in_doubt = False
 
     def _check_removals(
         self, stream: dict[str, Any], since: Comparison, undone: bool

@@ -496,8 +496,9 @@ void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost)
     mpq_dedup_release_range(queue, lost.seq, lost.seq + 1);
     if (!lost.moved)
         return;
-    /* If the key or the original seq may be corrupt, release what each of them refers to. At worst,
-     * one other item can then be put twice, whereas keeping the key would discard a put. */
+    /* Either the stored key or the original seq may be corrupt. Release both the key that is listed
+     * under that seq and the key that is stored in the frame. At worst, one other item can then be
+     * put twice, whereas keeping the lost item's key would discard a put. */
     if (lost.uncertain) {
         mpq_dedup_release_range(queue, lost.original_seq, lost.original_seq + 1);
         lost.original_seq = lost.seq;

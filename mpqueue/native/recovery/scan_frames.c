@@ -556,9 +556,9 @@ static uint64_t infer_base_seq(struct mpq_rebuild_state *r, struct mpq_segment *
 static bool infer_roll(struct mpq_rebuild_state *r, uint64_t generation, uint64_t first_seq,
                        struct mpq_roll *roll)
 {
-    /* The segment is also from the latest epoch if its items are at or above that epoch's first
-     * sequence number. The previous control file, if there is one, supplies that number as
-     * skipped_to. */
+    /* The segment is from the latest epoch if it is unflushed, or if its items are at or above that
+     * epoch's first sequence number. The previous control file, if there is one, supplies that
+     * number as skipped_to. */
     const bool recent = !is_guaranteed(r, generation, MPQ_SEGMENT_FIRST) ||
                         (r->bounds.skipped_to != 0 && first_seq >= r->bounds.skipped_to);
     *roll = (struct mpq_roll){.base_seq = first_seq,

@@ -9,11 +9,13 @@
  * never depends on compaction. If a segment cannot be compacted, ack/trim.c frees the disk blocks
  * of its resolved frames instead.
  *
- * I1. Compaction cannot go on forever. It selects a file only if the copies take at most half of
- *     that file, which may be smaller than segment_size. The copies qualify again only if the tail
- *     leaves their file half empty. In an idle queue, that requires a batch of more than half the
- *     file's size, which must come from a larger file. A batch thus leaves behind at most one file
- *     to compact, and that file is smaller than the one that the batch came from.
+ * I1. Compaction cannot go on forever in an idle queue. A file is selected only if the copies of
+ *     its items would take at most half of it. Files can be smaller than segment_size, so the
+ *     file's own size is used. The file that receives the copies can be selected later only if the
+ *     tail leaves it at least half empty. That happens if the next batch of copies does not fit, so
+ *     that batch is more than half as large as the file, and must come from a larger file. Each
+ *     batch of copies therefore leaves at most one more file to compact, which is smaller than the
+ *     file that the batch came from.
  * I2. There is space for the copies, because they may use spare segments that producers cannot use.
  * I3. If an item is ready or the reserve is non-blocking, compaction delays the reserve by at most
  *     one batch of moves for every BATCH_ITEMS items that the caller requested. */

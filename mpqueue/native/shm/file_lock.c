@@ -135,9 +135,10 @@ static void weak_lock_release(struct mpq_file_lock *file_lock)
     pthread_rwlock_unlock(&fork_lock);
 }
 
-/* Returns the byte to test in order to confirm the lock on byte `offset` (I1). A member's byte
- * is its own, and the exclusive lock is taken only under the open lock. The other locks are
- * contended, so each attempt also locks a pseudorandom byte through the same descriptor. */
+/* Returns the byte to test in order to confirm the lock on byte `offset` (I1). No other handle
+ * competes for a member's byte, or for the exclusive lock, which is taken only under the open lock.
+ * Handles do compete for the other locks, so each attempt also locks a pseudorandom byte through
+ * the same descriptor, and that byte is tested. */
 static uint64_t byte_to_test(mpq_io *io, uint64_t offset)
 {
     if (offset >= MPQ_BYTE_MEMBERS)
