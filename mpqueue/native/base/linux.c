@@ -75,6 +75,45 @@ void mpq_process_name(mpq_io *io, char name[16])
     io->close(io, fd);
 }
 
+/* The result is a valid file offset, and is aligned for every page size. */
+static uint64_t marker_offset(uint64_t id)
+{
+    return id >> 22 << 20;
+}
+
+void *mpq_marker_map(int fd, uint64_t id)
+{
+    void *marker = mmap(NULL, MPQ_PAGE, PROT_NONE, MAP_PRIVATE, fd, (off_t)marker_offset(id));
+    return marker == MAP_FAILED ? NULL : marker;
+}
+
+void mpq_marker_unmap(void *marker)
+{
+    if (marker != NULL)
+        munmap(marker, MPQ_PAGE);
+}
+
+int mpq_process_has_marker(mpq_io *io, uint64_t pid, uint64_t id)
+{
+    char path[64], wanted[32], text[4096];
+    snprintf(path, sizeof path, "/proc/%llu/maps", (unsigned long long)pid);
+    snprintf(wanted, sizeof wanted, "p %08llx ", (unsigned long long)marker_offset(id));
+    const int fd = io->open(io, AT_FDCWD, path, O_RDONLY, 0);
+    if (fd < 0)
+        return -1;
+    ssize_t got;
+    size_t matched = 0;
+    for (uint64_t at = 0; (got = io->pread(io, fd, text, sizeof text, at)) > 0;
+         at += (uint64_t)got) {
+        for (ssize_t i = 0; i < got && wanted[matched] != '\0'; i++)
+            matched = text[i] == wanted[matched] ? matched + 1 : text[i] == wanted[0];
+        if (wanted[matched] == '\0')
+            break;
+    }
+    io->close(io, fd);
+    return got < 0 ? -1 : got > 0;
+}
+
 int mpq_pidfd_open(int pid)
 {
     return (int)syscall(MPQ_SYS_PIDFD_OPEN, pid, 0);
@@ -98,6 +137,7 @@ static const struct filesystem refused_types[] = {
 };
 
 #define BTRFS_MAGIC 0x9123683Eu
+#define OVERLAY_MAGIC 0x794C7630u
 
 int mpq_filesystem_unsupported(mpq_io *io, int fd, const char **name)
 {
@@ -121,9 +161,12 @@ uint64_t mpq_filesystem_free_bytes(mpq_io *io, int fd)
 int mpq_filesystem_disable_cow(mpq_io *io, int dirfd)
 {
     struct statfs fs;
-    if (io->statfs(io, dirfd, &fs) != 0 || (uint32_t)fs.f_type != BTRFS_MAGIC)
+    if (io->statfs(io, dirfd, &fs) != 0)
         return 0;
-    return io->no_cow(io, dirfd);
+    /* An overlay does not reveal whether its files are on btrfs, but it passes the request on. */
+    if ((uint32_t)fs.f_type == OVERLAY_MAGIC)
+        (void)io->no_cow(io, dirfd);
+    return (uint32_t)fs.f_type == BTRFS_MAGIC ? io->no_cow(io, dirfd) : 0;
 }
 
 /* ---- memory */

@@ -17,6 +17,15 @@ uint64_t mpq_process_pid_namespace(mpq_io *io);
 /* Stores this process's command name, padded with NUL bytes, or an empty string if unknown. */
 void mpq_process_name(mpq_io *io, char name[16]);
 
+/* Creates a marker, which is an inaccessible mapping of `fd` whose file offset encodes `id`. Other
+ * processes can see it in /proc until it is unmapped, or the process exits or calls exec(). Returns
+ * NULL on failure. */
+void *mpq_marker_map(int fd, uint64_t id);
+void mpq_marker_unmap(void *marker);
+
+/* Returns 1 if a process has the marker `id`, 0 if it does not, or -1 if that is unknown. */
+int mpq_process_has_marker(mpq_io *io, uint64_t pid, uint64_t id);
+
 /* Checks whether the filesystem that contains `fd` is of a type that is known to be unsafe for a
  * queue, such as NFS or FUSE. Sets *name to the type's name if it is, and otherwise to NULL.
  * Returns 0 in both cases, or -1 with errno set if the type cannot be read. */

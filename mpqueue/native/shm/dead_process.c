@@ -15,10 +15,10 @@
 #include "shm/dead_process.h"
 
 #include <errno.h>
+#include <fcntl.h>
 
 #include "base/error.h"
 #include "base/linux.h"
-#include "shm/file_lock.h"
 #include "shm/handle.h"
 
 static struct mpq_member *member_find(const struct mpq_queue *queue, uint64_t incarnation)
@@ -43,6 +43,41 @@ bool mpq_member_is_local(struct mpq_queue *queue, uint64_t incarnation)
            mpq_load(member->pid_namespace) == mpq_load(own->pid_namespace);
 }
 
+uint64_t mpq_member_marker(const struct mpq_queue *queue, uint64_t incarnation)
+{
+    const uint64_t file[] = {queue->meta_device, queue->meta_inode};
+    return mpq_xxh64(file, sizeof file, incarnation);
+}
+
+static int has_marker(struct mpq_queue *queue, const struct mpq_member *member)
+{
+    return mpq_process_has_marker(queue->io, mpq_load(member->pid),
+                                  mpq_member_marker(queue, mpq_load(member->incarnation)));
+}
+
+bool mpq_weak_member_exists(struct mpq_queue *queue, uint32_t role)
+{
+    mpq_io *io = queue->io;
+    const int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDONLY, 0);
+    if (fd < 0)
+        return false;
+    /* The file may be stale or corrupt. That is harmless, because only a marker counts as proof. */
+    uint64_t table;
+    struct mpq_member member;
+    bool found = false;
+    const uint64_t field = offsetof(struct mpq_control, members_offset);
+    if (mpq_io_read(io, fd, &table, sizeof table, field) == 0)
+        for (uint32_t i = 0; !found && i < queue->initial_options.max_members; i++) {
+            if (mpq_io_read(io, fd, &member, sizeof member, table + i * sizeof member) != 0 ||
+                mpq_load(member.incarnation) == 0)
+                break;
+            found = mpq_load(member.weak) != 0 && (mpq_load(member.role) & role) != 0 &&
+                    has_marker(queue, &member) == 1;
+        }
+    io->close(io, fd);
+    return found;
+}
+
 /* A weak lock is a file lock that a stray close() can release (see file_lock.c), so its absence
  * does not prove that the member has died. Returns true if the member uses a weak lock and,
  * according to /proc, its process may still be running. A process in another PID namespace cannot
@@ -62,7 +97,9 @@ static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
     uint64_t started = mpq_process_start_time(queue->io, mpq_load(member->pid), &state);
     if (started == 0)
         return mpq_errno_is_inconclusive(errno);
-    return started == mpq_load(member->start_time) && state != 'Z' && state != 'X';
+    /* A process that has called exec() keeps its ID and start time, but loses the marker. */
+    return started == mpq_load(member->start_time) && state != 'Z' && state != 'X' &&
+           has_marker(queue, member) != 0;
 }
 
 bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation)

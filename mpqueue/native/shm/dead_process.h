@@ -8,9 +8,16 @@
  * assigned. Returns false if the member is alive or its lock cannot be tested. A member that was
  * reported dead never becomes alive again.
  *
- * If the member has a weak lock (see file_lock.c), the result can stay false after the handle is
- * closed, until its process exits. */
+ * If the member has a weak lock (see file_lock.c) and belongs to another user, the result can stay
+ * false after exec(), until its process exits. */
 bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
+
+/* Returns the ID of the marker (see base/linux.h) that accompanies a member's weak lock. */
+uint64_t mpq_member_marker(const struct mpq_queue *queue, uint64_t incarnation);
+
+/* Returns true if a member that has a weak lock and the given MPQ_ROLE_* is known to be alive,
+ * whether or not it still holds the lock. The control file does not have to be mapped. */
+bool mpq_weak_member_exists(struct mpq_queue *queue, uint32_t role);
 
 /* Returns the member's process id, or -1 if it is unknown. */
 int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation);

@@ -12,7 +12,10 @@
  *     through an open descriptor. Otherwise the child could inherit that descriptor, and the lock
  *     would stay in place until the child exits.
  * I3. A forked child closes the descriptors of all weak locks before fork() returns. Otherwise it
- *     would keep the locks of its parent in place after the parent's death. */
+ *     would keep the locks of its parent in place after the parent's death.
+ * I4. A member with a weak lock also has a marker (see base/linux.h), which close() cannot remove.
+ *     While that marker is visible, the member keeps other handles from acquiring the exclusive
+ *     lock, and the consumer role if it has that role. */
 #include "shm/file_lock.h"
 
 #include <errno.h>
@@ -23,6 +26,7 @@
 #include "base/descriptor.h"
 #include "base/error.h"
 #include "base/linux.h"
+#include "shm/dead_process.h"
 #include "shm/handle.h"
 #include "shm/sigbus.h"
 #include "shm/wait.h"
@@ -32,6 +36,7 @@ struct mpq_weak_lock {
     mpq_io *io;
     struct mpq_descriptor file;
     pid_t holder;
+    void *marker; /* NULL unless this is the lock of a member (I4) */
 };
 
 static pthread_rwlock_t fork_lock = PTHREAD_RWLOCK_INITIALIZER;
@@ -52,8 +57,11 @@ static void after_fork_in_parent(void)
 static void after_fork_in_child(void)
 {
     fork_lock = (pthread_rwlock_t)PTHREAD_RWLOCK_INITIALIZER;
-    for (struct mpq_weak_lock *weak = weak_locks; weak != NULL; weak = weak->next)
+    for (struct mpq_weak_lock *weak = weak_locks; weak != NULL; weak = weak->next) {
         mpq_descriptor_close(weak->io, &weak->file);
+        mpq_marker_unmap(weak->marker);
+        weak->marker = NULL;
+    }
 }
 
 __attribute__((constructor)) static void register_fork_handlers(void)
@@ -105,6 +113,7 @@ static struct mpq_weak_lock *weak_lock_new(mpq_io *io, int fd)
         return NULL;
     weak->io = io;
     weak->holder = getpid();
+    weak->marker = NULL;
     mpq_descriptor_adopt(io, &weak->file, fd);
     pthread_mutex_lock(&weak_locks_mutex);
     weak->next = weak_locks;
@@ -124,6 +133,7 @@ static void weak_lock_release(struct mpq_file_lock *file_lock)
     if (fd >= 0)
         (void)io->lock(io, fd, F_UNLCK, 0, 0);
     mpq_descriptor_close(io, &weak->file);
+    mpq_marker_unmap(weak->marker);
     pthread_mutex_lock(&weak_locks_mutex);
     struct mpq_weak_lock **link = &weak_locks;
     while (*link != weak)
@@ -176,8 +186,16 @@ static int try_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
     const int held = io->locked(io, mpq_meta_fd(queue), offset);
     if (held != 1)
         return close_and_fail(io, fd, held < 0 ? errno : ENOLCK);
+    if ((offset == MPQ_BYTE_MEMBERS && mpq_weak_member_exists(queue, MPQ_ROLE_PRODUCER)) ||
+        (offset == MPQ_BYTE_CONSUMER && mpq_weak_member_exists(queue, MPQ_ROLE_CONSUMER))) {
+        io->close(io, fd);
+        return 1;
+    }
     if ((file_lock->weak = weak_lock_new(io, fd)) == NULL)
         return close_and_fail(io, fd, ENOMEM);
+    if (offset > MPQ_BYTE_MEMBERS)
+        file_lock->weak->marker =
+            mpq_marker_map(mpq_meta_fd(queue), mpq_member_marker(queue, offset - MPQ_BYTE_MEMBERS));
     return record_held(queue, offset, file_lock);
 }
 

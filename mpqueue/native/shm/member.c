@@ -186,7 +186,7 @@ void mpq_leave(struct mpq_queue *queue)
     if (queue->member != NULL && !queue->member_is_shared &&
         mpq_load(queue->member->incarnation) == queue->incarnation) {
         mpq_store(queue->member->role, 0);
-        /* A member with a weak lock would count as alive for as long as its process runs. */
+        /* A member with a weak lock could count as alive for as long as its process runs. */
         mpq_store(queue->member->weak, 0);
     }
     /* Memory ordering (close result): this release pairs with the acquire in

@@ -286,8 +286,8 @@ mpq_status mpq_fail_truncated(struct mpq_queue *queue, struct mpq_error *error)
 {
     return mpq_fail(
         error, MPQ_REMOVED,
-        "%s: the control file was truncated, or its disk failed, while the queue was open; close "
-        "the queue in every process, then open it again to rebuild the file",
+        "%s: the control file was truncated, or its disk failed or is full, while the queue was "
+        "open; close the queue in every process, then open it again to rebuild the file",
         queue->path);
 }
 

@@ -61,7 +61,8 @@ mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
     errno = EFAULT;
     mpq_fail(error, MPQ_SYSTEM,
              "%s: a memory-mapped file became inaccessible (a queue file or a file being put "
-             "was truncated, or its disk failed); run `mpqueue verify`, then `mpqueue repair`",
+             "was truncated, or its disk failed or is full); run `mpqueue verify`, then `mpqueue "
+             "repair`",
              queue->path);
     if (error != NULL)
         error->os_errno = EFAULT;

@@ -107,3 +107,36 @@ def test_meta_is_not_restored_while_the_queue_is_open(spool: Path) -> None:
         with pytest.raises(mpqueue.QueueInUse):
             mpqueue.repair(spool)
     assert mpqueue.repair(spool).items == 1
+
+
+def test_a_daemon_keeps_its_handle_and_the_consumer_role(spool: Path) -> None:
+    script = """
+        with mpqueue.Queue(args[0]) as q, q.consumer() as consumer:
+            os.closerange(3, 1000)
+            send("closed")
+            receive()
+            send(consumer.take().body.decode())
+    """
+    with rig.Child(script, spool) as daemon:
+        assert daemon.receive() == "closed"
+        with pytest.raises(mpqueue.QueueInUse):
+            mpqueue.repair(spool)
+        with mpqueue.Queue(spool) as q:
+            with pytest.raises(mpqueue.ConsumerBusy):
+                q.consumer()
+            q.put(b"item")
+            daemon.send()
+            assert daemon.receive() == "item"
+            daemon.expect_exit()
+            q.consumer().close()
+
+
+def test_exec_ends_a_membership(spool: Path) -> None:
+    script = """
+        consumer = mpqueue.Queue(args[0]).consumer()
+        os.execv("/bin/sh", ["sh", "-c", "echo replaced; read line"])
+    """
+    with mpqueue.Queue(spool) as q, rig.Child(script, spool) as child:
+        assert child.receive() == "replaced"
+        assert [member.pid for member in q.members() if member.alive] == [os.getpid()]
+        q.consumer().close()
