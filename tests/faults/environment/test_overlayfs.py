@@ -1,6 +1,9 @@
 """A queue on overlayfs, the root filesystem of most containers, where mappings keep no locks."""
 
+import contextlib
 import os
+import shutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -8,22 +11,28 @@ import pytest
 
 import mpqueue
 import rig
+from mpqueue._util import linux
 
 MIB = 1 << 20
+
+
+@contextlib.contextmanager
+def overlay(layers: Path) -> Iterator[Path]:
+    for name in "lower", "upper", "work", "merged":
+        (layers / name).mkdir()
+    options = ",".join(f"{name}dir={layers / name}" for name in ("lower", "upper", "work"))
+    rig.mount("overlay", layers / "merged", "overlay", data=options)
+    try:
+        yield layers / "merged"
+    finally:
+        rig.unmount(layers / "merged")
 
 
 @pytest.fixture
 def spool(tmp_path: Path) -> Iterator[Path]:
     # The layers are on tmpfs, because `tmp_path` may itself be on overlayfs.
-    with rig.tmpfs(tmp_path / "layers", 256 * MIB) as layers:
-        for name in "lower", "upper", "work", "merged":
-            (layers / name).mkdir()
-        options = ",".join(f"{name}dir={layers / name}" for name in ("lower", "upper", "work"))
-        rig.mount("overlay", layers / "merged", "overlay", data=options)
-        try:
-            yield layers / "merged" / "spool"
-        finally:
-            rig.unmount(layers / "merged")
+    with rig.tmpfs(tmp_path / "layers", 256 * MIB) as layers, overlay(layers) as merged:
+        yield merged / "spool"
 
 
 def test_slow_items_do_not_block_puts(spool: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -140,3 +149,21 @@ def test_exec_ends_a_membership(spool: Path) -> None:
         assert child.receive() == "replaced"
         assert [member.pid for member in q.members() if member.alive] == [os.getpid()]
         q.consumer().close()
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not shutil.which("mkfs.btrfs"), reason="mkfs.btrfs is not installed")
+def test_copy_on_write_is_disabled_if_the_overlay_is_on_btrfs(tmp_path: Path) -> None:
+    rig.need_root()
+    image, layers = tmp_path / "image", tmp_path / "layers"
+    with open(image, "wb") as file:
+        file.truncate(256 * MIB)
+    layers.mkdir()
+    subprocess.run(["mkfs.btrfs", "-q", image], check=True, capture_output=True)
+    if subprocess.run(["mount", "-o", "loop", image, layers]).returncode != 0:
+        pytest.skip("cannot mount btrfs")
+    try:
+        with overlay(layers) as merged, mpqueue.Queue(merged / "spool", max_bytes=MIB):
+            assert linux.has_nocow_flag(layers / "upper" / "spool" / "control")
+    finally:
+        rig.unmount(layers)
