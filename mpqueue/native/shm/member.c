@@ -186,7 +186,7 @@ void mpq_leave(struct mpq_queue *queue)
     if (queue->member != NULL && !queue->member_is_shared &&
         mpq_load(queue->member->incarnation) == queue->incarnation) {
         mpq_store(queue->member->role, 0);
-        /* Clear the flag. Otherwise the closed member would count as alive until its process
+        /* Clear the flag. Otherwise the closed member could count as alive until its process
          * exits (see dead_process.c). */
         mpq_store(queue->member->weak, 0);
     }
