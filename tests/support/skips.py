@@ -27,6 +27,7 @@ EXCUSED = (
     "systemd does not boot in a container here",
     "cannot create network namespaces",
     "cannot mount overlay",
+    "cannot mount btrfs",
 )
 # Removed from the environment so that nested pytest runs do not write to the file.
 _SKIPPED_FILE = os.environ.pop("MPQ_SKIPPED_FILE", None)
