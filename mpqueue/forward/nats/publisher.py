@@ -32,8 +32,8 @@ import asyncio
 import json
 import re
 import secrets
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from time import monotonic
 from typing import Any
 
@@ -43,7 +43,7 @@ from mpqueue.forward.nats.errors import NO_RESPONDER, count_accepted
 from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, Messages
 from mpqueue.forward.nats.receipt import Receipt, hash_offset
 from mpqueue.forward.record import Record
-from mpqueue.forward.sink import RecordRefused, SinkUnavailable
+from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable
 
 _ATOMIC_VERSION = (2, 15)  # The oldest version whose atomic batches were tested.
 _ATOMIC_MAX = 1000  # The server's default limit. Clients cannot read the configured one.
@@ -152,15 +152,24 @@ class Publisher:
         self._size = min(2 * self._size, self._size_max)
         return acks
 
-    @contextmanager
-    def explaining_timeout(self) -> Iterator[None]:
-        """Name the likely cause of a timeout in the block, if another stream has responded."""
+    @asynccontextmanager
+    async def explaining_timeout(
+        self, describe: Callable[[], Awaitable[object]]
+    ) -> AsyncIterator[None]:
+        """Raise SinkRefused if the block times out because another stream took the messages.
+
+        A retry would only publish more messages into that stream. `describe` must raise if this
+        stream is unavailable, because a leaf node's stream can respond in addition to this one.
+        """
         try:
             yield
         except TimeoutError as error:
             if not self._other_stream or self._answered.is_set():
                 raise
-            raise SinkUnavailable(
+            await describe()
+            if self._answered.is_set():
+                raise
+            raise SinkRefused(
                 f"the stream {self._other_stream} responded instead of {self._stream}; check that "
                 f"no subject mapping in the server's configuration applies to {self._subject}"
             ) from error

@@ -39,11 +39,11 @@ def test_diverted_items_stay_queued(
     assert len(q) == 400
 
 
-def test_the_error_names_another_stream_that_receives_the_items(
+def test_forwarding_stops_if_another_stream_receives_the_items(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     nats.call(lambda js: js.add_stream(name="other", subjects=["elsewhere.>"]))
     (q := open_queue()).put(b"item")
-    options = "--create", "--name", "away", "--timeout", "2s", "--retry-timeout", "0s"
-    assert "the stream other responded instead of mpq" in forward_once(nats.url, *options, code=74)
+    options = "--create", "--name", "away", "--timeout", "2s", "--retry-timeout", "5s"
+    assert "the stream other responded instead of mpq" in forward_once(nats.url, *options, code=7)
     assert len(q) == 1
