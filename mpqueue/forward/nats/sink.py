@@ -27,6 +27,7 @@ from nats import errors
 from nats.js import api
 from nats.js import errors as js_errors
 
+from mpqueue._model.forward_messages import Doubt
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
@@ -109,7 +110,7 @@ class NatsSubject(BaseSink):
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = NO_OFFSET
         self._trusts_removals = False  # Whether every missing message is assumed to be consumed.
-        self._acked: Callable[[], str | None]
+        self._acked: Callable[..., str | None]
         self._stream = self._subject = self._uuid = ""
         self._confirmed: Offset | None = None
         self._resend_until: Offset = NO_OFFSET  # Records up to this offset are resends.
@@ -707,9 +708,11 @@ class NatsSubject(BaseSink):
 
         Raise SinkRefused if the operator has not passed --acked.
         """
-        # Refuse a resend if only other replicas may lack messages. The leader could drop the resent
-        # messages as duplicates, so they would not reach those replicas.
-        if (choice := self._acked()) is None or (choice == "resend" and seen.leader_is_intact):
+        # If only other replicas may lack messages, refuse a resend, which the leader could drop as
+        # duplicates. Report another doubt, so that its "skip" cannot dismiss a gap on the leader.
+        if (choice := self._acked()) != "skip" and seen.leader_is_intact:
+            choice = "skip" if self._acked(Doubt.REPLICAS) == "skip" else None
+        if choice is None:
             refusal = self._refusal(seen.explain(self._stream, self._subject, gap))
             refusal._annotate = partial(consumers.amend, self._subject, reason=seen.reason)
             raise refusal

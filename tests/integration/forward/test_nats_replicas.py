@@ -251,3 +251,21 @@ def test_messages_that_a_new_leader_lacks_must_have_been_consumed(
         if code:
             assert "0 lost" in forward_once(nats.url, "--acked", "resend")
             assert stored_bodies(nats) == {*FIVE, *MORE}
+
+
+@pytest.mark.parametrize("option", [(), ("--acked=resend",)], ids=["no choice", "resend"])
+def test_a_skip_for_the_other_replicas_does_not_dismiss_a_gap_on_the_leader(
+    replica: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, option: tuple[str, ...]
+) -> None:
+    async def limit_age(js: Any, seconds: int) -> None:
+        await js.update_stream((await js.stream_info("mpq")).config, max_age=seconds)
+
+    open_queue().put_many(FIVE)
+    forward_once(replica.url, "--create")
+    replica.call(lambda js: limit_age(js, 3600))
+    forward_once(replica.url, code=7)
+    replica.call(lambda js: limit_age(js, 0))
+    assert "has every message" in forward_once(replica.url, *option, code=7)
+    restart_without(replica, 3)
+    assert "has a gap after item 2" in forward_once(replica.url, "--acked=skip", code=7)
+    forward_once(replica.url, "--acked=skip")
