@@ -22,7 +22,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from mpqueue._model.forward_messages import Doubt
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import source_uuid
-from mpqueue._sinks.files.line_audit import Audit, FileVanished, checksum
+from mpqueue._sinks.files.line_audit import Audit, FileVanished, Runs, checksum
 from mpqueue._sinks.files.line_files import newest_position
 from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S
 from mpqueue._sinks.files.rotating_file import RotatingFile
@@ -164,10 +164,14 @@ class LinesFile(BaseSink):
             problem = "was emptied, replaced or deleted without being renamed first"
             if gap:
                 problem = "lacks lines at its start or in its middle"
+            # The same choice applies to _verify(), so show what that method would report.
+            absent = self._audit.absent(self._audit.highest)
+            extent = f"{_describe(absent)}. " if absent else ""
             raise SinkRefused(
                 f"the file {problem}. Its directory has no readable copy of the missing lines, so "
-                "they may have been lost before another program read them. Pass --acked resend to "
-                "send the acked items again, or --acked skip if the lines were saved elsewhere"
+                f"they may have been lost before another program read them. {extent}Pass --acked "
+                "resend to send the acked items again, or --acked skip if the lines were saved "
+                "elsewhere"
             )
         return choice == "resend"
 
@@ -188,13 +192,10 @@ class LinesFile(BaseSink):
         self._found_every_record = bool(changed and position and not absent)
         if absent and checksum(absent) != skipped:
             if (choice := self._acked()) is None:
-                items = count(sum(last - first + 1 for first, last in absent), "item")
                 raise SinkRefused(
-                    "the file or its .mark file was restored or replaced. The current and "
-                    f"rotated files lack up to {items} with sequence numbers from "
-                    f"{absent[0][0]} to {absent[-1][1]}. Restore the missing files, pass --acked "
-                    "resend to send the acked items again, or pass --acked skip if a reader has "
-                    "saved those items"
+                    f"the file or its .mark file was restored or replaced. {_describe(absent)}. "
+                    "Restore the missing files, pass --acked resend to send the acked items again, "
+                    "or pass --acked skip if a reader has saved those items"
                 )
             skipped = checksum(absent) if choice == "skip" else 0
             if choice == "resend" and self._file:
@@ -266,6 +267,14 @@ class LinesFile(BaseSink):
                     self._file.refresh(create=True)
             self._file.close()
             self._file = None
+
+
+def _describe(absent: Runs) -> str:
+    items = count(sum(last - first + 1 for first, last in absent), "item")
+    return (
+        f"The current and rotated files lack up to {items} with sequence numbers from "
+        f"{absent[0][0]} to {absent[-1][1]}"
+    )
 
 
 def _check_writable(path: str) -> None:

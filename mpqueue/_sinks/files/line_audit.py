@@ -53,6 +53,7 @@ class Audit:
             writer then raises `FileVanished`. Normally it assumes a rotation and overwrites the
             checkpoint, which is the only evidence of the missing file.
         first: The sequence number of the first item that the current file must hold.
+        highest: The highest sequence number that was ever written.
         mtime: The modification time of the file when it was last written or scanned.
         stamp: A random number that changes at each sign of a restore from a backup. Initially 0.
     """
@@ -73,7 +74,7 @@ class Audit:
         self._path, self._position_of, self._sent = path, position_of, sent
         self.first = self.mtime = self.stamp = 0
         self.checking = False
-        self._highest = confirmed
+        self.highest = confirmed
         self._scanned: tuple[int, Runs] | None = None
         self._checkpoint_inode = (0, 0)
 
@@ -83,9 +84,9 @@ class Audit:
         if saved is not None:
             self.first, self.mtime, self.stamp = saved.first, saved.mtime, saved.stamp
         highest = saved.seq + saved.owed if saved else 0
-        if highest < self._highest:
+        if highest < self.highest:
             self.distrust()
-        self._highest = max(self._highest, highest)
+        self.highest = max(self.highest, highest)
 
     def distrust(self) -> None:
         """Record that the files may have been restored, so that the sink checks all their items."""
@@ -143,8 +144,8 @@ class Audit:
         `saved.seq`. The cached scan of the files is discarded.
         """
         self._scanned = None
-        self._highest = max(self._highest, saved.seq)
-        owed = self._highest - saved.seq
+        self.highest = max(self.highest, saved.seq)
+        owed = self.highest - saved.seq
         return saved._replace(first=self.first, mtime=self.mtime, stamp=self.stamp, owed=owed)
 
     def has_gap(self, saved: Checkpoint, until: int, fd: int | None) -> bool:

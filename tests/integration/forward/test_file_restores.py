@@ -281,3 +281,16 @@ def test_a_deleted_checkpoint_needs_no_choice_after_a_reboot_if_every_line_remai
     out.send()
     out.shell("rm o/F.mark" + "; sed -i 4d o/F" * (not complete))
     out.send(code=0 if complete else 7)
+
+
+def test_the_error_for_an_emptied_file_also_shows_what_the_rotated_files_lack(out: Output) -> None:
+    """One --acked skip dismisses both problems, so the operator must see both."""
+    out.send("01")
+    out.shell("mv o/F omitted")
+    out.send("234")
+    out.shell("sed 2d o/F > edited; mv o b; cp -a b o; cp edited o/F")
+    text = out.send(code=7)
+    assert "lacks lines at its start or in its middle" in text
+    assert "lack up to 3 items with sequence numbers from 1 to 4" in text
+    out.send("5", "--acked=skip")
+    out.send()
