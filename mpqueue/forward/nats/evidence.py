@@ -89,6 +89,7 @@ class Evidence:
     # replica and up again. The other servers then delete their copies without restarting, so their
     # unchanged ids do not rule out a loss.
     new_group: bool = False
+    few_survivors: bool = False  # See `Servers.has_too_few_survivors()`.
     has_sent: bool = False  # Whether any item was sent to the stream that the receipt describes.
     corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
     lost: bool = False  # Whether the server reports a new loss.
@@ -129,8 +130,12 @@ class Evidence:
     @property
     def uninterrupted(self) -> bool:
         """Whether the consumers' counters are reliable, because no restart or election occurred."""
-        saved = Receipt.unpack(self.receipt)
-        return not (self.elected or self.new_group) and saved.has_survivor(self.running)
+        return not (self.elected or self.new_group or self.restarted)
+
+    @property
+    def restarted(self) -> bool:
+        """Whether enough servers may have restarted to lose a confirmed message."""
+        return self.few_survivors or not Receipt.unpack(self.receipt).has_survivor(self.running)
 
     @property
     def drained(self) -> bool:
@@ -221,7 +226,7 @@ def _find_fault(seen: Evidence) -> str:
         return f"the stream was limited to {seen.lowered} after the last check"
     if seen.new_group:
         return "the stream was scaled down to one replica, or was rebuilt, after the last check"
-    if saved.has_survivor(seen.running):
+    if not seen.restarted:
         return ""
     if len(seen.running) > 1:
         return "the replicas have restarted since the last check"

@@ -3,7 +3,8 @@
 The receipt describes the stream and its servers at the last confirmation or check. A server gets a
 new id whenever it starts, so the saved ids reveal a restart, which can lose messages. A cluster
 counts as restarted unless two replicas have kept running. One running replica out of three is not
-enough, because the other two can confirm a message that it never received.
+enough, because the other two can confirm a message that it never received. Five replicas need three
+survivors (see `Servers.has_too_few_survivors()`).
 
 After a restart or another event that can lose messages (see `nats.evidence`), the operator must
 choose whether to resend, unless one of these facts shows that nothing was lost:

@@ -302,6 +302,15 @@ class Servers:
             after[name] = current, 0 if current in self.ids else down_at or seq, restarts
         return due, after
 
+    def has_too_few_survivors(self, before: Mapping[str, Any]) -> bool:
+        """Return whether a majority of five replicas may have restarted since an earlier check.
+
+        Such a majority can confirm a message that the others never received. A receipt has room for
+        only three ids, so this method uses `before`, the state from `track_restarts()`.
+        """
+        survivors = {known for known, down_at, _ in before.values() if not down_at} & {*self.ids}
+        return min(len(before), len(self._names)) >= 5 and len(survivors) < 3
+
     @property
     def leader(self) -> str:
         """The name of the stream's leader, or "" for a single server."""

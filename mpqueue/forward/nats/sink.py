@@ -378,9 +378,11 @@ class NatsSubject(BaseSink):
     def _evidence(self) -> Evidence:
         """Collect the signs of a message loss that are known without asking the server."""
         ids, end = self._running.ids, self._confirmed or NO_OFFSET
-        lowered = retention.find_lowered(self._baselines[self._subject].limits, self._limits)
-        new_group = self._baselines[self._subject].group not in ("", self._running.group)
-        return Evidence(self.receipt, end, ids, lowered, self._trusts_removals, new_group)
+        before = self._baselines[self._subject]
+        lowered = retention.find_lowered(before.limits, self._limits)
+        new_group = before.group not in ("", self._running.group)
+        few = self._running.has_too_few_survivors(before.replicas)
+        return Evidence(self.receipt, end, ids, lowered, self._trusts_removals, new_group, few)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
         """Return the receipt for a confirmed item `offset` with the stream sequence number `seq`.
@@ -665,8 +667,8 @@ class NatsSubject(BaseSink):
         search = GapSearch(self._messages, self._source, last, saved, self.receipt, seen)
         # Assume a restart on each new connection to a cluster. The leader may have restarted even
         # though another replica has kept running.
-        restarted = bool(seen.lowered) or not saved.has_survivor(seen.running)
-        restarted |= self._clustered and not self._offset_read
+        reconnected = self._clustered and not self._offset_read
+        restarted = bool(seen.lowered) or seen.restarted or reconnected
 
         due = None
         if saved.repairing:

@@ -351,10 +351,11 @@ class NatsCluster(Cluster):
 
     kind = "nats"
     synchronous = True
+    size = 3
 
     def _start(self) -> None:
         self.flags = () if nats_version() >= (2, 15) else ("--allow-weak",)
-        routes = [self._port() for _ in range(3)]
+        routes = [self._port() for _ in range(self.size)]
         self.nodes = [self._own(NatsNode(self._port(), route, routes)) for route in routes]
         self.url = f"nats://me:{PASSWORD}@{hosts(self.nodes)}"
 
@@ -367,7 +368,7 @@ class NatsCluster(Cluster):
     def leader(self) -> Any:
         async def healthy(js: Any) -> Any:
             group = (await js.stream_info("mpq")).cluster
-            if sum(bool(replica.current) for replica in group.replicas or ()) == 2:
+            if sum(bool(replica.current) for replica in group.replicas or ()) == self.size - 1:
                 return next((node for node in self.nodes if node.name == group.leader), None)
             return None
 

@@ -113,3 +113,38 @@ def test_a_first_connection_waits_for_a_stream_that_is_being_created(
     with mock.patch.object(Client, "publish", publish):
         forward_once(f"nats://me:{PASSWORD}@127.0.0.1:{first.port}", "--create")
     assert (bodies(cluster, q), responses) == (ITEMS, [])
+
+
+class FiveServers(NatsCluster):
+    size = 5
+
+
+@pytest.fixture
+def five() -> Iterator[NatsCluster]:
+    require_recent_nats()
+    yield from run_server("nats", FiveServers)
+
+
+def test_a_restart_of_three_of_five_replicas_requires_a_choice_for_missing_messages(
+    five: NatsCluster, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    def lose(seq: int, restarts: int) -> None:
+        leader = five.leader()
+        five.ask(leader, lambda js: js.delete_msg("mpq", seq))
+        # The receipt names only the leader and the first two followers, so spare those if possible.
+        followers = sorted(set(five.nodes) - {leader}, key=lambda node: node.name)
+        for node in followers[-restarts:]:
+            node.kill()
+            node.start()
+            poll(lambda node=node: five.ask(node, lambda js: js.stream_info("mpq")))
+            five.leader()
+
+    first = five.nodes[0]
+    five.ask(first, lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], num_replicas=5))
+    five.leader()
+    open_queue().put_many(ITEMS)
+    forward_once(five.url)
+    lose(3, restarts=2)
+    forward_once(five.url)
+    lose(5, restarts=3)
+    assert "the replicas have restarted" in forward_once(five.url, code=7)
