@@ -172,6 +172,8 @@ class Probe(NamedTuple):
     # The next two fields are needed only if the ledger does not explain `last`.
     oldest_queued: Position = 0  # A lower bound on the positions of the queued items.
     last_is_delayed: bool = False  # Whether `last` is a queued item that was put with a delay.
+    # Whether `last` is unconfirmed, and the sink's record differs from the queue's at that offset.
+    last_differs: bool = False
     # If the queue has no ledger, an upper bound on the positions of the acked items. Otherwise 0.
     resolved: Position = 0
     # A copy of `resolved` if the ledger does not cover the acked items and --acked resend was
@@ -343,6 +345,8 @@ def _mismatch(facts: Facts, found: Probe, acked: str | None) -> Problem | None:
     if last >= found.next_put:
         later = last[0] > found.next_put[0]
         return Problem(Reason.LATER_EPOCH if later else Reason.BEYOND_NEWEST, last)
+    if found.last_differs:
+        return Problem(Reason.NEVER_SENT, last)
     # If this queue did not send the sink's last record, resuming after that record could skip
     # queued items. That cannot happen if the record is older than the last confirmed one, because
     # up to that point, the ledger shows which items were sent.

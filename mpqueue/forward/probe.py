@@ -183,6 +183,7 @@ class Prober:
         found = found._replace(
             bases=bases,
             last=last,
+            last_differs=self._differs(position_of(last)),
             gaps=gaps,
             gone=[reconciliation.gone(base, queue.uuid) for base in gone],
             has_sent=has_sent,
@@ -200,6 +201,18 @@ class Prober:
             return found  # Avoid reading the queue's items.
         delayed = history.is_delayed(queue, position_of(last))
         return found._replace(oldest_queued=history.oldest_queued(queue), last_is_delayed=delayed)
+
+    def _differs(self, position: Position) -> bool:
+        """Return whether the sink ends at an unconfirmed `position`, but with another item.
+
+        The offset alone does not prove that a failed write was stored. If a virtual machine is
+        reverted to a snapshot that includes its memory, the queue keeps its epoch and reuses the
+        offsets of the items that it sent after the snapshot.
+        """
+        if position <= self._ledger.confirmed:
+            return False
+        with self.limit():
+            return self._sink._ends_with_other_item(self._records_between(position - 1, position))
 
     def _newest_resolved(self) -> Position:
         needed = not self._file.state.sink and self._opened_at is not None

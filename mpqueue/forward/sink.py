@@ -264,6 +264,14 @@ class BaseSink(Sink):
         """Return whether the sink has gained storage, such as a partition, since `receipt`."""
         return False
 
+    def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:
+        """Return whether the record at the sink offset is known to differ from the queue's.
+
+        `expected` yields the queue's record with that offset, if there is one. The forwarder calls
+        this method after `last_offset()` if it has not yet received a confirmation for that record.
+        """
+        return False
+
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         """Yield the offsets of the records that the sink still has, starting at `first`.
 

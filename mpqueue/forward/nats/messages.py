@@ -37,6 +37,7 @@ UNKNOWN_TIME = "unknown"  # The time of a message whose body was skipped. See `n
 
 # The assumed maximum time until a message is on disk. By default, NATS syncs every two minutes.
 _UNSYNCED = timedelta(minutes=5)
+_SALT_MAX = 1 << 32  # Far more than the number of ids that one record can use.
 # The responses to one group of requests must fit in _PIPELINE_BYTES if the messages are as large as
 # the previous ones, and in _PIPELINE_BYTES_MAX even if each has the maximum size. The server
 # disconnects a client that has 64 MiB of unread responses, or that receives them too slowly.
@@ -292,6 +293,14 @@ class Messages:
     async def is_at(self, record: Record, seq: int | None) -> bool:
         """Return whether the stream stores the record under this sequence number."""
         return bool(seq) and self.own_offset(await self.get(seq=seq)) == record.offset
+
+    async def ends_with_other_item(self, record: Record) -> bool:
+        """Return whether the newest message has the record's offset but another item's hash."""
+        if self.own_offset(message := await self.last()) != record.offset:
+            return False
+        ids = message.headers["Nats-Msg-Id"], self.id_of(record, 0)
+        stored, own = (each.split(":")[3:] for each in ids)
+        return bool(stored) and int(stored[0], 16) ^ int(own[0], 16) > _SALT_MAX
 
     def id_of(self, record: Record, salt: int) -> str:
         """Return a message id for a record. Each value of `salt` gives a different id."""

@@ -380,6 +380,12 @@ class PostgresTables(BaseSink):
     def _has_outgrown(self, receipt: int) -> bool:
         return has_new_partition(receipt, self.receipt)
 
+    def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:
+        if (self._has_triggers and self._options.allow_weak) or not (own := next(expected, None)):
+            return False  # Such a trigger may have changed the row.
+        with self._errors(), self._watchdog.limit():
+            return readback.has_other_time(self._session, self._queue, own)
+
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         with self._errors():
             arguments = self._watchdog, self._heartbeat, (first[0], first[1] - 1)

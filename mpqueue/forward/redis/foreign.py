@@ -17,7 +17,7 @@ from redis import exceptions as errors
 
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
-from mpqueue.forward.record import Source
+from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redis import scripts
 from mpqueue.forward.sink import SinkRefused
 
@@ -41,6 +41,7 @@ class LastWrite:
         self._client, self._stream, self._source = client, stream, source
         self._key = f"mpq-omitted:{{{stream}}}:last"
         self.unverified: list[str] = []
+        self._fields: dict[bytes, bytes] = {}  # The contents of the key at the last check.
         self.script_keys = [stream.encode(), self._key.encode()]
         try:
             client.register_script(scripts.PROBE)(keys=self.script_keys[::-1])
@@ -62,6 +63,7 @@ class LastWrite:
         """
         exists = self._client.exists(self._key)
         entry = exists and self._client.xinfo_stream(self._key)["last-entry"]
+        self._fields = entry[1] if entry else {}
         written = entry_offset(entry[1][b"id"]) if entry else None
         if written and found and written[0] == found[0] and written < found:
             if self._source.inherited:
@@ -86,6 +88,13 @@ class LastWrite:
                 )
             self.unverified.append(f"whether another client added entries, {reason}")
         return found
+
+    def contradicts(self, record: Record) -> bool:
+        """Return whether the last write ended at the record's offset, but with another item."""
+        if not (when := self._fields.get(b"time")):  # Earlier versions did not record the time.
+            return False
+        same_offset = entry_offset(self._fields[b"id"]) == record.offset
+        return same_offset and abs(float(when) - record.enqueued_at) > 1e-5
 
     def _is_unconfirmed(self, seq: int, known: int) -> bool:
         """Return whether the item `seq` was sent, but has not yet been confirmed as stored."""

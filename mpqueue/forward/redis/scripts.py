@@ -10,7 +10,8 @@ would move the last id past those entries, and their loss would go unnoticed.
 The script records the batch's last id in its second key, so that the sink can tell its own entries
 from those of other clients. That step comes last, because Redis rejects the batch if another client
 has added an entry and deleted it again. If the id had already been recorded, the other client's
-entry could be mistaken for the sink's own.
+entry could be mistaken for the sink's own. The key also gets the enqueue time of the last record,
+which distinguishes two items with the same offset even after the entry has been trimmed.
 """
 
 ADD = """
@@ -34,15 +35,15 @@ if last ~= ARGV[1] then
     local found = 'ERR the stream ends at ' .. last .. writer
     return redis.error_reply(found .. ' instead of ' .. ARGV[1])
 end
-for i = 2, #ARGV, 3 do
+for i = 3, #ARGV, 3 do
     if ARGV[i + 2] == '' then
         redis.call('XADD', KEYS[1], ARGV[i], 'd', ARGV[i + 1])
     else
         redis.call('XADD', KEYS[1], ARGV[i], 'd', ARGV[i + 1], 'h', ARGV[i + 2])
     end
 end
-redis.call('XADD', KEYS[2], 'MAXLEN', 1, '*', 'id', ARGV[#ARGV - 2])
-return (#ARGV - 1) / 3
+redis.call('XADD', KEYS[2], 'MAXLEN', 1, '*', 'id', ARGV[#ARGV - 2], 'time', ARGV[2])
+return (#ARGV - 2) / 3
 """
 PROBE = "return redis.call('XADD', KEYS[1], 'probe', 'd', '')"
 """A script that tests whether the stream is writable, without adding an entry.

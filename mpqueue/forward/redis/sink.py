@@ -195,7 +195,8 @@ class RedisStream(BaseSink):
             text = json.dumps(dict(headers)).encode() if headers else b""
             entries.append(_ENTRY % (len(name), name, len(body), body, len(text), text))
         keys = self._last_write.script_keys
-        words = (b"EVALSHA", self._script, b"%d" % len(keys), *keys, self._last_id)
+        when = b"%.6f" % batch[len(entries) - 1].enqueued_at
+        words = (b"EVALSHA", self._script, b"%d" % len(keys), *keys, self._last_id, when)
         start = [b"*%d\r\n" % (len(words) + 3 * len(entries))]
         start += [_STRING % (len(word), word) for word in words]
         connection = self._client.connection
@@ -251,6 +252,9 @@ class RedisStream(BaseSink):
             raise sink_error(error, reached=True) from None
         behind = expected - current
         return f"{count(behind, 'replica')} did not confirm them" if behind > 0 else ""
+
+    def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:
+        return any(map(self._last_write.contradicts, expected))
 
     def _load_omissions(self) -> str:
         return omissions.load(self._client, self._key)
