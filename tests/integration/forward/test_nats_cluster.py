@@ -143,8 +143,9 @@ def test_a_restart_of_three_of_five_replicas_requires_a_choice_for_missing_messa
     five.ask(first, lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], num_replicas=5))
     five.leader()
     open_queue().put_many(ITEMS)
-    forward_once(five.url)
+    arguments = five.url, "--retry-timeout=120s"  # The cluster may still be electing a leader.
+    forward_once(*arguments)
     lose(3, restarts=2)
-    forward_once(five.url)
+    forward_once(*arguments)
     lose(5, restarts=3)
-    assert "the replicas have restarted" in forward_once(five.url, code=7)
+    assert "the replicas have restarted" in forward_once(*arguments, code=7)
