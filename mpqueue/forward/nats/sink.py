@@ -27,6 +27,7 @@ from nats import errors
 from nats.js import api
 from nats.js import errors as js_errors
 
+from mpqueue._model.forward_messages import Doubt
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
@@ -109,7 +110,7 @@ class NatsSubject(BaseSink):
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = NO_OFFSET
         self._trusts_removals = False  # Whether every missing message is assumed to be consumed.
-        self._acked: Callable[[], str | None]
+        self._acked: Callable[..., str | None]
         self._stream = self._subject = self._uuid = ""
         self._confirmed: Offset | None = None
         self._resend_until: Offset = NO_OFFSET  # Records up to this offset are resends.
@@ -179,6 +180,9 @@ class NatsSubject(BaseSink):
         self._loop.call_soon_threadsafe(self._loop.stop)
         thread.join()
         self._loop.close()
+
+    def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:
+        return any(self._run(self._messages.ends_with_other_item(each)) for each in expected)
 
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         # Skip large bodies, because they can cause a disconnect and this search is not retried.
@@ -377,9 +381,11 @@ class NatsSubject(BaseSink):
     def _evidence(self) -> Evidence:
         """Collect the signs of a message loss that are known without asking the server."""
         ids, end = self._running.ids, self._confirmed or NO_OFFSET
-        lowered = retention.find_lowered(self._baselines[self._subject].limits, self._limits)
-        new_group = self._baselines[self._subject].group not in ("", self._running.group)
-        return Evidence(self.receipt, end, ids, lowered, self._trusts_removals, new_group)
+        before = self._baselines[self._subject]
+        lowered = retention.find_lowered(before.limits, self._limits)
+        new_group = before.group not in ("", self._running.group)
+        few = self._running.has_too_few_survivors(before.replicas)
+        return Evidence(self.receipt, end, ids, lowered, self._trusts_removals, new_group, few)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
         """Return the receipt for a confirmed item `offset` with the stream sequence number `seq`.
@@ -664,8 +670,8 @@ class NatsSubject(BaseSink):
         search = GapSearch(self._messages, self._source, last, saved, self.receipt, seen)
         # Assume a restart on each new connection to a cluster. The leader may have restarted even
         # though another replica has kept running.
-        restarted = bool(seen.lowered) or not saved.has_survivor(seen.running)
-        restarted |= self._clustered and not self._offset_read
+        reconnected = self._clustered and not self._offset_read
+        restarted = bool(seen.lowered) or seen.restarted or reconnected
 
         due = None
         if saved.repairing:
@@ -707,9 +713,11 @@ class NatsSubject(BaseSink):
 
         Raise SinkRefused if the operator has not passed --acked.
         """
-        # Refuse a resend if only other replicas may lack messages. The leader could drop the resent
-        # messages as duplicates, so they would not reach those replicas.
-        if (choice := self._acked()) is None or (choice == "resend" and seen.leader_is_intact):
+        # If only other replicas may lack messages, refuse a resend, which the leader could drop as
+        # duplicates. Report another doubt, so that its "skip" cannot dismiss a gap on the leader.
+        if (choice := self._acked()) != "skip" and seen.leader_is_intact:
+            choice = "skip" if self._acked(Doubt.REPLICAS) == "skip" else None
+        if choice is None:
             refusal = self._refusal(seen.explain(self._stream, self._subject, gap))
             refusal._annotate = partial(consumers.amend, self._subject, reason=seen.reason)
             raise refusal
@@ -769,7 +777,7 @@ class NatsSubject(BaseSink):
         resent = batch[0].offset <= max(self._resend_until, self._repair_until)
         after = predecessors(batch, self._last, self.receipt, self._state.last_seq, resent)
         work = self._publisher.send(batch, after, self.write_timeout)
-        with self._publisher.explaining_timeout():
+        async with self._publisher.explaining_timeout(self._describe):
             acks = await unless_stalled(self._client, work, self.write_timeout)
         await self._check_nothing_discarded([ack["seq"] for ack in acks])
         fresh = sum(not ack.get("duplicate") for ack in acks)
