@@ -158,6 +158,12 @@ uint64_t mpq_filesystem_free_bytes(mpq_io *io, int fd)
                                                             : UINT64_MAX;
 }
 
+bool mpq_filesystem_is_overlay(mpq_io *io, int fd)
+{
+    struct statfs fs;
+    return io->statfs(io, fd, &fs) == 0 && (uint32_t)fs.f_type == OVERLAY_MAGIC;
+}
+
 int mpq_filesystem_disable_cow(mpq_io *io, int dirfd)
 {
     struct statfs fs;

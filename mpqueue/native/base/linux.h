@@ -35,6 +35,9 @@ int mpq_filesystem_unsupported(mpq_io *io, int fd, const char **name);
  * `fd`, or UINT64_MAX if that is unknown. */
 uint64_t mpq_filesystem_free_bytes(mpq_io *io, int fd);
 
+/* Returns true if `fd` is known to be on overlayfs. */
+bool mpq_filesystem_is_overlay(mpq_io *io, int fd);
+
 /* On btrfs, disables copy-on-write for new files in the directory. Returns 0, or -1 on failure. */
 int mpq_filesystem_disable_cow(mpq_io *io, int dirfd);
 

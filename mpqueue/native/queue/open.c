@@ -253,6 +253,7 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
         return mpq_fail_errno(error, "%s: cannot stat the meta file", queue->path);
     queue->meta_inode = now.st_ino;
     queue->meta_device = now.st_dev;
+    queue->weak_lock = mpq_filesystem_is_overlay(io, fd);
     struct mpq_meta_slot meta;
     mpq_status status = mpq_meta_read(queue, &meta, error);
     if (status != MPQ_OK)

@@ -15,7 +15,10 @@
  *     would keep the locks of its parent in place after the parent's death.
  * I4. A member with a weak lock also has a marker (see base/linux.h), which close() cannot remove.
  *     While that marker is visible, the member keeps other handles from acquiring the exclusive
- *     lock, and the consumer role if it has that role. */
+ *     lock, and the consumer role if it has that role.
+ * I5. Locks on overlayfs are always weak, because a mapping there refers to a different open file
+ *     description. A test cannot reliably detect that: vfork() and posix_spawn() bypass I2, and the
+ *     child's copy of the descriptor would keep the lock alive until the child calls exec(). */
 #include "shm/file_lock.h"
 
 #include <errno.h>
@@ -157,31 +160,12 @@ static uint64_t byte_to_test(mpq_io *io, uint64_t offset)
     return MPQ_BYTE_TESTS + mpq_xxh64(attempt, sizeof attempt, offset) % MPQ_BYTE_TESTS;
 }
 
-static int try_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
-                    struct mpq_file_lock *file_lock)
+static int try_weak_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
+                         struct mpq_file_lock *file_lock)
 {
     mpq_io *io = queue->io;
-    *file_lock = MPQ_NO_FILE_LOCK;
     int fd;
-    int rc = open_and_lock(queue, offset, bytes, &fd);
-    if (rc != 0)
-        return rc;
-    const uint64_t tested = byte_to_test(io, offset);
-    if (tested != offset && io->lock(io, fd, F_WRLCK, tested, 1) != 0)
-        return close_and_fail(io, fd, errno);
-    void *map = io->map(io, fd, MPQ_PAGE, false);
-    if (map == NULL)
-        return close_and_fail(io, fd, errno);
-    mpq_exclude_from_fork(io, map, MPQ_PAGE);
-    io->close(io, fd);
-    file_lock->map = map;
-    if (io->locked(io, mpq_meta_fd(queue), tested) == 1)
-        return record_held(queue, offset, file_lock);
-    /* The mapping did not keep the lock alive (overlayfs maps a different open file
-     * description). Lock again and keep the descriptor open. */
-    io->unmap(io, map, MPQ_PAGE);
-    file_lock->map = NULL;
-    rc = open_and_lock(queue, offset, bytes, &fd);
+    const int rc = open_and_lock(queue, offset, bytes, &fd);
     if (rc != 0)
         return rc;
     const int held = io->locked(io, mpq_meta_fd(queue), offset);
@@ -198,6 +182,34 @@ static int try_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
         file_lock->weak->marker =
             mpq_marker_map(mpq_meta_fd(queue), mpq_member_marker(queue, offset - MPQ_BYTE_MEMBERS));
     return record_held(queue, offset, file_lock);
+}
+
+static int try_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
+                    struct mpq_file_lock *file_lock)
+{
+    mpq_io *io = queue->io;
+    *file_lock = MPQ_NO_FILE_LOCK;
+    if (queue->weak_lock) /* See I5. */
+        return try_weak_lock(queue, offset, bytes, file_lock);
+    int fd;
+    const int rc = open_and_lock(queue, offset, bytes, &fd);
+    if (rc != 0)
+        return rc;
+    const uint64_t tested = byte_to_test(io, offset);
+    if (tested != offset && io->lock(io, fd, F_WRLCK, tested, 1) != 0)
+        return close_and_fail(io, fd, errno);
+    void *map = io->map(io, fd, MPQ_PAGE, false);
+    if (map == NULL)
+        return close_and_fail(io, fd, errno);
+    mpq_exclude_from_fork(io, map, MPQ_PAGE);
+    io->close(io, fd);
+    file_lock->map = map;
+    if (io->locked(io, mpq_meta_fd(queue), tested) == 1)
+        return record_held(queue, offset, file_lock);
+    /* The mapping did not keep the lock alive. Lock again and keep the descriptor open. */
+    io->unmap(io, map, MPQ_PAGE);
+    file_lock->map = NULL;
+    return try_weak_lock(queue, offset, bytes, file_lock);
 }
 
 int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,

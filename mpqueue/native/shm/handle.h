@@ -105,7 +105,7 @@ struct mpq_queue {
     struct mpq_member *member;
     bool member_is_shared;
     struct mpq_file_lock member_lock;
-    bool weak_lock; /* Whether member_lock is a weak lock (see file_lock.c). */
+    bool weak_lock; /* Whether the handle uses weak locks (see file_lock.c). */
     /* Set for a dead-letter queue, which ignores max_item because its items were already
      * accepted. */
     bool stores_dead_letters;

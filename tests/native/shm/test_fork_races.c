@@ -3,6 +3,7 @@
 #include <pthread.h>
 #include <signal.h>
 #include <sys/mman.h>
+#include <sys/statfs.h>
 #include <sys/wait.h>
 
 #include "shm/file_lock.h"
@@ -130,6 +131,47 @@ static void test_the_lock_of_a_rival_is_not_mistaken_for_a_weak_lock(void)
     fixture_remove(&fixture);
 }
 
+static uint64_t spawn_at;
+static int spawned_fd;
+
+/* Copies the descriptor that locks byte `spawn_at`, as posix_spawn() in another thread would. */
+static int lock_during_spawn(mpq_io *io, int fd, short type, uint64_t offset, uint64_t bytes)
+{
+    if (offset == spawn_at) {
+        table.lock = mpq_io_system.lock;
+        CHECK((spawned_fd = dup(fd)) >= 0);
+    }
+    return mpq_io_system.lock(io, fd, type, offset, bytes);
+}
+
+static int overlay_statfs(mpq_io *io, int fd, struct statfs *out)
+{
+    const int rc = mpq_io_system.statfs(io, fd, out);
+    out->f_type = 0x794C7630;
+    return rc;
+}
+
+static void test_a_lock_on_overlayfs_outlasts_a_spawned_child(void)
+{
+    struct mpq_file_lock lock;
+    start();
+    close_queue(queue);
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_GROUP);
+    args.io = &table;
+    table.statfs = overlay_statfs;
+    queue = open_queue(&args);
+    table.map = map_without_file;
+    table.lock = lock_during_spawn;
+    spawn_at = MPQ_BYTE_CONSUMER;
+    CHECK_EQ(mpq_file_lock_try(queue, MPQ_BYTE_CONSUMER, 1, &lock), 0);
+    table.map = mpq_io_system.map;
+    CHECK(close(spawned_fd) == 0); /* The child calls exec(). */
+    CHECK_EQ(table.locked(&table, mpq_meta_fd(queue), MPQ_BYTE_CONSUMER), 1);
+    mpq_file_lock_release(queue, &lock);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
 static void *not_inherited;
 
 static int checked_unmap(mpq_io *io, void *address, size_t bytes)
@@ -227,6 +269,7 @@ int main(void)
     RUN(test_a_child_does_not_keep_a_released_weak_lock);
     RUN(test_a_child_does_not_keep_a_weak_consumer_lock);
     RUN(test_the_lock_of_a_rival_is_not_mistaken_for_a_weak_lock);
+    RUN(test_a_lock_on_overlayfs_outlasts_a_spawned_child);
     RUN(test_a_child_of_a_closing_parent_unmaps_only_its_own_memory);
     return 0;
 }
