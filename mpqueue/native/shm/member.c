@@ -144,6 +144,20 @@ static void member_register(struct mpq_queue *queue)
     queue->member = entry;
 }
 
+/* Returns the result of mpq_file_lock_try(). The exclusive lock that this handle has just released
+ * can still cover the byte, if another thread called vfork() or posix_spawn() while that lock was
+ * being acquired. The child keeps that lock until it calls exec(), so retry for a short time. */
+static int lock_member_byte(struct mpq_queue *queue, uint64_t incarnation)
+{
+    for (uint64_t waited_ns = 0;; waited_ns += MPQ_MS) {
+        const int rc =
+            mpq_file_lock_try(queue, MPQ_BYTE_MEMBERS + incarnation, 1, &queue->member_lock);
+        if (rc != 1 || waited_ns >= MPQ_GRACE_NS)
+            return rc;
+        queue->io->pause(queue->io, MPQ_MS);
+    }
+}
+
 mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
 {
     MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_OPEN);
@@ -157,7 +171,7 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
                         "%s: the handle counter in the control file has overflowed; close the "
                         "queue in every process, then open it again",
                         queue->path);
-    int rc = mpq_file_lock_try(queue, MPQ_BYTE_MEMBERS + incarnation, 1, &queue->member_lock);
+    const int rc = lock_member_byte(queue, incarnation);
     if (rc != 0) {
         if (rc > 0)
             errno = EBUSY;

@@ -172,6 +172,26 @@ static void test_a_lock_on_overlayfs_outlasts_a_spawned_child(void)
     fixture_remove(&fixture);
 }
 
+static void exec_during_pause(mpq_io *io, uint64_t ns)
+{
+    (void)io, (void)ns;
+    table.pause = mpq_io_system.pause;
+    CHECK(close(spawned_fd) == 0);
+}
+
+static void test_open_waits_for_a_spawned_child_that_has_the_exclusive_lock(void)
+{
+    start();
+    close_queue(queue);
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_GROUP);
+    args.io = &table;
+    table.lock = lock_during_spawn;
+    table.pause = exec_during_pause;
+    spawn_at = MPQ_BYTE_MEMBERS;
+    close_queue(open_queue(&args));
+    fixture_remove(&fixture);
+}
+
 static void *not_inherited;
 
 static int checked_unmap(mpq_io *io, void *address, size_t bytes)
@@ -270,6 +290,7 @@ int main(void)
     RUN(test_a_child_does_not_keep_a_weak_consumer_lock);
     RUN(test_the_lock_of_a_rival_is_not_mistaken_for_a_weak_lock);
     RUN(test_a_lock_on_overlayfs_outlasts_a_spawned_child);
+    RUN(test_open_waits_for_a_spawned_child_that_has_the_exclusive_lock);
     RUN(test_a_child_of_a_closing_parent_unmaps_only_its_own_memory);
     return 0;
 }
