@@ -77,11 +77,14 @@ def refuse_background_work(frame: FrameType) -> None:
 
 
 def _starter_at(frame: FrameType, candidates: dict[int, list[str]]) -> str | None:
-    """If the code at the frame's line only starts background work, name the call that starts it.
+    """Return the name of a call if the frame's current line only starts background work.
 
-    `candidates` maps line numbers to the names of calls, such as "pool.submit", that appear in the
-    source code to start work without waiting for it. Return the line's first name if the objects in
-    `frame` confirm this for all of its names. Otherwise, return None.
+    `candidates` maps each line number to the names of the calls, such as "pool.submit", that appear
+    to start work without waiting for it. Return None if the current line is not in `candidates`.
+
+    Otherwise, look up each of the line's names in `frame`. If all of them start background work,
+    return the first name. If not, return None, and remove these calls from `candidates` so that
+    they are not checked again.
     """
     if not (names := candidates and candidates.get(frame.f_lineno)):
         return None

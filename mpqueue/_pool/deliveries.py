@@ -224,10 +224,13 @@ class Deliveries:
             self._ack(items)
 
     def ack_after_output(self, signalled: bool) -> bool:
-        """Ack each job whose output has been delivered to stdout.
+        """Ack the items of each job whose output has been delivered to stdout.
 
-        Return True if other output is still waiting to be delivered. `signalled` is true if a
-        shutdown was requested.
+        Return True if other output is still waiting to be delivered. If the output cannot be
+        delivered, release the unsettled items and stop the supervisor instead of raising.
+
+        `signalled` is true if a shutdown was requested. In that case, the wait for a pipe's reader
+        is limited, and a broken pipe is neither reported as an error nor attributed to a job.
         """
         try:
             while self._output.pending and (items := self._output.take(signalled)):

@@ -151,7 +151,10 @@ def quoted(name: str, pattern: re.Pattern[str], max_length: int, allowed: str) -
         or pattern.fullmatch(name) is None
         or max(map(len, name.split("."))) > max_length
     ):
-        raise ValueError(f"invalid table name {name!r}; use up to {max_length} {allowed}")
+        raise ValueError(
+            f"invalid table name {name!r}; use up to {max_length} ASCII {allowed}. "
+            "A name must not start with a digit"
+        )
     return ".".join(f'"{part}"' for part in name.split("."))
 
 

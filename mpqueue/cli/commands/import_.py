@@ -509,10 +509,11 @@ class _Importer:
         return self._ids
 
     def _has_copy(self, identity: bytes, source: str) -> bool:
-        """Return whether the item is unacked in this queue, at a location other than `source`.
+        """Return whether this queue has an unacked copy of the item at another location.
 
-        `identity` is the item's `_identity()` without a location. `source` is the location, as
-        "UUID:SEQ", from which the input entry was read.
+        Only an item that was moved or imported counts as a copy. `identity` is the item's
+        `_identity()` without a location. `source` is the location, as "UUID:SEQ", from which the
+        input entry was read. A copy at that location does not count.
         """
         if self._queued is None:
             self.flush()

@@ -22,9 +22,9 @@ from mpqueue.forward.redis import scripts
 from mpqueue.forward.sink import SinkRefused
 
 _RECOVERY = (
-    "Other writers must use another stream. To resend the acked items, RENAME this stream and run "
-    "the forwarder again. If the server has lost none, you can instead forward under another "
-    "--name with --acked skip"
+    "Make the other writers use another stream. Then RENAME this stream and run the forwarder "
+    "again, which resends the acked items. Alternatively, if the server has not lost any acked "
+    "items, run the forwarder with another --name and with --acked skip"
 )
 
 
@@ -72,9 +72,9 @@ class LastWrite:
                 return written
             raise SinkRefused(
                 f"another writer has added {count(found[1] - written[1], 'item')} to "
-                f"{self._stream} under the IDs that the queue's next items need. {_RECOVERY}. If "
-                "you restored those entries from a copy of this stream, or an earlier version of "
-                f"mpqueue wrote them, run DEL {self._key} instead"
+                f"{self._stream} under the IDs that the queue's next items need. If you restored "
+                "the added items from a copy of this stream, or an earlier version of mpqueue "
+                f"wrote them, run DEL {self._key}. Otherwise, do the following. {_RECOVERY}"
             )
         self.unverified = []
         if written != found:

@@ -335,7 +335,10 @@ class Primary:
             )
             newest = max(views, key=lambda view: (view.epoch, view.is_leaving, view.is_up))
             if newest.is_leaving:
-                raise SinkUnavailable(f"the sentinels are replacing the primary of {name!r}")
+                raise SinkUnavailable(
+                    f"the sentinels are replacing the primary of {name!r}; wait until the failover "
+                    "has finished"
+                )
             self.replicas = newest.replicas
             return newest.primary
         names = {each for view in views for each in view.names}

@@ -25,9 +25,9 @@
 bool mpq_copies_may_tie(const struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* A tie is possible only if this item's due time comes from a delayed put. If the item has had
-     * an attempt or was put without a delay, any due time that it has comes from a nack. Each nack
-     * computes its own due time, whereas the items of a batch put can share one. */
+    /* An unread copy can have the same due time as this item only if a delayed put set that time,
+     * because the items of a batch put can share a due time. If the item has had an attempt or was
+     * put without a delay, then a nack or a release computed its due time for this item alone. */
     if (item->attempts != 0 || (item->frame.header.flags & MPQ_FLAG_DELAYED) == 0)
         return false;
     const uint64_t due = mpq_frame_due(item->segment, item->offset, &item->frame.header);

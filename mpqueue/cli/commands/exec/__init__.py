@@ -100,8 +100,8 @@ def run(args: argparse.Namespace) -> int:
         )
     if args.raw and (args.batch or args.format):
         raise exit_codes.UsageError(
-            "exec: --raw cannot be combined with --batch or another format; use --frame u32 for a "
-            "batch of binary items"
+            "exec: --raw cannot be combined with --batch, --lines, --null, --jsonl or --frame; to "
+            "pass a batch of binary items, replace --raw with --frame u32"
         )
     if shutil.which(program) is None:
         raise exit_codes.UsageError(f"exec: {program}: command not found or not executable")
