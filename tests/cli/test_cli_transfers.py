@@ -4,6 +4,7 @@ import json
 import os
 import select
 import shlex
+import signal
 import subprocess
 import time
 from pathlib import Path
@@ -14,6 +15,7 @@ import forked
 import mpqueue
 from forked_cli import run_cli
 from instruments import exhaustive
+from mpqueue._util import linux
 from mpqueue.cli.support import pipe_format
 from test_cli_pipeline import MPQUEUE, pipe_into
 
@@ -118,6 +120,25 @@ def test_the_first_output_is_sent_alone() -> None:
     assert data == b"1\n"
 
 
+@pytest.mark.parametrize(("size", "left"), [(2, 0), (1 << 16, 1)], ids=["short", "fills the pipe"])
+def test_output_is_acked_if_its_reader_exits_at_once(size: int, left: int) -> None:
+    """The reader acts like `head`. After a full pipe, it could also have been a killed `put`."""
+    fill(b"x" * (size - 1))
+    reading, writing = os.pipe()
+    argv = [*MPQUEUE, "exec", "a", "--until-empty", "--", "cat"]
+    with forked.Popen(argv, stdout=writing) as process:
+        os.close(writing)
+        while linux.unread_bytes(reading) < size:
+            assert process.poll() is None
+            os.sched_yield()
+        process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, process.pid, os.WSTOPPED)
+        assert len(os.read(reading, size)) == size
+        os.close(reading)
+        process.send_signal(signal.SIGCONT)
+    assert len(bodies("a")) == left
+
+
 def test_a_killed_reader_costs_no_attempt() -> None:
     fill(b"1")
     reading, writing = os.pipe()
@@ -139,7 +160,11 @@ def test_oversized_or_malformed_output_costs_an_attempt(reader: str) -> None:
     assert (bodies("a"), len(bodies("a/dead"))) == ([], 1)
 
 
-@pytest.mark.parametrize(("data", "warns"), [(b"1\n2", True), (b"1\n2\n", False), (b"1", False)])
+@pytest.mark.parametrize(
+    ("data", "warns"),
+    [(b"1\n2", True), (b"1\n2\n", False), (b"1", False), (b"1" * 8192, True)],
+    ids=["second line", "terminated", "only line", "interrupted write"],
+)
 def test_an_unterminated_last_line_is_stored(data: bytes, warns: bool) -> None:
     done = forked.run([*MPQUEUE, "put", "b"], input=data, stderr=subprocess.PIPE)
     assert (b"may be truncated" in done.stderr, bodies("b")) == (warns, data.split())

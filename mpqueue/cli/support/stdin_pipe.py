@@ -151,7 +151,8 @@ def chunks(
             kept = data[end:]
         truncated = jobs or from_get or pipe_sharing.ends_inside_item(descriptor)
         if ending and incomplete() and not truncated:
-            if has_ending:
+            # A writer that is killed in the middle of a long item stops at a multiple of PIPE_BUF.
+            if has_ending or incomplete() % select.PIPE_BUF == 0:
                 report(
                     "warning: the last item lacks its separator, so it may be truncated; "
                     "check that the command that wrote it succeeded"

@@ -54,6 +54,11 @@ class Reader:
             return False
         return self.unread() > 0 or size > linux.pipe_size(self.descriptor)
 
+    def may_fill(self, size: int) -> bool:
+        """Return whether several writes of `size` bytes in total could fill an empty pipe."""
+        # The kernel stores the data in pages, and up to half of their space can remain unused.
+        return self.is_pipe and 2 * (size + select.PIPE_BUF) > linux.pipe_size(self.descriptor)
+
     def unread(self) -> int:
         """Return the number of unread bytes in a pipe.
 

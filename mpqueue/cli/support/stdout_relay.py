@@ -92,8 +92,9 @@ class StdoutRelay(OutputRelay):
         self._pump()
 
     def take(self, signalled: bool) -> Items:
-        self._pump()
+        # Check this first, so that the following steps see everything that the reader has read.
         gone = stdout_pipe.reader_gone()
+        self._pump()
         if pipe_format.receive_rejection(self._reader.descriptor):
             self._rejected_at = self._delivered()
         delivered = self._delivered()
@@ -204,7 +205,12 @@ class StdoutRelay(OutputRelay):
         # is still alive, the reader is an ordinary program.
         has_read = self._reader.unread() < self._written
         self._form = pipe_format.reader_format(self._reader.descriptor)
-        if self._form is None and has_read and not stdout_pipe.reader_gone():
+        if self._form is not None or not has_read:
+            return
+        # A reader that has exited, such as `head`, can no longer be identified. It counts as an
+        # ordinary program unless it could be a `put` that removed an item without storing it.
+        # `put` does that only if the pipe is full.
+        if not (stdout_pipe.reader_gone() and self._reader.may_fill(self._written)):
             self._form = _ORDINARY
 
     def _write(self, data: bytes, separator: bytes | None) -> int:
