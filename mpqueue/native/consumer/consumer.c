@@ -5,7 +5,6 @@
 #include "consumer/consumer.h"
 
 #include <pthread.h>
-#include <stdio.h>
 
 #include "base/descriptor.h"
 #include "base/error.h"
@@ -60,11 +59,7 @@ static mpq_status fail_busy(struct mpq_queue *queue, struct mpq_error *error)
 {
     uint64_t holder = mpq_load(queue->control->consumer);
     int64_t pid = holder == 0 ? -1 : mpq_member_pid(queue, holder);
-    /* The PID is unknown if the consumer is opening or closing, or is not listed in the shared
-     * table of open handles. */
-    char owner[64] = "another process";
-    if (pid > 0)
-        snprintf(owner, sizeof owner, "process %lld", (long long)pid);
+    const struct mpq_process_name owner = mpq_member_name(queue, holder);
     if (holder == queue->incarnation)
         mpq_fail(error, MPQ_CONSUMER_BUSY,
                  "%s: this handle already has a consumer, opened by consumer() or get(); a queue "
@@ -76,13 +71,13 @@ static mpq_status fail_busy(struct mpq_queue *queue, struct mpq_error *error)
                  "%s: another handle in this process (%s) is already consuming this queue; a queue "
                  "allows only one consumer, so use that handle or close it first. In code that "
                  "runs repeatedly, such as a notebook cell, open the Queue in a `with` statement",
-                 queue->path, owner);
+                 queue->path, owner.text);
     else
         mpq_fail(error, MPQ_CONSUMER_BUSY,
                  "%s: %s is already consuming this queue; a queue allows only one consumer, so "
                  "stop that one or wait for it (consumer(wait=seconds), `--wait`). To use several "
                  "processes, run mpqueue.WorkerPool or `mpqueue work -j N`",
-                 queue->path, owner);
+                 queue->path, owner.text);
     if (error != NULL)
         error->pid = pid;
     return MPQ_CONSUMER_BUSY;

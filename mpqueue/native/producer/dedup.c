@@ -590,8 +590,8 @@ mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed
     mpq_fail(
         error, MPQ_LOCK_TIMEOUT,
         "%s: timed out waiting for another put with the same key; nothing was changed. That put is "
-        "in process %lld, which may be stopped, frozen or in a debugger; resume or kill it",
-        queue->path, (long long)pid);
+        "in %s, which may be stopped, frozen or in a debugger; resume or kill it",
+        queue->path, mpq_member_name(queue, claimant).text);
     if (error != NULL)
         error->pid = pid;
     return MPQ_LOCK_TIMEOUT;

@@ -16,6 +16,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <stdio.h>
 
 #include "base/error.h"
 #include "base/linux.h"
@@ -33,6 +34,21 @@ int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation)
 {
     struct mpq_member *member = member_find(queue, incarnation);
     return member == NULL ? -1 : (int64_t)mpq_load(member->pid);
+}
+
+struct mpq_process_name mpq_member_name(struct mpq_queue *queue, uint64_t incarnation)
+{
+    struct mpq_process_name name = {"another process"};
+    /* A member is not listed while it opens or closes, or if the member table is full. */
+    const struct mpq_member *member = incarnation == 0 ? NULL : member_find(queue, incarnation);
+    if (member == NULL)
+        return name;
+    const uint64_t theirs = mpq_load(member->pid_namespace);
+    const uint64_t ours = mpq_load(queue->member->pid_namespace);
+    const bool foreign = theirs != 0 && ours != 0 && theirs != ours;
+    snprintf(name.text, sizeof name.text, "process %llu%s",
+             (unsigned long long)mpq_load(member->pid), foreign ? " of another PID namespace" : "");
+    return name;
 }
 
 bool mpq_member_is_local(struct mpq_queue *queue, uint64_t incarnation)

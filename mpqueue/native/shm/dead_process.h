@@ -22,6 +22,13 @@ bool mpq_weak_member_exists(struct mpq_queue *queue, uint32_t role);
 /* Returns the member's process id, or -1 if it is unknown. */
 int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation);
 
+/* Returns a phrase for messages that identifies the member's process, such as "process 123". The
+ * phrase says so if the ID belongs to another PID namespace, such as a container's. */
+struct mpq_process_name {
+    char text[64];
+};
+struct mpq_process_name mpq_member_name(struct mpq_queue *queue, uint64_t incarnation);
+
 /* Returns true if the member appears to belong to this process. Use it only for messages. */
 bool mpq_member_is_local(struct mpq_queue *queue, uint64_t incarnation);
 

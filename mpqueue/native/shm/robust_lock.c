@@ -129,8 +129,8 @@ static mpq_status timed_out(struct mpq_queue *queue, uint64_t owner, struct mpq_
     int64_t pid = mpq_member_pid(queue, owner >> 1);
     mpq_fail(error, MPQ_LOCK_TIMEOUT,
              "%s: timed out waiting for the header lock; nothing was changed. The lock is held by "
-             "process %lld, which may be stopped, frozen or in a debugger; resume or kill it",
-             queue->path, (long long)pid);
+             "%s, which may be stopped, frozen or in a debugger; resume or kill it",
+             queue->path, mpq_member_name(queue, owner >> 1).text);
     if (error != NULL)
         error->pid = pid;
     return MPQ_LOCK_TIMEOUT;

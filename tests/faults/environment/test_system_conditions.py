@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from mpqueue.cli.commands import doctor
 from rig import (
     Child,
     drain,
@@ -43,6 +44,21 @@ for n in itertools.count():
     q.put(args[1] + b" %d" % n)
     send(n)
 """
+
+
+def test_messages_do_not_present_the_pid_of_another_namespace_as_local(tmp_path: Path) -> None:
+    need_root()
+    path = tmp_path / "spool"
+    isolated = (need_tool("unshare"), "--pid", "--fork", "--kill-child", "--mount-proc")
+    script = "c = mpqueue.Queue(args[0]).consumer(); send('open'); receive()"
+    with Child(script, path, prefix=isolated) as child:
+        assert child.receive() == "open"
+        with mpqueue.Queue(path) as q, pytest.raises(mpqueue.ConsumerBusy) as busy:
+            q.consumer()
+        assert "process 1 of another PID namespace" in str(busy.value)
+        (text,) = (each.text for each in doctor.examine(str(path)) if each.topic == "consumer")
+        assert "another PID namespace" in text
+        child.kill()
 
 
 def test_processes_of_several_namespaces_share_a_queue(tmp_path: Path) -> None:

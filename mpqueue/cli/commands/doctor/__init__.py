@@ -39,7 +39,10 @@ _LEVELS = {"ok": ("ok", "green"), "warning": ("warning", "yellow"), "corrupt": (
 _UNSUPPORTED = ("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster", "afs", "lustre")
 _LIMITATIONS = {
     "tmpfs": "tmpfs is stored in memory, so a reboot or power cut loses all items",
-    "overlay": "a container's own filesystem is deleted with the container; use a mounted volume",
+    "overlay": (
+        "a container's own filesystem is deleted with the container, and it ignores flushes if it "
+        "has the mount option volatile; use a mounted volume"
+    ),
 }
 _UNWRAPPED_WIDTH = 10_000  # Wide enough that redirected output has one line per finding.
 _MANY_ATTEMPTS = 10
@@ -300,7 +303,9 @@ def _history(view: Inspection) -> Iterator[Advice]:
         yield Advice("warning", "recovery", text)
     elif control.values["recoveries"]:
         limit = control.values["recovered_at_most"]
-        text = f"at most {count(limit, 'unflushed item', 'were')} lost before the last recovery"
+        text = "the last recovery did not have to discard any unflushed item"
+        if limit:
+            text = f"up to {count(limit, 'unflushed item')} may have been lost in the last crash"
         yield Advice("warning" if limit else "ok", "recovery", text)
     else:
         yield Advice("ok", "recovery", "no recovery has been needed")
@@ -342,7 +347,7 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
         text = "items are waiting, but no consumer is attached; start one"
         yield Advice("warning", "consumer", text)
     for consumer in consumers:
-        text = f"process {consumer.pid} ({consumer.command}) is the consumer"
+        text = f"{blockage.describe_process(consumer)} is the consumer"
         if now is not None:
             text += f" and has {count(now.reserved_items, 'item')} in flight"
         if age > _MAX_AGE_S:

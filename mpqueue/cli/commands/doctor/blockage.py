@@ -25,6 +25,7 @@ from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import space
 from mpqueue.cli.support import output
 from mpqueue.reader import Counts, Inspection, inspect
+from mpqueue.reader.control import Member
 from mpqueue.reader.segment import list_segments, open_segments
 from mpqueue.reader.stats import (
     allocated_free_bytes,
@@ -366,9 +367,15 @@ def _stalled_processes(view: Inspection) -> Iterator[str]:
         who = "a process that is not in the member table"
         for member in view.members:
             if member.incarnation == incarnation:
-                state = _state(member.pid, member.start_time)
-                who = f"process {member.pid} ({member.command}, state {state})"
+                who = describe_process(member)
         yield f"{who} {_HOLDERS[field][1]}; resume or kill that process, or check the disk"
+
+
+def describe_process(member: Member) -> str:
+    """Identify a live member's process, without implying that its ID is valid here if it is not."""
+    if (state := _state(member.pid, member.start_time)) == "unknown":
+        return f"process {member.pid} ({member.command}, possibly in another PID namespace)"
+    return f"process {member.pid} ({member.command}, state {state})"
 
 
 def _holders(view: Inspection) -> set[tuple[str, int, int]]:
