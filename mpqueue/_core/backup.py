@@ -561,12 +561,14 @@ def _explaining_file_limit() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _naming(target: Path) -> Iterator[None]:
-    """Add the path `target` to an OSError that has no file name, such as one from os.write()."""
+    """Add `target` to an OSError that has no file name, and add a remedy if the disk is full."""
     try:
         yield
     except OSError as error:
         if error.filename is None and error.errno and error.strerror == os.strerror(error.errno):
             error.filename = str(target)
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            error.strerror = f"{error.strerror} (free some space, or back up to another disk)"
         raise
 
 

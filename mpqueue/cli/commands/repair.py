@@ -19,6 +19,7 @@ mpqueue repair spool
 _LABELS = {
     "items": "items and dead letters",
     "cleared_poison": "flush error cleared",
+    "losses_unknown": "uncounted losses possible",
     "rebuilt": "control file rebuilt",
 }
 

@@ -431,7 +431,7 @@ def test_failed_backup_leaves_no_files(
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "posix_fallocate", full)
-    with pytest.raises(OSError, match="No space"):
+    with pytest.raises(OSError, match=r"No space.*another disk"):
         mpqueue.backup(spool, tmp_path / "copy")
     assert [path.name for path in tmp_path.iterdir()] == ["spool"]
 
