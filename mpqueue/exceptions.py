@@ -333,7 +333,9 @@ class Retry(MpqueueError):
 
     def __init__(self, message: str = "", *, delay: float | None = None) -> None:
         if not isinstance(message, str):
-            raise TypeError(f"message must be a str, not {message!r}; use Retry(delay=seconds)")
+            raise TypeError(
+                f"message must be a str, not {message!r}; to set a delay, use Retry(delay=seconds)"
+            )
         if delay is not None and not (isinstance(delay, int | float) and 0 <= delay <= 1e9):
             raise ValueError(f"delay must be a number of seconds from 0 to 1e9, not {delay!r}")
         super().__init__(message)

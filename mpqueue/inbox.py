@@ -183,8 +183,8 @@ def _dead_letter_conflict(item: Item[Any]) -> None:
     item.dead_letter(reason)
     item._outputs = getattr(item, "_outputs", set[str]()) | {_CONFLICT}
     log.warn(
-        "item %s was dead-lettered because %s (%s). If it is new work, put it again without that "
-        "header, and give each output of pipeline.put() a part that identifies it",
+        "item %s was dead-lettered because %s (%s). If the item is new work, put it again without "
+        "the `once-id` header, and pass a distinct part to pipeline.put() for each output",
         item.id,
         reason,
         identity(item),

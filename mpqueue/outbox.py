@@ -311,10 +311,14 @@ class Relay:
         _check("wait", wait)
         if queue._encode is not None:
             raise ValueError(
-                f"{queue.path}: outbox rows are already encoded; open the queue with raw=True"
+                f"{queue.path}: outbox rows are already encoded; use an unencrypted queue, and "
+                "open it with raw=True"
             )
         if queue.options.codec.endswith("+aes"):
-            raise ValueError(f"{queue.path}: cannot relay plaintext rows into an encrypted queue")
+            raise ValueError(
+                f"{queue.path}: cannot relay plaintext rows into an encrypted queue; use an "
+                "unencrypted queue"
+            )
         self._database = adapters.wrap(connection)
         self._queue = queue
         self._validate = registry.validator(queue.options.codec)
@@ -536,7 +540,11 @@ class Relay:
         for reason, number in refused:
             self.refused += 1
             log.warn(
-                "outbox %s: the queue permanently rejected row %d: %s", self._table, number, reason
+                "outbox %s: the queue permanently rejected row %d: %s. To retry the row, correct "
+                "it and set its `refused` column to NULL",
+                self._table,
+                number,
+                reason,
             )
         return len(done) + len(refused)
 

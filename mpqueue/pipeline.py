@@ -178,7 +178,8 @@ def put(
     if key in item._outputs:
         raise ValueError(
             f"{queue.path}: item {item.id} already has an output with part={part!r}, so an inbox "
-            "would drop this one as a duplicate; give each output its own part, such as its ID"
+            "would drop this one as a duplicate; give each output a distinct part, such as the "
+            "output's ID"
         )
     carried = item.headers if headers is None else headers
     codec = queue._bound_codec

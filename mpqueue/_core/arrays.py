@@ -31,14 +31,20 @@ def put(
     _refuse_codec(queue, queue._encode)
     require_array(array, "put_array()")
     if array.dtype.hasobject:
-        raise TypeError(f"dtype {array.dtype} contains Python objects, which have no raw bytes")
+        raise TypeError(
+            f"dtype {array.dtype} contains Python objects, which have no raw bytes; convert the "
+            "array to a fixed-size dtype with astype()"
+        )
     if not array.ndim:
         raise ValueError("a 0-dimensional array has no rows; use put(array.tobytes())")
     if not len(array):
         return range(0) if atomic else []
     size = array.nbytes // len(array)
     if not size:
-        raise ValueError(f"rows of shape {array.shape[1:]} and dtype {array.dtype} have no bytes")
+        raise ValueError(
+            f"rows of shape {array.shape[1:]} and dtype {array.dtype} have no bytes; pass an "
+            "array whose rows are not empty"
+        )
     return queue._put_rows(element_bytes(array), size, atomic, timeout, delay)
 
 
@@ -103,8 +109,8 @@ def of_item(item: _native.Item[Any], dtype: DTypeLike | None) -> NDArray[Any]:
     kind = _plain_dtype(dtype)
     if len(body) % kind.itemsize:
         raise ValueError(
-            f"item {item.seq} has {len(body)} bytes, which is not a multiple of the size "
-            f"of {kind} ({kind.itemsize} bytes)"
+            f"item {item.seq} has {len(body)} bytes, which is not a multiple of the size of "
+            f"{kind} ({kind.itemsize} bytes); pass the dtype that the producer used"
         )
     array: NDArray[Any] = numpy.ndarray((len(body) // kind.itemsize,), kind, body)
     array.flags.writeable = False
@@ -114,7 +120,9 @@ def of_item(item: _native.Item[Any], dtype: DTypeLike | None) -> NDArray[Any]:
 def _plain_dtype(dtype: DTypeLike) -> numpy.dtype[Any]:
     kind = numpy.dtype(dtype)
     if kind.hasobject or not 0 < kind.itemsize < 2**32:
-        raise TypeError(f"dtype {kind} must have a nonzero size and contain no Python objects")
+        raise TypeError(
+            f"dtype {kind} must have a nonzero size below 4 GiB and contain no Python objects"
+        )
     return kind
 
 

@@ -198,8 +198,11 @@ class _Snapshot:
         # This process has the queue open, so the shared state file `control` should exist and be up
         # to date.
         if control is None or not control.current:
-            reason = "it is missing" if control is None else control.reason
-            raise InternalError(f"{self._directory}: the control file cannot be read: {reason}")
+            reason = "it is missing or too short" if control is None else control.reason
+            raise InternalError(
+                f"{self._directory}: the control file cannot be read: {reason}; "
+                "run `mpqueue doctor`"
+            )
         self._control = control
         # Each `inbox-*` file counts the database transactions that an Inbox has committed. Read
         # these files after the acks. An inbox updates its file before it acks, so the copied count
@@ -593,7 +596,10 @@ def _staging_directory(target: Path) -> Iterator[Path]:
     with contextlib.closing(descriptors.Descriptor(fd, path)) as lock:
         if not lock.lock():
             raise FileExistsError(
-                errno.EEXIST, "another backup to this destination is in progress", str(path)
+                errno.EEXIST,
+                "another backup to this destination is in progress; wait for it to finish, or "
+                "choose another destination",
+                str(path),
             )
         _clear(path)
         try:

@@ -72,9 +72,9 @@ class KeptItems:
             self._reported = True
             log.warn(
                 "%s: task_done() did not ack %s, because a signal, an exit or a cancellation may "
-                "have interrupted the work. The next consumer will receive such items, and join() "
-                "in other processes waits until then. To receive them again, close and reopen the "
-                "queue. If jobs can time out, call task_done(value), which retries only that job",
+                "have interrupted the work. Each interrupted item stays in flight, and join() in "
+                "other processes waits for it. Close and reopen the queue to have it delivered "
+                "again. If jobs can time out, call task_done(value), which retries only that job",
                 self._path,
                 count(len(self.by_seq) - len(self.failed), "item"),
             )

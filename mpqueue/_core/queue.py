@@ -234,7 +234,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         if codec is not None:
             if raw and isinstance(codec, Aes):
                 raise ValueError(
-                    "raw=True would bypass the Aes codec and store plaintext; pass only one of them"
+                    "raw=True would bypass the Aes codec and store plaintext; omit either "
+                    "raw=True or codec="
                 )
             if not raw and codec != NO_CODEC:
                 self._codec = registry.check(codec)

@@ -295,7 +295,11 @@ class StdlibMixin(Generic[T]):
             raise UnsettledItem(f"{problem}, and the process has no other thread. {remedy}")
         if seconds >= SLOW_WARN_SECONDS and not self._warned_in_reserve:
             self._warned_in_reserve = True
-            log.warn("%s. Unless a job is still running, it may wait forever. %s", problem, remedy)
+            log.warn(
+                "%s. Unless a job is still running, the consumer may wait forever. %s",
+                problem,
+                remedy,
+            )
 
     def _stall(self) -> tuple[float, int]:
         """Return how many seconds a call has waited while no item entered or left the queue.

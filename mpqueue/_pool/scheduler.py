@@ -328,7 +328,10 @@ class Scheduler(Supervisor):
                 )
             )
         except (EOFError, ConnectionError) as error:  # A fork server exits if fork() fails.
-            cause = f"a new worker process or its fork server died ({error}); see its output"
+            cause = (
+                f"a new worker process or its fork server died ({error}); check stderr for the "
+                "cause"
+            )
             self._start_failed(slot, cause)
         except OSError as error:
             cause = f"cannot start a worker process: {error}"

@@ -99,7 +99,9 @@ class Numpy(Base):
         form.write_array_header_1_0(out, fields)
         header = out.getvalue()
         if self._layout(header)[0] != dtype:
-            raise TypeError(f"dtype {dtype} cannot be written as .npy")
+            raise TypeError(
+                f"dtype {dtype} cannot be written as .npy; convert the array with astype()"
+            )
         return header
 
     def _parse_header(self, header: bytes) -> tuple[Any, ...]:

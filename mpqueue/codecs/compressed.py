@@ -103,7 +103,8 @@ class Zstd(Base, Generic[T]):
             raise ValueError("the Zstandard frame does not record its uncompressed size")
         if size > self._max:
             raise ValueError(
-                f"the item has {size} bytes when decompressed, but max_size is {self._max}"
+                f"the item has {size} bytes when decompressed, but max_size is {self._max}; "
+                "increase max_size in the consumer"
             )
         if not hasattr(self._local, "decompressor"):
             self._local.decompressor = self._zstd.ZstdDecompressor()

@@ -110,7 +110,8 @@ class Aes(Base, Generic[T]):
             inner = lookup(inner)
         if (keys is None) == (key_file is None) or (key_file is not None and current is not None):
             raise TypeError(
-                "Aes requires either keys= (optionally with current=) or key_file=, but not both"
+                "Aes requires either keys= or key_file=, but not both; current= is allowed only "
+                "with keys=, because the last key in a key file is the current one"
             )
         self.name = f"{inner.name}{SUFFIX}"
         self._init_call = None  # Discard the arguments that Base saved, which can include the keys.

@@ -94,7 +94,10 @@ class KeyRing(_Unpicklable):
             raise ValueError(f"current= is required to choose among the keys {_format_ids(keys)}")
         self.current = next(iter(keys)) if current is None else current
         if self.current not in keys:
-            raise ValueError(f"current is {current!r}, but the keys are {_format_ids(keys)}")
+            raise ValueError(
+                f"current is {current!r}, but the keys are {_format_ids(keys)}; set current= to "
+                "one of these ids"
+            )
         self._keys = {id: _Secret(key) for id, key in keys.items()}
 
     def __repr__(self) -> str:
@@ -303,8 +306,9 @@ def read_keys(path: str) -> KeyRing:
             match = re.fullmatch(r"(\d{1,10})\s+([0-9a-fA-F]{64})", text)
             if match is None:
                 raise ValueError(
-                    f"{path}: line {number} must contain a key id and 64 hex digits; generate a "
-                    "line with `python -c 'import secrets; print(1, secrets.token_hex(32))'`"
+                    f"{path}: line {number} must contain a key id and 64 hex digits, separated by "
+                    "a space; correct the line. For a new key, use an unused id and the output of "
+                    "`python -c 'import secrets; print(secrets.token_hex(32))'`"
                 )
             id = int(match[1])
             if id in keys:

@@ -112,7 +112,8 @@ def _refuse_duplicates(pairs: list[tuple[str, object]]) -> None:
     for key, _ in pairs:
         if key in seen:
             raise ValueError(
-                f"JSON cannot represent two dict keys that both become {key!r}; use string keys"
+                f"JSON cannot represent two dict keys that both become {key!r}; rename or remove "
+                "one of the keys"
             )
         seen.add(key)
 

@@ -58,7 +58,10 @@ def check(codec: Codec[Any] | str) -> Codec[Any]:
     name_of(codec)
     for method in ("encode", "decode"):
         if isinstance(codec, type) or not callable(getattr(codec, method, None)):
-            raise TypeError(f"codec must be an object with name, encode and decode, got {codec!r}")
+            raise TypeError(
+                "codec must be an object with name, encode and decode (an instance, not a class), "
+                f"got {codec!r}"
+            )
     return codec
 
 

@@ -53,7 +53,10 @@ def errors(alias: str, params: Mapping[str, Any]) -> Iterator[checks.Error]:
     for name, value in params.get("OPTIONS", {}).items():
         if name not in _OPTIONS:
             text = f"{entry}['OPTIONS'] contains the unsupported option {name!r}"
-            hint = "use keyword arguments of mpqueue.Queue, such as capacity or max_attempts"
+            hint = (
+                "use keyword arguments of mpqueue.Queue, such as capacity or max_attempts, but "
+                "not path, raw or auto_ack"
+            )
             yield checks.Error(text, hint, id="mpqueue.E003")
         elif problem := _value_problem(name, value):
             text = f"{entry}['OPTIONS'][{name!r}] is invalid"

@@ -344,8 +344,9 @@ class QueueListener(logging.handlers.QueueListener):
                 self._reported_backlog = True
                 self._report(
                     f"{queue.path}: the backlog of the failed handler {failed[0].handler!r} is "
-                    "full. If it blocks other handlers, its log records are dead-lettered until "
-                    f"it recovers; repair that handler, then see `mpqueue dead show {queue.path}`"
+                    "full. If the backlog blocks other handlers, its log records are "
+                    "dead-lettered until the failed handler recovers. Repair that handler, then "
+                    f"see `mpqueue dead show {queue.path}`"
                 )
             if (
                 paused

@@ -278,7 +278,10 @@ class Output:
 
     def _require_destination(self) -> None:
         if self._is_logger and self.watch.has_only_idle_loggers():
-            raise LoggerHasNoHandlers(f"{self.handler!r} would discard the record")
+            raise LoggerHasNoHandlers(
+                f"{self.handler!r} would discard the record; enable the logger and give it a "
+                "handler"
+            )
 
     def _flush(self, record: Any) -> None:
         if hasattr(self.handler, "flush"):

@@ -172,8 +172,9 @@ def check_version(path: Path, version: int) -> None:
     """Raise FormatError if `version`, read from a header with a valid checksum, is unsupported."""
     if not layout.OLDEST_FORMAT_VERSION <= version <= layout.FORMAT_VERSION:
         raise UnsupportedVersion(
-            f"{path}: the file has format version {version}, but this mpqueue reads version "
-            f"{layout.FORMAT_VERSION}; use a newer mpqueue; nothing was changed"
+            f"{path}: the file has format version {version}, but this mpqueue reads versions "
+            f"{layout.OLDEST_FORMAT_VERSION} to {layout.FORMAT_VERSION}; nothing was changed. Use "
+            "a newer mpqueue"
         )
 
 

@@ -77,7 +77,8 @@ class DedupWindow:
         """Return the hash of each key. Raise OptionsMismatch if deduplication is disabled."""
         if self.window is None:
             raise OptionsMismatch(
-                f"{path}: deduplication is not enabled; open the queue with key_window"
+                f"{path}: deduplication is not enabled; put without a key, or open the queue with "
+                "key_window"
             )
         return [None if key is None else hash_of(key) for key in keys]
 

@@ -156,7 +156,10 @@ class InFlight(Generic[T]):
                 return
             raise error(f"{self.queue.path}: this consumer was closed")
         if self._process != process_key():
-            raise error(f"{self.queue.path}: this consumer belongs to the parent process")
+            raise error(
+                f"{self.queue.path}: this consumer belongs to the parent process; open a new "
+                "consumer in this process"
+            )
         self.queue._check()
         while self._dropped:
             seq, delivery = self._dropped.popleft()

@@ -411,7 +411,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             if len(body) > self.max_item and not also:
                 raise TooLarge(
                     f"{self.path}: an item of {len(body)} bytes is larger than max_item "
-                    f"({self.max_item}); nothing was put"
+                    f"({self.max_item}); nothing was put. Split the item, or increase max_item"
                 )
         self._guard.check(self._state_lock, self._committing)
         self._check()  # In a forked child this changes self.epoch, which is used below.
@@ -464,7 +464,10 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                     self._blocked_puts[caller] = len(values)
                     cleanup.callback(self._blocked_puts.pop, caller, None)
                 if expired:
-                    raise Full(f"{self.path}: the queue is full at capacity={self.capacity}")
+                    raise Full(
+                        f"{self.path}: the queue is full at capacity={self.capacity}; consume "
+                        "items, or increase capacity"
+                    )
                 self._wants_space = True
                 woken = self._space.wait(min(left, POLL_S))
                 if woken:

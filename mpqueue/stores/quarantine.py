@@ -22,7 +22,7 @@ def quarantine(store: Store, corrupt: Mapping[bytes, object]) -> Corrupt:
         copies.append((QUARANTINE + checksum(data), data))
         if key.startswith(ITEMS):  # Release the deduplication key, so that the put can be repeated.
             deletions.append((_original_key(store, data) or key_of(KEYS, seq_of(key)), None))
-    outcome = "and saved under the key prefix 5"
+    outcome = "and saved in the store under keys that start with the byte 0x05"
     try:
         store.commit(deletions + copies, True)
     except NoSpace:  # The queue must open, because draining it may be the only way to free space.

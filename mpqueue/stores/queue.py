@@ -199,7 +199,10 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
                 return
             seq = entries.seq_of(found[0])
             yield StoreItem(consumer, seq, entries.unpack(found[1]), 0, None)
-        raise QueueInUse(errno.EAGAIN, f"{self.path}: items arrive too fast to be listed")
+        raise QueueInUse(
+            errno.EAGAIN,
+            f"{self.path}: items arrive too fast to be listed; try again when there are fewer puts",
+        )
 
     def _keys(self) -> KeyState:
         """Return what the store records about encryption, in the form of `codecs.keys.KeyState`.
@@ -292,7 +295,11 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             self._check()
             while (left := self._role_wait(deadline)) is not None:
                 if left <= 0:
-                    raise ConsumerBusy(errno.EAGAIN, f"{self.path}: another consumer is open")
+                    raise ConsumerBusy(
+                        errno.EAGAIN,
+                        f"{self.path}: another consumer is open; close it first, or pass a longer "
+                        "wait=",
+                    )
                 self._items.wait(min(left, POLL_S))
                 self._check()
             consumer = StoreConsumer(self)
@@ -449,7 +456,10 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         Raise Closed if the parent has not released the store, or if the store cannot be reopened.
         """
         if not hasattr(self.store, "_database"):
-            raise Closed(f"{self.path}: this queue belongs to the parent process")
+            raise Closed(
+                f"{self.path}: this queue belongs to the parent process; open a new store and "
+                "queue in this process"
+            )
         with self._role_locks.setdefault(process_key(), threading.RLock()):
             if self._process != process_key():
                 # The parent may have used the queue since the fork.

@@ -323,7 +323,10 @@ class SqliteStore:
                 writer.rollback()
                 code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # The primary result code.
                 if code == sqlite3.SQLITE_BUSY:
-                    text = "another connection has locked the database; nothing was written"
+                    text = (
+                        "another connection has locked the database; nothing was written. End "
+                        "that connection's transaction and try again"
+                    )
                     raise LockTimeout(errno.ETIMEDOUT, f"{self.path}: {text}") from error
                 if code == sqlite3.SQLITE_FULL:
                     raise disk_full(self.path) from error

@@ -95,7 +95,10 @@ class CheckpointFile:
         end = monotonic() + _LOCK_WAIT_S
         while not self.file.lock():
             if monotonic() >= end:
-                text = "another process is writing this file"
+                text = (
+                    "another process is writing this file; stop that process, or choose another "
+                    "output file"
+                )
                 raise BlockingIOError(errno.EAGAIN, text, self._data_path)
             time.sleep(0.01)
 

@@ -221,7 +221,7 @@ class RotatingFile:
 
     def _require_checkpoint(self) -> None:
         if self.stale:
-            text = "another program has replaced or deleted the .mark file"
+            text = "another program has changed, replaced or deleted the .mark file"
             raise OSError(errno.ESTALE, text, f"{self.path}.mark")
 
     @property
@@ -276,8 +276,8 @@ class RotatingFile:
         """
         if self._position != last:
             text = (
-                "another program has rotated or changed the file, so the lines that it removed "
-                "will be written again if the queue still stores them"
+                "another program has rotated or changed the file; any lines that it removed will "
+                "be written again if the queue still stores them"
             )
             raise OSError(errno.ESTALE, text, self.path)
 

@@ -268,7 +268,8 @@ class Postgres:
         weak = [name for name in names if found[name] == "off"]
         if weak:
             problem = "is off; enable it" if len(weak) == 1 else "are off; enable them"
-            return found, f"{' and '.join(weak)} {problem} with SET or in postgresql.conf"
+            with_set = "with SET or " if weak == ["synchronous_commit"] else ""
+            return found, f"{' and '.join(weak)} {problem} {with_set}in postgresql.conf"
         return found, ""
 
     def address(self) -> str:

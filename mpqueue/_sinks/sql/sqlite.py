@@ -238,11 +238,11 @@ class Sqlite:
         """Implement `Database.require_atomic`."""
         for name in filter(self._has_write_lock, self._unsafe_attachments()):
             raise WeakDurability(
-                f"the transaction has locked the attached database {name!r} for writing, and a "
-                "crash or a full disk could commit the main database without it. Move its tables "
-                "into the main database, attach it read-only, run PRAGMA journal_mode=DELETE and "
-                "PRAGMA synchronous=EXTRA for both databases, or pass allow_weak=True to accept "
-                "the risk",
+                f"the transaction has locked the attached database {name!r} for writing, and "
+                "after a crash or a full disk, only the main database might be committed. Move "
+                f"the attached tables into the main database, or attach {name!r} read-only. To "
+                "write to both databases, run PRAGMA journal_mode=DELETE and PRAGMA "
+                "synchronous=EXTRA for each. To accept the risk instead, pass allow_weak=True",
                 self._settings_of(name)[0],
             )
 
