@@ -352,6 +352,8 @@ def _is_starter(frame: FrameType, name: str) -> bool:
     of an event loop or to code in _PACKAGES. Any other name must refer to a coroutine function or a
     generator function, because calling one does none of its work. The lookup runs no application
     code.
+
+    Before Python 3.13, this function also empties the copy of the variables in `frame.f_locals`.
     """
     prefix, _, last = name.rpartition(".")
     if last in _STARTERS and prefix.endswith(_LOOP_GETTERS):

@@ -65,6 +65,10 @@ def capture(depth: int) -> Stack:
 
     The innermost frames are left out: this function, its nearest `depth` callers, and then all
     further callers in the packages `_core` and `_checks`.
+
+    In an executor's thread, the call may wait briefly for the submitting task to reach its `await`.
+    The `error` that is found first is saved, and is reported again by later calls for the same task
+    or executor call.
     """
     frame = sys._getframe(depth).f_back
     while frame is not None and frame.f_globals.get("__package__") in _OWN_PACKAGES:

@@ -176,6 +176,8 @@ def watch(number: int) -> bool:
     """Wrap the signal's current and future handlers. Return whether this call wrapped a handler.
 
     Only the main thread can wrap the current handler. Other threads get ValueError.
+
+    This function also installs the hooks of the modules `executors` and `unawaited`.
     """
     # A signal handler that calls sys.exit() ends the main thread. Executors then reject the work of
     # the other threads, so start to watch for that too.

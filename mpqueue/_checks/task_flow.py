@@ -54,7 +54,7 @@ def _new_offsets(code: CodeType) -> set[int] | None:
 
     Return None if the function cannot reach task_done() with an unprocessed item, and so needs no
     check. Only generators, `__next__()` and `__anext__()` methods, and functions that mention an
-    exception in _INTERRUPTS can do that.
+    exception in _INTERRUPTS can do that. Any other function is added to `_unchecked`.
     """
     flags, name = code.co_flags, code.co_name
     if flags & _GENERATOR or name in _NEXT or not _INTERRUPTS.isdisjoint(code.co_names):

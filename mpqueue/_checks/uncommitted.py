@@ -78,7 +78,8 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
         """Return whether acks are temporarily allowed despite unfinished puts.
 
         They are allowed while a put that was unfinished at an earlier ack can still finish.
-        Refusing an ack then would raise an exception that could discard that put.
+        Refusing an ack then would raise an exception that could discard that put. Once it has
+        finished or been abandoned, this method resets `unfinished_at_ack`.
         """
         if not self.can_finish(self.unfinished_at_ack):
             self.unfinished_at_ack = 0
@@ -305,7 +306,9 @@ def _refuse_discarded(caller: FrameType | None, name: str) -> None:
     """Raise TypeError if `caller` is calling the async put method `name` without `await`.
 
     Refusing a later ack is not enough. A program that only produces items never acks, so it would
-    continue as if its item were in the queue.
+    continue as if its item were in the queue. Only a call that is a statement of its own is
+    detected. The call is also recorded as an abandoned put, which prevents the ack even if the
+    TypeError is caught.
     """
     if caller and unawaited.statement_name(caller.f_code, caller.f_lasti) == name:
         # Prevent an ack even if the error is caught.
@@ -319,7 +322,8 @@ def _refuse_discarded(caller: FrameType | None, name: str) -> None:
 def recorded(function: F) -> F:
     """Decorate an async put method, so that each call counts as an unfinished put.
 
-    The put is finished once the application has received its result or exception.
+    The put is finished once the application has received its result or exception. The decorated
+    method raises TypeError if it is called as a statement of its own, without `await`.
     """
     import asyncio
     import inspect
@@ -472,8 +476,9 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     `before` is the value that `puts_started()` returned when the item was received. `exempt` has
     the id() of each connection whose transaction will be committed before the ack.
 
-    Also raise if an executor has rejected the caller's work, or if the caller has not awaited a
-    call. See the modules `executors` and `unawaited`.
+    Also raise UnsettledItem if the caller has not awaited a call, and SystemExit if an executor has
+    rejected the caller's work. See the modules `unawaited` and `executors`. Only the last of these
+    checks applies while record_unchecked_ack() has suspended the others.
     """
     if puts_started() == before:
         return

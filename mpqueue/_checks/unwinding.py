@@ -252,6 +252,9 @@ def _cancellation() -> Unwinding | None:
     This happens in two cases. First, a task catches CancelledError to leave its loop and then calls
     task_done(). Second, the event loop runs the caller as a callback during an orderly shutdown. A
     callback is not part of a task, so CancelledError is never raised in it.
+
+    Return a description of the interruption, or None. A task's cancellation is recorded when it is
+    first seen here, and is reported only until that task next suspends itself.
     """
     if (loop := running_loop()) is None:
         # No loop runs in this thread, so the caller may be in `await to_thread(...)`. Report the

@@ -23,7 +23,11 @@ _VARIABLES = "_FAST", "_DEREF", "_CLOSURE", "_NAME", "_GLOBAL"
 
 
 def failed_on_result(got_at: Sites) -> bool:
-    """Return whether the failing statement uses the result of the get() call at `got_at`."""
+    """Return whether the failing statement uses the result of the get() call at `got_at`.
+
+    The failure is the exception that is being handled. Return False if there is none, or if no
+    application function from `got_at` is still on the stack.
+    """
     error, gets = sys.exception(), dict(got_at)
     for frame, _ in walk_stack(sys._getframe()) if error else ():
         if frame.f_code in gets and is_application(frame):

@@ -211,7 +211,8 @@ class _Snapshot:
     def lock_segments(self) -> bool:
         """Record where the last item ends, and lock the segment files that are not locked yet.
 
-        Later puts are not copied. Segments that the copy does not need are unlocked again.
+        Later puts are not copied. The deduplication keys are read now too. Segments that the copy
+        does not need are unlocked again.
 
         Return False if the consumer deleted, reused or freed part of a segment before it was
         locked. In that case, no segment is unlocked, and the caller must start again with
@@ -274,8 +275,9 @@ class _Snapshot:
     def write(self, target: Path, with_forward_state: bool) -> None:
         """Write and sync all files of the copy, with `meta` last.
 
-        The files `forward` and `logd`, which record the items that were forwarded, are written only
-        if `with_forward_state` is true.
+        `target` is an existing directory, which gets the mode of the queue's directory. The files
+        `forward` and `logd`, which record the items that were forwarded, are written only if
+        `with_forward_state` is true.
         """
         os.chmod(target, self._directory.stat().st_mode & 0o7777)
         last, offset = layout.position_parts(self._end)
@@ -379,6 +381,8 @@ class _Snapshot:
         """Return the contents for the copy's `forward` file, which records what was forwarded.
 
         With this file, `mpqueue forward` resumes at the same point on the copy as on the original.
+        If the original has no such file, the result records only the queue's default name in a
+        sink.
         """
         lineage = {self._meta.uuid, *dict(self._meta.previous_uuids)}
         try:
@@ -574,7 +578,8 @@ def _naming(target: Path) -> Iterator[None]:
 def _staging_directory(target: Path) -> Iterator[Path]:
     """Create and lock an empty directory next to `target`, and remove it if the block raises.
 
-    A directory that an interrupted backup left behind is emptied and reused.
+    A directory that an interrupted backup left behind is emptied and reused. Raise FileExistsError
+    if something else is at its path, or if another backup has locked it.
     """
     path = target.with_name(target.name + STAGING_SUFFIX)
     try:

@@ -218,7 +218,11 @@ class Batch(Generic[T]):
         return loss
 
     def _notify_threads(self, entries: list[_Entry], cause: object) -> None:
-        """Leave an error for the other threads that appended `entries` or are in a block."""
+        """Leave an error for the other threads that appended `entries` or are in a block.
+
+        Each such thread raises the error from a later append or commit. `cause` is the exception
+        that emptied the batch. Any error that was left for the calling thread is cleared.
+        """
         message = (
             f"{self._queue.path}: {type(cause).__name__} in another thread emptied this batch, so "
             "the items that this thread appended may not have been put; append them again, and "

@@ -396,8 +396,10 @@ class DeadLetters(Generic[T]):
     ) -> int:
         """Redrive or delete the selected dead letters.
 
-        They are deleted if `target` is None. Return the number moved or deleted, once the change is
-        durable. If some were too large to move, raise TooLarge after moving the others.
+        `choose` selects them, or is None for all. They are deleted if `target` is None. If `wait`
+        is false, raise ConsumerBusy instead of waiting for the consumer role. Return the number
+        moved or deleted, once the change is durable. If some were too large to move, raise TooLarge
+        after moving the others.
         """
         _check_count(limit=limit)
         queue = self.queue
@@ -696,7 +698,7 @@ def _check_count(**given: int | None) -> None:
 def _expired(
     letters: Iterator[DeadLetter], before: float | None, keep: int | None
 ) -> Iterator[int]:
-    """Yield the sequence numbers of the dead letters that sweep() deletes, in any order."""
+    """Yield the seqs to sweep: not parked, older than `before` and not among the `keep` newest."""
     newest: list[tuple[float, int]] = []
     for letter in letters:
         if letter.reason == PARKED:

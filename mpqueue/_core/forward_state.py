@@ -146,7 +146,11 @@ class StateFile:
     """
 
     def __init__(self, queue: Queue[Any], name: str = NAME) -> None:
-        """Open the file `name` in the queue directory, creating it if necessary."""
+        """Open the file `name` in the queue directory, creating it if necessary, and load it.
+
+        Corrupt or incomplete contents do not raise an error. They set the attributes `corrupt`,
+        `incomplete` or `bases_lost` instead.
+        """
         self.name = name
         self._queue = queue
         found = read(queue.path, queue._files_uuid, name)
@@ -339,7 +343,9 @@ class StateFile:
         """Write `state` to the file, with any unsaved changes to the ledger.
 
         The file is synced if the last sync is at least SYNC_S seconds old. If the file cannot be
-        extended, the changes stay in memory, and a later call tries to write them.
+        extended, the changes stay in memory, and a later call tries to write them. Other write
+        errors raise OSError. If the journal has grown too long, the file is replaced with a
+        compacted one.
         """
         entries = b"".join(self._pending)
         if entries and not self._unsaved:
@@ -499,7 +505,9 @@ class StateFile:
             self._write(self._pack(cleared), 0)
 
     def close(self, *, reported: bool = False) -> None:
-        """Sync the file, ignoring errors, and close it. Changes that were not saved are dropped.
+        """Record that the run has ended, sync the file and close it. Write errors are ignored.
+
+        Changes that were not passed to `save()` are dropped.
 
         Args:
             reported: Whether the caller tells the user about the lost records that are counted in

@@ -104,7 +104,8 @@ class LoopState(Generic[T]):
         """Remember the item that was just reserved, so that the next step can check it.
 
         If the caller dropped an earlier item during the reserve, return the new item to the queue
-        and raise UnsettledItem instead.
+        and raise UnsettledItem instead. The same happens if _check_livelock() rejects a redelivered
+        item.
         """
         if self._dropped:
             if item is not None:
@@ -115,7 +116,12 @@ class LoopState(Generic[T]):
         self._previous = item
 
     def _check_livelock(self, item: Item[T]) -> None:
-        """Raise UnsettledItem if the leases of many items keep expiring and no item is acked."""
+        """Record the redelivery of `item`, and check whether the loop is making progress.
+
+        If `item` was already redelivered since the last ack, and the leases of many items have
+        expired in that time, return `item` to the queue and raise UnsettledItem. Do nothing if the
+        queue has no `lease_timeout`.
+        """
         if not getattr(self._queue, "options", self._queue).lease_timeout:
             return
         stats = self._queue._quick_stats()
@@ -138,7 +144,7 @@ class LoopState(Generic[T]):
         raise NotImplementedError
 
     def _delay_if_repeated(self, seqs: list[int]) -> None:
-        """Delay the items in `seqs` if loops keep discarding items without an ack or nack.
+        """Count an error about dropped items, and delay the items in `seqs` if it keeps recurring.
 
         An application that catches UnsettledItem and restarts its loop would otherwise spin on the
         same items. The items are released instead of nacked, because a nack could dead-letter them.
@@ -283,6 +289,9 @@ def release_if_interrupted(item: Item[Any], error: type[BaseException]) -> None:
 
 def ack_on_read(item: Item[T]) -> Item[T]:
     """Decode, ack and return an item.
+
+    If decoding raises, release_if_interrupted() handles the item and the error propagates. If the
+    lease expires during decoding, raise StaleItem.
 
     If the ack raises, the item is attached to the exception as its `item` attribute. MemoryError is
     treated differently. If the ack took effect, the item is returned as usual. Otherwise, the item

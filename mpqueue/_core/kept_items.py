@@ -80,7 +80,7 @@ class KeptItems:
             )
 
     def keep(self, items: list[Any]) -> None:
-        """Keep the items in flight, unless they are already settled."""
+        """Keep the unsettled ones of `items` in flight, and restart their leases."""
         self.by_seq.update((item.seq, item) for item in items if not item.settled)
         # Restart the leases, which may have been suspended while acks were deferred.
         set_leases(items, lease_timeout(self._consumer))
@@ -88,7 +88,8 @@ class KeptItems:
     def interrupt(self, item: Any) -> None:
         """Handle an item whose work was interrupted before task_done().
 
-        If only its job was canceled, as by a timeout, return the item to the queue. After any other
+        If only its job was canceled, as by a timeout, nack the item. If that cancellation is part
+        of a shutdown, release the item instead, so that no attempt is counted. After any other
         interruption, such as Ctrl-C or sys.exit(), keep the item in flight.
         """
         if unwinding.job_canceled():
@@ -104,6 +105,9 @@ class KeptItems:
 
         `failed` maps each item to the reason for its dead letter. The items are not nacked, because
         join() would wait forever for an item that always fails.
+
+        The outcomes are logged. If a queue or I/O error prevents an item's move, the item stays in
+        flight and is added to `self.failed` for retry_dead_letters().
         """
         outcomes: Counter[tuple[str, str]] = Counter()
         for item, reason in failed.items():
@@ -122,7 +126,10 @@ class KeptItems:
             log.warn("%s: %s %s: %s", self._path, count(number, "item", "were"), outcome, reason)
 
     def retry_dead_letters(self) -> None:
-        """Try again to dead-letter the items in `self.failed`. Stop at the first error."""
+        """Try again to dead-letter the items in `self.failed`, and forget those that are settled.
+
+        Stop at the first error, without raising it. Do nothing in a forked child.
+        """
         if not self.failed or self._process != process_key():
             return
         with self._lock:
@@ -138,7 +145,10 @@ class KeptItems:
                 self.failed.pop(item, None)
 
     def nack_all(self) -> None:
-        """Return the kept items to the queue, so that they are delivered again."""
+        """Nack and forget the kept items, including those that were waiting to be dead-lettered.
+
+        Do nothing if the process is exiting after Ctrl-C.
+        """
         if is_exiting_after_ctrl_c():  # A redelivery now would only waste an attempt.
             return
         with self._lock:

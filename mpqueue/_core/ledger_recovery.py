@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 def complete(queue: Queue[Any], file: StateFile) -> None:
     """Add any missing entries to the ledger in `file`, which was just opened.
 
-    The next `file.save()` writes the entries to disk.
+    The confirmed position and the count of sent items in `file.state` are updated to match. The
+    next `file.save()` writes these changes to disk.
     """
     if file.incomplete:
         ledger, known, header = file.ledger, copy(file.ledger), file.synced or file.state

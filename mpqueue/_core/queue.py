@@ -278,7 +278,11 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         self._open_semaphore(name if self._has_semaphore else None, *semaphore.identity(name))
 
     def _check_stored_codec(self, path: bytes) -> None:
-        """Reject a wrong codec or encryption key before opening can recover or change the queue."""
+        """Reject a wrong codec or encryption key before opening can recover or change the queue.
+
+        Do nothing if `meta` cannot be read, because opening the queue then creates it or reports
+        the error.
+        """
         if self._codec is None and self._named is not None:
             return
         try:
@@ -508,7 +512,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         """Try to checkpoint, and return whether the checkpoint was made.
 
         False means that another thread was taking or releasing the consumer role at the same time,
-        so the caller should try again. If `may_retry` is false, ConsumerBusy propagates instead.
+        so the caller should try again. ConsumerBusy propagates if another handle holds the role, or
+        if `may_retry` is false.
         """
         consumer = self._own_consumer()
         try:

@@ -29,7 +29,10 @@ class ReadyCount:
     _stuck_at = 0  # The sequence number at which the last wait timed out.
 
     def count(self, queue: Any) -> int:
-        """Return the number of ready items, excluding the puts that dead producers abandoned."""
+        """Return the number of ready items, excluding the puts that dead producers abandoned.
+
+        Also remember which items were counted, so that reserve() waits for them.
+        """
         stats = queue._complete_stats()
         if not stats["ready_items"]:
             return 0

@@ -26,7 +26,11 @@ _forwarding: set[Consumer[Any]] = set()
 
 @contextmanager
 def _suspend_expiry(queue: Queue[Any], min_retain_s: float = 0) -> Iterator[None]:
-    """During the block, keep this handle's consumer from deleting retained items by their age."""
+    """During the block, keep this handle's consumer from deleting retained items by their age.
+
+    The queue's `retain` option is also treated as at least `min_retain_s` seconds. Both effects
+    last until the last such block for this handle has ended.
+    """
     _suspended.append(queue)
     try:
         queue._limit_retention(NEVER_CHECKED_NS)

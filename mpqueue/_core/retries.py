@@ -81,12 +81,16 @@ def begin_work() -> int:
 
 
 def is_current(read_id: object) -> bool:
-    """Return whether `read_id` came from the latest record_read() call in this thread or task."""
+    """Return whether `read_id` came from the latest begin_work() call in this thread or task."""
     return read_id is _current.get()
 
 
 def suggests_retry(delayed: object) -> bool:
-    """Return whether a put has a delay, or is made while handling the current item's failure."""
+    """Return whether a put has a delay, or is made while handling the current item's failure.
+
+    Any exception other than Empty counts as such a failure, unless it was already being handled
+    when the work on the item began.
+    """
     if delayed:
         return True
     error = sys.exception() or call_stack.capture(0).error

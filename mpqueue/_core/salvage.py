@@ -43,6 +43,10 @@ _META_BYTES = 2 * layout.PAGE
 def restore_meta(directory: Path, *, dry_run: bool) -> None:
     """Restore `meta` durably if it is lost and a segment has a snapshot of it.
 
+    The restored queue is unsealed, and a warning is logged. On a full disk, the file `control` is
+    truncated to free space, so a repair must follow. A queue that is being destroyed is left
+    unchanged.
+
     Raises:
         FormatError: `meta` has to be restored but `dry_run` is true, or a file has a newer
             format version.
@@ -172,7 +176,8 @@ def _has_writer(path: Path) -> bool:
     """Return whether any process has `path` open for writing or mapped for writing.
 
     The kernel grants a read lease only on a file without writers; see fcntl(2). On overlayfs, this
-    test overlooks mappings.
+    test overlooks mappings. Raise PermissionError if the test is impossible because the file
+    belongs to another user.
     """
     try:
         descriptor = open_file(path)
@@ -213,7 +218,7 @@ def _write_meta(directory: Path, values: dict[str, Any], segment: os.stat_result
 
     The stored upper bound on the sequence numbers in use is increased by _SEQ_MARGIN, so that none
     is issued twice. The queue is unsealed, because a seal in the snapshot may have been undone
-    since. An existing `meta` is kept under another name.
+    since. An existing `meta` is kept under another name. Raise NoSpace if the disk is full.
     """
     high_water = values["seq_high_water"] + _SEQ_MARGIN
     slot = pack_meta_slot({**values, "seq_high_water": high_water, "sealed": 0})

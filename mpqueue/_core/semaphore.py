@@ -83,7 +83,8 @@ def _set_mode(name: str, meta: os.stat_result) -> None:
 def ensure(name: str, directory: str) -> bool:
     """Create the semaphore if it is missing, and return whether it is usable.
 
-    Only the first failure in a process is logged.
+    If this user owns the semaphore, it gets the mode and owner of the queue in `directory`. Only
+    the first failure in a process is logged.
     """
     global _warned
     try:

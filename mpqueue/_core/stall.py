@@ -71,7 +71,8 @@ def item_due_soon(consumer: Any, stats: Stats) -> bool:
     """Return whether a delayed item may become ready within NO_PROGRESS_S seconds.
 
     If so, an idle worker could receive and ack that item, which frees space. A put that is waiting
-    for space is therefore not deadlocked yet.
+    for space is therefore not deadlocked yet. The result is also True if the consumer raises an
+    MpqueueError.
     """
     try:
         return bool(stats.delayed_items) and (consumer.next_delay() or 0) < NO_PROGRESS_S

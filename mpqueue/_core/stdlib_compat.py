@@ -195,7 +195,11 @@ class StdlibMixin(Generic[T]):
         self._warn_if_stalled()
 
     def _refuse_blocked_loop(self) -> None:
-        """Raise Full if the waiting put blocks the event loop of the queue's AsyncConsumer."""
+        """Raise Full if the waiting put blocks the event loop of the queue's AsyncConsumer.
+
+        Full is raised only after no item has entered or left the queue for STALL_WARN_SECONDS, or
+        for DEADLOCK_SECONDS if items are in flight.
+        """
         loop = call_stack.running_loop()
         consumer = loop and consuming_handles.get(self.uuid, self)._own_consumer()
         if loop is None or getattr(consumer, "_event_loop", None) is not loop:
@@ -266,8 +270,13 @@ class StdlibMixin(Generic[T]):
     def _reserve_blocked(self, blocks_thread: bool = True) -> None:
         """Warn or raise if the consumer is waiting for an item that cannot arrive.
 
-        That is the case if the queue is full, sealed or shut down, and all its items are in flight.
-        This is called periodically during a wait without a timeout.
+        That is the case if the queue is full, sealed or shut down, all its items are in flight, and
+        it has no `lease_timeout`. This is called periodically during a wait without a timeout.
+
+        Raise UnsettledItem if no other thread or signal handler could ack an item, and the queue
+        refuses every put. Otherwise, warn once after SLOW_WARN_SECONDS. Pass a false
+        `blocks_thread` for an asyncio wait, which never raises UnsettledItem because another task
+        may still ack.
         """
         # Check for other threads before reading the statistics. In the opposite order, the last
         # worker thread could ack its item and exit in between, which would look like a deadlock.
@@ -298,10 +307,11 @@ class StdlibMixin(Generic[T]):
             log.warn("%s. Unless a job is still running, it may wait forever. %s", problem, remedy)
 
     def _stall(self) -> tuple[float, int]:
-        """Return how many seconds a call has waited while no item entered or left the queue.
+        """Update the handle's stall timer, and return its seconds and the result of progress_of().
 
-        The second result is the counter from progress_of(), which increases whenever an item enters
-        or leaves the queue.
+        The timer measures how long a call has waited. It restarts if an item has entered or left
+        the queue since the previous update, or if that update was at least 2 * STALL_WARN_SECONDS
+        ago.
         """
         now, progress = monotonic(), progress_of(self._counter_stats())
         first, last, before = self._self_blocked
@@ -330,8 +340,8 @@ class StdlibMixin(Generic[T]):
             Sealed: The handle was shut down or the queue is sealed, and no item is left to deliver.
                 After `shutdown(immediate=True)`, this is raised even if items are left.
             UnfinishedTasks: The items that still need a task_done() call fill the queue, or there
-                are 32,768 of them. Also raised if a lease expired while acks were deferred; see
-                task_done().
+                are 32,768 of them. Also raised if acks have been deferred for longer than
+                `lease_timeout` and no other thread can be working on an item; see task_done().
             ConsumerBusy: Another consumer has the role.
             Corrupt: Corrupt data was skipped.
             CodecError: The item cannot be decoded. Settle `error.item`; do not call task_done().
@@ -484,7 +494,14 @@ class StdlibMixin(Generic[T]):
         return stats.items_resolved, calls, stats.consumer_attached
 
     def _join_stalled(self, seconds: float) -> None:
-        """Warn or raise because no item has finished for `seconds`."""
+        """Check whether join() may wait forever, given that no item has finished for `seconds`.
+
+        Raise UnfinishedTasks if this process is the consumer and has no other thread. After
+        SLOW_WARN_SECONDS, also raise it if the worker threads have ended while task_done() calls
+        are missing and items are ready. Otherwise, warn once after that time, unless only delayed
+        items remain, or the consumer is in another process and no task_done() call is known to be
+        missing.
+        """
         # Check for other threads before counting the items. In the opposite order, the last worker
         # thread could finish its item and exit in between, which would look like a deadlock.
         alone, tasks = _sleeps_alone(), self._tasks.get(process_key())

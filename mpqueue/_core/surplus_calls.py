@@ -93,7 +93,9 @@ class SurplusCalls:
         owners: Iterable[ThreadState],
         workers: Container[ThreadState],
     ) -> None:
-        """Raise ValueError if a foreign call is surplus.
+        """Raise ValueError if a foreign call is surplus, and otherwise record that it was accepted.
+
+        Once any foreign call has been accepted, later ones are rejected only after a failed get().
 
         Args:
             thread: The calling thread.

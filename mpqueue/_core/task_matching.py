@@ -141,9 +141,11 @@ def choose(same: list[Delivery], thread: ThreadState, failed: bool) -> Delivery:
     The oldest delivery is then a safe choice: the finished work had an equal value, and did not
     begin before that delivery.
 
-    The oldest delivery may have lost its lease. In that case, a successful task_done() acks the
-    redelivery of the same item, and never a different item. `failed` is true if the work failed or
-    was interrupted.
+    The oldest delivery may have lost its lease. In that case, a caller outside asyncio gets one of
+    its own thread's deliveries, if it has any. Otherwise, if the item has been redelivered, this
+    function swaps the `item` attributes of the two deliveries, so that task_done() acks the
+    redelivery. There is no swap if `failed` is true, which means that the work failed or was
+    interrupted.
     """
     chosen = same[0]
     if len(same) == 1 or not chosen.item.settled:

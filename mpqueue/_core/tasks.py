@@ -359,9 +359,9 @@ class Tasks(FastTasks):
             self._store(item, thread, self.delivered)
 
     def _get_failed(self, item: Any, error: type[BaseException]) -> None:
-        """Record that this thread's get() is raising an exception, and which functions called it.
+        """Record that this thread's get() is raising, so that a task_done() can be rejected.
 
-        A task_done() that follows can then be rejected. fast_tasks.c also calls this method.
+        Release the reserved `item` unless it caused the error. fast_tasks.c also calls this.
         """
         self._leave_fast_path()
         if item is not None:
@@ -532,12 +532,13 @@ class Tasks(FastTasks):
     ) -> tuple[list[Any], dict[Any, str]]:
         """Record a task_done() call, and return the items to ack and the items to dead-letter.
 
-        The second result maps each item to its dead-letter reason. A call without a value is
-        deferred, because its item is unknown. If this call, with or without a value, finishes the
-        last unfinished item, the results also cover the items of all deferred calls.
+        The second result maps each item to its dead-letter reason. `found` is the exception that
+        ended the work, or None. A call without a value is deferred, which suspends the leases. The
+        call that finishes the last unfinished item also returns the items of all deferred calls.
 
-        An interrupted item is in neither result. If a deferred call was interrupted, the items of
-        all deferred calls count as interrupted.
+        An interrupted item is passed to `self.kept` instead. If a deferred call was interrupted,
+        the items of all deferred calls count as interrupted. Raise ValueError if the call is
+        surplus or `value` is not an unfinished item.
         """
         if not self._count:
             raise ValueError(TOO_MANY)

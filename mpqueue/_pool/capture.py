@@ -93,7 +93,11 @@ class Capture:
             yield self._reading, select.POLLIN, self.read
 
     def read(self) -> None:
-        """Read everything that is in the pipe, and close the pipe at end of file."""
+        """Read the available output without blocking, and close the pipe at end of file.
+
+        One call reads about as many bytes as the pipe can hold. take() and finish() return the
+        output.
+        """
         if self.closed:
             return
         # Stop after reading about as many bytes as the pipe can hold. Otherwise a child that never
@@ -139,7 +143,7 @@ class Capture:
         return list(filter(None, taken))
 
     def finish(self) -> list[JobOutput]:
-        """Return all output that has not been taken. The caller must then call close()."""
+        """Remove and return all remaining output. The caller must then call close()."""
         self.read()
         if self._tail:
             self._append(self._tail)

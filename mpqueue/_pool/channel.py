@@ -173,7 +173,10 @@ class WorkerEnd:
             linux.set_io_signal(self.stdout.fileno(), _TAG)
 
     def end_output(self) -> None:
-        """Write the delimiter after a job's output. Call this once, before reporting the job."""
+        """Write the delimiter after a job's output. Call this once, before reporting the job.
+
+        Exit the process if the application has closed the channel's socket or stdout pipe.
+        """
         _exit_if_closed(self.permits.fileno())
         if self.stdout is not None:
             _exit_if_closed(descriptor := self.stdout.fileno())
@@ -187,6 +190,9 @@ class WorkerEnd:
         PR_SET_PDEATHSIG, which signals a process when its parent dies, is not suitable. It would
         not kill the subprocesses of a job, and under the forkserver start method the supervisor is
         not the worker's parent.
+
+        Exit at once if the supervisor has already died. Otherwise, also make the socket blocking,
+        and keep the programs that jobs run from inheriting the channel's descriptors.
         """
         os.setsid()
         descriptor = self.lifeline.fileno()
@@ -231,7 +237,7 @@ class WorkerEnd:
 
         If it has not, tell the supervisor that the put is blocked. `progress` is a counter that
         increases whenever an item enters or leaves the queue. A refusal is ignored if the counter
-        has changed since, because there may be space now.
+        has changed since, because there may be space now. Each refusal is returned only once.
         """
         if os.pread(self.batch.fileno(), 8, 0) == progress.to_bytes(8):
             os.pwrite(self.batch.fileno(), bytes(8), 0)
@@ -240,7 +246,11 @@ class WorkerEnd:
         return False
 
     def send(self, report: Report) -> None:
-        """Send a report to the supervisor."""
+        """Send a report to the supervisor, or exit if the application has closed the socket.
+
+        A report of a failure also sets `failed` or `unusable`, which can make jobs() skip later
+        jobs.
+        """
         _exit_if_closed(self.permits.fileno())
         if report.kind in ("failed", "still_running"):
             self.failed = True

@@ -88,6 +88,10 @@ def finish(
 
     If `tasks` is true, also wait for the asyncio tasks and executor calls that the awaitables
     start. Return `result`, or its final value if it is an awaitable or a future.
+
+    Raise Reject if the result contains work that cannot be waited for, such as a generator or a
+    running thread. If `tasks` is true, also raise Reject if the result is a closure, a partial or a
+    bound method, and StillRunning if a task or executor call outlasts wait_limit().
     """
     if _find_work(result):
         wait = _wait_with_tasks(result, shared_loop) if tasks else _wait_without_tasks(result)
@@ -113,6 +117,9 @@ def _find_work(result: object) -> list[object]:
     has presumably caught it and put it in a report. An exception in a list or tuple is a failure,
     because the handler may have returned the result of `gather(..., return_exceptions=True)`
     without checking it.
+
+    A process that ended with a nonzero or unknown status is returned as a ChildProcessError, and a
+    failed greenlet as its exception.
     """
     work: list[object] = []
     seen: set[int] = set()
@@ -266,7 +273,12 @@ async def _wait_without_tasks(result: object) -> object:
 
 
 async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
-    """Wait for `result` and for the work that it has started."""
+    """Wait for `result` and for the asyncio tasks and executor calls that it starts.
+
+    Return the final value of `result`. Raise its error, or a task's unretrieved exception. Raise
+    StillRunning if a task outlasts wait_limit(), and UnsettledItem if a put is unfinished. If
+    `result` fails and `shared_loop` is true, wait for the tasks before raising.
+    """
     import asyncio
 
     loop = asyncio.get_running_loop()
@@ -346,7 +358,8 @@ async def _end_failed_job(tasks: set[asyncio.Future[Any]]) -> None:
     """Wait a limited time for the tasks of a failed job, so that they do not overlap its retry.
 
     The tasks are not canceled. They may belong to a client that later jobs need, and canceling a
-    task also cancels any shared future that it awaits.
+    task also cancels any shared future that it awaits. Tasks that outlast the wait are added to
+    `_long_lived`. While they run, later calls do not wait for tasks with the same names.
     """
     import asyncio
 

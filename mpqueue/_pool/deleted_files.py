@@ -30,7 +30,11 @@ class DeletionCheck:
             self._offsets[weakref.ref(file)] = file.tell()
 
     def find(self) -> str | None:
-        """Return the path of a deleted file that was written to. Call this after a flush."""
+        """Return the path of a deleted file that was written to, or None. Call this after a flush.
+
+        The offsets of the files that still exist are saved for the next call, and closed files are
+        forgotten. The files of logging handlers are never returned.
+        """
         for reference, before in list(self._offsets.items()):
             try:
                 descriptor = file.fileno() if (file := reference()) else -1

@@ -92,7 +92,10 @@ class Deliveries:
         self.left_in_place = 0
 
     def close(self) -> None:
-        """Complete the summary, make the acks durable and close the consumer."""
+        """Complete the summary, make the acks durable and close the consumer.
+
+        Items whose output has not been delivered are released and reported.
+        """
         self._release_undelivered(self._output.abandon())
         if self._undelivered:
             self._monitor.report(
@@ -188,7 +191,8 @@ class Deliveries:
         """Return whether no delayed item remains. Call this only after finding no ready item.
 
         If the only remaining items are ones that the queue could not dead-letter, stop the run with
-        an error and return True.
+        an error and return True. To find that out, this method may run a checkpoint, whose errors
+        propagate.
         """
         queue = self.consumer.queue
         with contextlib.suppress(Sealed):
@@ -217,7 +221,11 @@ class Deliveries:
                 item._count_attempt()
 
     def ack(self, items: Items, outputs: Sequence[JobOutput] = ()) -> None:
-        """Ack the items of successful jobs, once any collected stdout has reached its reader."""
+        """Ack the items of successful jobs, once any collected stdout has reached its reader.
+
+        If there are no `outputs`, ack now. Otherwise, start to write them and return without
+        waiting. ack_after_output() then acks the items.
+        """
         if outputs:
             self._output.submit(items, outputs)
         else:
@@ -336,6 +344,9 @@ class Deliveries:
 
         If there is no space for the dead letter, the item returns to the queue with a delay.
         reserve() then tries again without rerunning the job.
+
+        If the dead-letter queue is sealed, release the item and stop the run. If the queue being
+        consumed is itself a dead-letter queue, leave the item in it.
         """
         self.begin([item])
         with self._handling_errors():

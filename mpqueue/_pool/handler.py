@@ -98,7 +98,11 @@ def main(
 def _serve(
     application: Application, end: WorkerEnd, inherited: output.Files, preloaded: set[str]
 ) -> None:
-    """Load the application, and then run jobs until the supervisor says to quit."""
+    """Load the application, and then run jobs until the supervisor says to quit.
+
+    If the initializer or the loading of the handler fails, report "start_failed" and return. After
+    that, an exception that is not a job's failure ends the process at once with status 1.
+    """
     with contextlib.closing(_Loop()) as loop:
         retries.begin_work()  # A forked worker inherits any exception that was being handled.
         step = "run the initializer"
@@ -326,7 +330,11 @@ class _Loop:
     _runner: asyncio.Runner | None = None
 
     def run(self, coroutine: Coroutine[Any, Any, object]) -> object:
-        """Run `coroutine` to completion."""
+        """Run `coroutine` and return its result. Other tasks stay in the loop for later calls.
+
+        If SystemExit or KeyboardInterrupt stops the loop, cancel `coroutine` before propagating the
+        exception.
+        """
         import asyncio
 
         if self._runner is None:
@@ -351,7 +359,10 @@ class _Loop:
             raise
 
     def run_until_readable(self, descriptor: int) -> None:
-        """Run background tasks until `descriptor` is readable. Do nothing if there is no loop."""
+        """Run background tasks until `descriptor` is readable. Do nothing if there is no loop.
+
+        A SystemExit or KeyboardInterrupt from a background task is printed instead of being raised.
+        """
         if self._runner is None:
             return
         loop = self._runner.get_loop()

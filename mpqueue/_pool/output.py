@@ -161,6 +161,8 @@ class OpenFiles:
     """The regular files and the wrappers of stdout that a worker has open for writing.
 
     Searching the heap after every job would be too slow, so open() is wrapped to record new files.
+    Creating an instance replaces open() throughout the process, and installs hooks that detect
+    write errors on stdout, stderr and discarded files. These changes are never undone.
     """
 
     def __init__(self, inherited: Files) -> None:
@@ -229,9 +231,9 @@ class OpenFiles:
     def flush(self) -> None:
         """Flush stdout and all tracked files.
 
-        Raise OSError if a file other than stderr cannot be written. Raise Reject if the job wrote
-        to a compressed file or archive and left it open, because such a file is unreadable until it
-        is closed.
+        Raise OSError if a file other than stderr cannot be written, or if the job wrote to a
+        deleted file. Raise Reject if the job wrote to a compressed file or archive and left it
+        open, because such a file is unreadable until it is closed.
         """
         self._flushes += 1
         linux.flush_c_stdout()
@@ -287,7 +289,8 @@ class OpenFiles:
     def _has_new_references(self) -> bool:
         """Return whether a binary file is new or has a higher reference count than ever before.
 
-        A higher count suggests that a job has wrapped the file, for example in a TextIOWrapper.
+        A higher count suggests that a job has wrapped the file, for example in a TextIOWrapper. The
+        counts are saved, so each increase is reported only once.
         """
         files = [self._stdout, *map(operator.call, self._files)]
         if (counts := list(map(sys.getrefcount, files))) == self._last_counts:
@@ -320,7 +323,11 @@ class OpenFiles:
         return None
 
     def _changed_compressed_files(self) -> Files:
-        """Return the open compressed files that were written to since the last call."""
+        """Return the open compressed files that were written to since the last call.
+
+        This method also flushes their text and buffering layers, and sets `compressed_path`. It
+        skips a file that was opened by a background thread that is still running.
+        """
         changed = []
         for reference in self._compressed:
             file: Any = reference()
@@ -507,6 +514,8 @@ def before_fork() -> tuple[Files, list[Any]]:
     Return two lists. The first has the files that were flushed successfully. The second has the
     pipes, sockets, compressed files, archives and shelves, and must be passed to `after_fork()`.
     Errors are ignored.
+
+    This function also calls gc.unfreeze(), so that frozen file objects are found too.
     """
     # The search below would miss the files that gc.freeze() has hidden. The worker calls
     # gc.freeze() again after the fork.
@@ -562,7 +571,10 @@ def after_fork(shared: list[Any]) -> None:
 
 
 def prevent_freezing(forked: bool) -> None:
-    """Disable gc.freeze(), because a frozen file object would never be found and flushed."""
+    """Disable gc.freeze(), because a frozen file object would never be found and flushed.
+
+    Unless the worker was `forked`, also unfreeze the objects that are already frozen.
+    """
     if not forked:
         # The application's main module is already imported, and may have called gc.freeze().
         gc.unfreeze()
@@ -594,6 +606,8 @@ def _run_finalizers(needed: object) -> list[str]:
     """Run the finalizers of the worker's objects, and then flush the worker's files.
 
     An object is finalized before the objects that it refers to, because it may still need them.
+    `needed`, stderr and the objects that they refer to are not finalized. Return a description of
+    each failure instead of raising it.
     """
     seen: set[int] = set()
     _inner_first([needed, sys.stderr], seen)

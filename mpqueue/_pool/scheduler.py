@@ -362,6 +362,13 @@ class Scheduler(Supervisor):
 
         If the first worker of a slot fails, the application is probably misconfigured. If a later
         one fails, the cause is probably temporary, such as a database outage.
+
+        A failure of the first worker therefore stops the pool, unless `killed` is true, which means
+        that the worker died from SIGKILL or SIGTERM. Up to KILLED_STARTS such workers are started.
+        A later failure is retried after a delay, unless the queue is gone, no usable slot remains,
+        or a draining pool has no items left.
+
+        `cause` is the message to report, and `details` is a traceback or "".
         """
         slot.failures += 1
         error = WorkerStartError(cause)

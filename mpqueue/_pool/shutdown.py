@@ -37,7 +37,11 @@ class Shutdown:
 
     @contextmanager
     def listening(self, on_signal: Callable[[], object]) -> Iterator[None]:
-        """Handle signals within the block, if this is the main thread."""
+        """Open the socket behind `fileno()` for the block. In the main thread, also handle signals.
+
+        A termination signal requests a shutdown and calls `on_signal`. A second signal makes the
+        shutdown immediate, unless it arrives within DUPLICATE_WINDOW_S of the first.
+        """
         self._on_signal = on_signal
         with ExitStack() as stack:
             self._reader, self._writer = map(stack.enter_context, socketpair())

@@ -48,7 +48,8 @@ The worker reports the first one when it exits.
 def install() -> None:
     """Install hooks that save the errors that Python only prints, such as those of threads.
 
-    The previous hooks are still called, so the errors are still printed.
+    The previous hooks are still called, so the errors are still printed. The warnings about
+    unawaited coroutines and dropped batches are turned into errors for the whole process.
     """
     thread_hook, unraisable_hook = threading.excepthook, sys.unraisablehook
 
@@ -148,7 +149,11 @@ def _register_tasks(loop_class: Any) -> None:
 
 
 def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
-    """Log an error of the worker's event loop. Add it to `errors` even if logging is disabled."""
+    """Log an error of the worker's event loop. Add it to `errors` even if logging is disabled.
+
+    Only a callback's error or a future's unretrieved exception is added, and not that of a task or
+    a tracked executor call.
+    """
     count = len(errors)
     loop.default_exception_handler(context)
     del errors[count:]  # Remove any entry that _on_log_record() added during the logging.
@@ -161,7 +166,7 @@ def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
 
 
 def collect_kept_tasks() -> None:
-    """Report the unretrieved exceptions of the tasks whose event loop has been closed.
+    """Log the unretrieved exceptions of the tasks of closed loops, and add them to `errors`.
 
     asyncio would report them only when the tasks are freed, which can be during another job.
     """

@@ -138,7 +138,8 @@ class Supervisor(ABC):
     def run(self) -> None:
         """Run jobs until a shutdown or an error, or until a sealed queue is drained.
 
-        With `policy.until_empty`, the loop also ends when the queue is empty.
+        With `policy.until_empty`, the loop also ends when the queue is empty. An error that was
+        passed to stop() is not raised. The caller must check `self.error`.
         """
         with self.shutdown.listening(self.monitor.signalled):
             with contextlib.ExitStack() as cleanup:
@@ -228,6 +229,9 @@ class Supervisor(ABC):
         There is a deadlock if every running job waits for space in the queue, no other job can
         start soon, and no finished job is still waiting for its ack. `max_jobs` is the number of
         jobs that can run at once.
+
+        A True result clears `blocked_at` for every busy child, so that only one put is refused. The
+        result is always False during a shutdown with a limited grace period.
         """
         if self.stopping and self.policy.grace is not None:
             # During a shutdown, let the puts keep waiting. Raising Full would cost the job an
@@ -280,7 +284,10 @@ class Supervisor(ABC):
         return True
 
     def sleep(self, until: float, watch_queue: bool = False) -> None:
-        """Wait for an event or the monotonic time `until`, and run the callbacks of the events."""
+        """Wait for an event or the monotonic time `until`, and run the callbacks of the events.
+
+        If `watch_queue` is true, also wake up when the consumer's descriptor becomes readable.
+        """
         poller = select.poll()
         callbacks = {}
         wakeup = (self.shutdown.fileno(), select.POLLIN, self.shutdown.clear)

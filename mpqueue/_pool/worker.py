@@ -249,7 +249,10 @@ class Worker(Child):
         return any(each and each.state != "Z" for each in members) and not self._pid_was_reused()
 
     def reap(self) -> int:
-        """Kill the remaining processes in the worker's session. Return the worker's exit status."""
+        """Kill the worker and the rest of its session, wait for it, and return its exit status.
+
+        The result is 1 if the status is unknown.
+        """
         if not self._session_ended:  # Searching for subprocesses is slow on a busy machine.
             self.signal(signal.SIGKILL)
         self._process.join()

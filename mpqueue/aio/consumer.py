@@ -275,7 +275,11 @@ class AsyncConsumer(Generic[T]):
             self._unreported.append(error)
 
     def _dispatch(self, limit: int = RESERVES_PER_ITERATION) -> None:
-        """Reserve items for the waiting tasks. The loop calls this when the fd is readable."""
+        """Reserve items for up to `limit` waiting tasks, oldest first.
+
+        The loop calls this method when the descriptor is readable. An error in a reserve is passed
+        to the task that was waiting for it. If no task is waiting, stop watching the descriptor.
+        """
         # A forked child shares the event loop's selector (its epoll descriptor) with the parent.
         # Removing the reader in the child would stop the parent from receiving items.
         if self._threads.forked():
@@ -322,7 +326,8 @@ class AsyncConsumer(Generic[T]):
     def _check_stall(self) -> None:
         """Warn if tasks are waiting for an item while the consumer's unacked items fill the queue.
 
-        This is not an error, because another task or a callback may still ack those items.
+        This is not an error, because another task or a callback may still ack those items. The
+        check schedules itself again while tasks are waiting.
         """
         self._stall_timer = None
         if self._waiters and not self.closed:

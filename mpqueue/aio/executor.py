@@ -37,7 +37,11 @@ class ThreadPool:
     def start(
         self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs
     ) -> asyncio.Future[R]:
-        """Run `function` in a thread and return its future. Raise Closed in a forked child."""
+        """Run `function` in a thread and return its future. Raise Closed in a forked child.
+
+        If no thread can be started or the pool has shut down, the function runs on the event loop
+        instead, and blocks it.
+        """
         self.check_process()
         loop = asyncio.get_running_loop()
         call: Callable[[], Any] | None = partial(function, *args, **kwargs)

@@ -136,7 +136,11 @@ class PutCoordinator:
             self.leave(turn)
 
     def report_blocked(self, turn: Turn, error: Full | LockTimeout) -> None:
-        """Record that a put could not write. It must await `turn.ready` before it tries again."""
+        """Record that a put could not write. It must await `turn.ready` before it tries again.
+
+        If the first put keeps finding the queue full, this method may also log a warning, or raise
+        Full to end a deadlock; see _refuse_deadlock().
+        """
         if turn is self._overtaking:
             self._overtaking = None
         if turn is self.first:
@@ -209,6 +213,9 @@ class PutCoordinator:
         No block can then reach its ack, so no space will be freed. A block whose put has a timeout
         does not count as waiting, because that put will end by itself. The puts fail once this
         state has lasted DEADLOCK_SECONDS with no item entering or leaving the queue.
+
+        Each waiting put gets Full through `turn.ready`. If the first put in line is one of those
+        that fail, this method also raises Full.
         """
         queue, handle, now = self._queue, self._consuming_handle(), self.loop.time()
         running, consumer = handle._running_blocks(), handle._own_consumer()

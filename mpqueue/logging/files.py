@@ -39,6 +39,9 @@ def roll_over(handler: Any, call: partial[Any]) -> Any:
     Each rollover can delete a backup, even if it fails. After a failure, this function tries to
     give the backups their previous names. The rollover is retried only if that restores all of
     them. Otherwise, the handler appends to its file until the next rollover is due.
+
+    The failure is always re-raised. Return None without running `call` while a rollover is
+    postponed, or if a standard RotatingFileHandler would rotate an empty file.
     """
     path, due = handler.baseFilename, getattr(handler, "rolloverAt", None)
     if postponed := getattr(handler, _POSTPONED, None):
@@ -81,6 +84,7 @@ def _postpone(handler: Any, due: float | None, in_place: bool) -> None:
     """After a failed rollover, skip further attempts until the next regular rollover is due.
 
     `due` is the time of the failed rollover, and `in_place` is whether it left the log file intact.
+    The handler's stream is also closed or reopened, because it may belong to a moved file.
     """
     size = _size(handler.baseFilename)
     # Retry when the file has grown by `growth` bytes or the time is `until`. For a handler with

@@ -280,7 +280,9 @@ class QueueHandler(logging.handlers.QueueHandler):
     def _report_drops(self, timeout: float, *, closing: bool = False) -> None:
         """Put a warning with the number of dropped records, unless another thread is doing so.
 
-        The warning is printed instead if the put fails and cannot succeed later.
+        If the warning is too large, it is printed to stderr instead. Any other error propagates,
+        and the drops are kept for the next warning. If `closing` is true, the put does not wait,
+        and the warning is printed after any ordinary exception.
         """
         with self.lock:
             drops, self._unreported_drops = self._unreported_drops, 0

@@ -174,7 +174,10 @@ class QueueListener(logging.handlers.QueueListener):
             on_failure.pop_all()
 
     def _reset_state(self, queue: mpqueue.Queue) -> None:
-        """Initialize the state for a new thread, and load the previous listener's progress."""
+        """Initialize the state for a new thread, and load the previous listener's progress.
+
+        Also reserve disk space, if possible, in which to save this listener's progress.
+        """
         self._process = process_key()
         monkey = sys.modules.get("gevent.monkey")
         self._is_greenlet = monkey is not None and monkey.is_module_patched("threading")
@@ -377,7 +380,9 @@ class QueueListener(logging.handlers.QueueListener):
     def _read_batch(self, wait: float) -> bool:
         """Pass a batch of records to the handlers, and return whether there were any.
 
-        Wait up to `wait` seconds for the first record, and do not wait for the others.
+        Wait up to `wait` seconds for the first record, and do not wait for the others. Finished
+        records may be acked during the batch. If corrupt data was skipped, report that to the
+        handlers and return True. Read nothing while BACKLOG_RECORDS records are unsettled.
         """
         deadline = 0.0
         for _ in range(BATCH_RECORDS):
@@ -453,7 +458,10 @@ class QueueListener(logging.handlers.QueueListener):
                 item._refund_attempt()
 
     def _settle(self) -> None:
-        """Ack or dead-letter the records that no handler still has to write."""
+        """Ack or dead-letter the records that no handler still has to write.
+
+        A record that cannot be dead-lettered returns to the queue with a delay.
+        """
         finished, self._watch.finished, items = self._watch.finished, [], []
         for delivery in finished:
             if delivery.error is None:
@@ -472,6 +480,9 @@ class QueueListener(logging.handlers.QueueListener):
         A record that is itself unwritable is eventually given up. If the handler may be having an
         outage instead, set the time of its next retry and return. Unless the listener is
         `stopping`, also return after BATCH_S seconds.
+
+        Raise AsynchronousMethod, which ends the listener's thread, if the handler returns a
+        coroutine.
         """
         deadline = time.monotonic() + BATCH_S
         while output.backlog or not output.flush():
@@ -655,6 +666,9 @@ def _is_available(output: Output, error: BaseException) -> bool:
 
     If `error` indicates a full disk, a full queue or a failed rollover, return False at once. A
     shorter message might still fit, and the record would then wrongly appear to be unwritable.
+
+    The test really writes to the handler. A later record that it writes is removed from the
+    backlog.
     """
     if files.is_rollover_error(error):
         return False

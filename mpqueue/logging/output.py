@@ -203,7 +203,11 @@ class Output:
         return True
 
     def finish(self, write: Write, error: BaseException | None = None) -> None:
-        """Note that the handler has written a log record, or has failed with `error`."""
+        """Note that the handler has written a log record, or has given it up with `error`.
+
+        If no other write of the record is pending, add it to `watch.finished`, so that the listener
+        acks it or, after any error, dead-letters it. Do nothing for a write that is not `tracked`.
+        """
         if write.tracked:
             write.done, delivery = error is None, write.delivery
             if error is not None:
@@ -230,6 +234,7 @@ class Output:
         """Run `step`, which filters, writes or flushes a record, and return whether it succeeded.
 
         Errors are saved in `self.errors`, including those that the handler passes to handleError().
+        An exception from `step` is passed to handleError() instead of being raised.
         """
         watch, outer = self.watch, self.watch.output
         watch.output, self.write, self.errors, self.running = self, write, [], True

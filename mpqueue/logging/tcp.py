@@ -26,6 +26,9 @@ def reconnect_if_closed(handler: Any) -> None:
 
     A connection also counts as closed if the server has closed only its sending side, because a
     proxy does that when it loses the connection to the server behind it.
+
+    A SysLogHandler that cannot re-create its TLS connection is not reconnected. Its socket is shut
+    down instead, so that the next send fails.
     """
     old = _socket(handler)
     state = linux.tcp_state(old)
@@ -54,6 +57,9 @@ def confirm(handler: Any) -> None:
     A server that closes the connection may still have received the record: it can close only its
     sending side, or close after reading. In both cases its kernel acknowledges the data. If the
     server closed the connection without reading the record, its kernel sends a reset.
+
+    If the server has closed its side, wait up to _CONFIRM_S seconds for that acknowledgment. If the
+    connection is still established, return without waiting.
     """
     sock, deadline = _socket(handler), monotonic() + _CONFIRM_S
     while (state := linux.tcp_state(sock)) == linux.TCP_CLOSE_WAIT and monotonic() < deadline:

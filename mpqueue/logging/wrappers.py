@@ -349,7 +349,8 @@ def _checked_connection(
 ) -> Any:
     """Return a connection that raises for an error status, which HTTPHandler would ignore.
 
-    Outside a listener's write, the connection is returned unmodified.
+    The connection also gets a timeout if it has none. Outside a listener's write, the connection is
+    returned unmodified.
     """
     connection = connect(*args, **kwargs)
 
@@ -380,7 +381,11 @@ def _checked_send(handler: Any, name: str, send: Callable[[bytes], None], data: 
 
 
 def _checked_emit(handler: Any, name: str, emit: Callable[..., Any], record: Any) -> Any:
-    """Check a handler's TCP connection before and after a listener's write."""
+    """Call `emit`. During a listener's write, also check the handler's TCP connection.
+
+    Reconnect first if the server has closed the connection, and check afterward that it has not
+    ended. An OSError during such a write is passed to `handleError()` instead of being raised.
+    """
     if not current():
         return emit(record)
     try:
