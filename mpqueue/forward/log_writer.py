@@ -297,7 +297,7 @@ class LogWriter(Forwarder):
         # the directory may reappear. The run must not end with a stale log, so force it to be
         # reopened.
         if self._file.stale:
-            raise SinkChanged("another program has replaced or deleted the .mark file")
+            raise SinkChanged("another program has changed, replaced or deleted the .mark file")
 
     def _allow_expiry(self, reconciler: Reconciler, checked_ns: int) -> None:
         if not self._file.stale:
