@@ -366,7 +366,8 @@ def test_another_stream_cannot_confirm_items(
     q, publish = open_queue(), Client.publish
     q.put_many([b"1", b"2"])
     running = Forwarder(q, open_sink(nats.url, create=True, timeout=10), batch=1, retry_timeout=0)
-    with monkeypatch.context() as patch, pytest.raises(SinkUnavailable) as raised:
+    error = SinkRefused if moment == "during a batch" else SinkUnavailable
+    with monkeypatch.context() as patch, pytest.raises(error) as raised:
         if moment == "during a batch":
             patch.setattr(Client, "publish", interfere)
         running.run(once=True, heartbeat=between)
