@@ -164,6 +164,8 @@ class Probe(NamedTuple):
     bases: Bases  # The ranges sent under a former UUID or name, without the lost records.
     last: Offset | None = None  # The offset of the sink's last record under this queue's UUID.
     gaps: Sequence[Range] = ()  # The lost records that were sent under a former UUID or name.
+    # The gaps that begin at the first missing record, so that the sink may have later ones.
+    inexact_gaps: Sequence[Range] = ()
     gone: Sequence[Problem] = ()  # A problem for each former name that has such a gap.
     # Whether the address or name has changed, and the sink has no records from this queue.
     unused: bool = False
@@ -300,7 +302,7 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
     if outcome.refusal or options.checking:
         return outcome._replace(found=found)
 
-    doubted: list[Range] = []
+    doubted = list(found.inexact_gaps)
     _, watches = found.review_watches(facts.ledger)
     if found.restored and not options.trust_backup:
         # After the backup, the original queue may have counted records as lost and sent later ones.
@@ -313,8 +315,8 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
         named = tuple(base._replace(name=base.name or found.state.name) for base in found.bases)
         watches += watches_for(facts.ledger, named, 0, found.state.sink)
         bases, _ = check_bases(found.bases, lambda base: (0, 0))
-        doubted.append((end_of(bases), position_of(found.state.offset)))
-        found = found._replace(bases=bases, gaps=tuple(doubted))
+        doubted.append(gap := (end_of(bases), position_of(found.state.offset)))
+        found = found._replace(bases=bases, gaps=(gap,))
     if acked == "resend" and (questions.doubt or questions.renaming):
         # The sink may have the missing records, because it only suspected a loss or stores them
         # under a former name. Any loss in these ranges is therefore reported as an upper bound.

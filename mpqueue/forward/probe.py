@@ -125,6 +125,8 @@ class Prober:
         self._opened_at: Position | None = None  # The sink offset when it was opened, if known.
         # The number of records that were removed unread and are not yet counted, by UUID and name.
         self._removed_unread: dict[tuple[str, str], int] = {}
+        # The ranges that are missing under a former UUID or name, but may be partly stored.
+        self._inexact_gaps: set[Range] = set()
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns the context, such as a time limit, in which the sink is opened and first read."""
         self.unverified: dict[str, None] = {}
@@ -160,6 +162,7 @@ class Prober:
         """Open the sink and read its offset, without changing the ledger."""
         self.questions = self.questions._replace(doubt=0, renaming=False)
         self._omissions.clear()
+        self._inexact_gaps.clear()
         self.unverified, self._removed_unread, self._is_elsewhere = {}, {}, False
         queue, found = self._queue, self._destination()
         if found.unused and self.questions.acked is None:
@@ -185,6 +188,7 @@ class Prober:
             last=last,
             last_differs=self._differs(position_of(last)),
             gaps=gaps,
+            inexact_gaps=sorted(self._inexact_gaps),
             gone=[reconciliation.gone(base, queue.uuid) for base in gone],
             has_sent=has_sent,
             next_put=(stats.epoch, stats.next_seq),
@@ -313,6 +317,8 @@ class Prober:
                 self._require_skip(error, state, messages.UNREADABLE.format(base.name))
                 abandoned.append(base)
                 return 0, base.receipt
+            if position < base.position and not self._sink._offset_is_exact:
+                self._inexact_gaps.add((max(share[0], position), base.position))
             may_skip = base.name and not (position or renaming) and self.questions.acked == "skip"
             if may_skip and self._choice(reconciliation.gone(base, self._queue.uuid).summary):
                 abandoned.append(base)

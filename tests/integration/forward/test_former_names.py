@@ -368,3 +368,22 @@ def test_a_return_from_another_sink_is_refused_only_if_the_table_has_changed(
     if truncated:
         client.execute("TRUNCATE mpq_message")
     forward_once(url, code=7 if truncated else 0)
+
+
+@pytest.mark.parametrize("broker", ["nats"], indirect=True)
+@pytest.mark.parametrize(("gone", "lost"), [((2, 4), "at most 3 lost"), ((3, 4), "2 lost")])
+def test_a_loss_under_a_former_name_is_an_upper_bound_if_messages_follow_the_gap(
+    broker: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, gone: tuple[int], lost: str
+) -> None:
+    async def delete(js: Any) -> None:
+        before = (await js.get_last_msg("mpq", f"mpq.spool.{q.uuid}")).seq - 4
+        for number in gone:
+            await js.delete_msg("mpq", before + number)
+
+    (q := open_queue()).put_many([b"1", b"2", b"3", b"4"])
+    forward_once(broker.url, "--create")
+    q.put(b"5")
+    forward_once(broker.url, "--name=b", "--acked=skip")
+    broker.call(delete)
+    forward_once(broker.url, code=7)
+    assert f"0 resent, {lost} by the sink" in forward_once(broker.url, "--acked=resend", code=5)
