@@ -55,8 +55,10 @@ BEFORE_RENAMING = (
     "of name; either pass --acked resend, or resolve it with --name {} before you change the name"
 )
 NOT_ANSWERED = (
-    "This run did not apply --acked skip to this problem, because no earlier run had reported it"
+    "This run did not apply --acked skip to this problem, because no earlier run had reported it, "
+    "or it has changed since then"
 )
+EXTENT_SEPARATOR = "; specifically, "
 ALSO_SKIPPED = "In the next run, --acked skip also dismisses this problem"
 
 _RETAIN = "set the queue's retain option so that it keeps acked items for this purpose"
@@ -87,6 +89,7 @@ class Doubt(enum.Enum):
 
     The summary identifies the problem in the state file, and is shown if --acked resolves it. One
     `--acked skip` dismisses all reports of a kind, so independent checks must use different kinds.
+    A report can also describe the extent of the loss, which then becomes part of the summary.
     """
 
     UNREAD = "the sink may have lost items that were not read (name {}, UUID {})"
@@ -95,6 +98,10 @@ class Doubt(enum.Enum):
     # This loss can affect every UUID and name of the queue, as after the truncation of a table.
     STORAGE = "the sink may have lost items that were not read"
     FORMER_PRIMARY = "the server may be a former primary"
+
+    def summary(self, name: str, uuid: str, extent: str = "") -> str:
+        """Return the summary of a report about the records sent under a name and UUID."""
+        return self.value.format(name, uuid) + (extent and f"{EXTENT_SEPARATOR}{extent}")
 
 
 class Reason(enum.Enum):

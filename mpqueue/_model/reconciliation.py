@@ -27,6 +27,7 @@ I2  If the address or name has changed, "skip" also answers whether the new dest
 I3  In a run that switches to an unused name, "skip" never dismisses a loss that the sink reports.
 I4  If the ledger is missing, every error that asks for --acked reports that problem too, so that
     one "skip" can answer both questions.
+I5  If a sink describes the extent of a loss, a different extent is a different question.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from functools import partial
 from typing import NamedTuple
 
 from mpqueue._model.forward_file import ALL_NAMES, State, join_scopes, scope_of
-from mpqueue._model.forward_messages import Doubt, Problem, Reason, Report
+from mpqueue._model.forward_messages import EXTENT_SEPARATOR, Doubt, Problem, Reason, Report
 from mpqueue._model.ledger import (
     Base,
     Bases,
@@ -89,6 +90,14 @@ class Questions(NamedTuple):
         """Return the hash under which the state file records a question."""
         return xxh64(" ".join([*self.target, summary]).encode())
 
+    def hashes_for(self, summary: str) -> frozenset[int]:
+        """Return the hashes of the questions that "skip" answers once `summary` was reported.
+
+        They include the same question without an extent, because a sink repeats its question even
+        after the evidence that showed the extent has disappeared.
+        """
+        return frozenset(map(self.hash_of, (summary, summary.partition(EXTENT_SEPARATOR)[0])))
+
     def answer(self, summary: str) -> str | None:
         """Return the value of --acked if it applies to a question that was asked, or else None."""
         allowed = self.skippable is None or self.hash_of(summary) in self.skippable
@@ -107,10 +116,10 @@ class Questions(NamedTuple):
         return asked, asked.answer(summary)
 
     def ask_for_sink(
-        self, doubt: Doubt, uuid: str, name: str, has_ledger: bool
+        self, doubt: Doubt, uuid: str, name: str, has_ledger: bool, extent: str = ""
     ) -> tuple[Questions, str | None]:
         """Like `ask()`, but for a possible loss that the sink reports for a UUID and name."""
-        summary = doubt.value.format(name, uuid)
+        summary = doubt.summary(name, uuid, extent)
         # A former primary's offset shows exactly which records it lacks, so ask for the operator's
         # choice without recording a possible loss.
         if doubt is Doubt.FORMER_PRIMARY:
@@ -129,7 +138,7 @@ class Questions(NamedTuple):
 
     def _reserving(self, summary: str) -> Questions:
         first = self.skippable == frozenset()
-        return self._replace(skippable=frozenset({self.hash_of(summary)})) if first else self
+        return self._replace(skippable=self.hashes_for(summary)) if first else self
 
 
 class Facts(NamedTuple):

@@ -99,7 +99,8 @@ class LinesFile(BaseSink):
         self._queue = source.origin_uuid or source.uuid
         self._is_backup, self._unsaved_omissions = self._queue != source.uuid, ""
         self._decrypted_from = source.decrypted_from
-        self._acked = partial(source.acked, Doubt.STORAGE, lambda *_: 0)  # A resend starts over.
+        # The last argument says that a resend starts over.
+        self._acked = partial(source.acked, Doubt.STORAGE, "", lambda *_: 0)
         self.receipt = max(source.receipt, ~source.receipt)
         self._found_every_record = False
         self._has_history = bool(source.receipt and source.confirmed)

@@ -489,9 +489,13 @@ class Prober:
         name: str,
         after: Position,
         doubt: Doubt = Doubt.UNREAD,
+        extent: str = "",
         rewind: _Rewind | None = None,
     ) -> str | None:
-        """Implement `Source.acked`. The last two arguments come from a built-in sink.
+        """Implement `Source.acked`. The last three arguments come from a built-in sink.
+
+        `extent` describes how far the loss goes. If it changes after an error has reported the
+        loss, --acked skip does not apply. Normal activity of readers should not change it.
 
         A sink passes the function `rewind` if it resets its offset as soon as this method returns
         "resend". `rewind(verify, records)` returns the position up to which the sink's records do
@@ -503,8 +507,8 @@ class Prober:
           its own copies.
         """
         has_ledger = bool(self._file.state.sink) and not self._file.bases_lost
-        self._sink_problem = doubt.value.format(name, uuid)
-        self.questions, choice = self.questions.ask_for_sink(doubt, uuid, name, has_ledger)
+        self._sink_problem = doubt.summary(name, uuid, extent)
+        self.questions, choice = self.questions.ask_for_sink(doubt, uuid, name, has_ledger, extent)
         # If --strict forbids the resend because some items are gone, raise before the sink forgets
         # its progress.
         if choice == "resend" and rewind:
@@ -555,7 +559,7 @@ class Prober:
         others = [each.summary for each in also if each and each.summary != error._problem]
         for summary in others:  # Show the operator the other problems that "skip" will dismiss.
             error.args = (f"{error}. {messages.ALSO_SKIPPED}: {summary}",)
-        return set(map(questions.hash_of, [error._problem, *others]))
+        return {*questions.hashes_for(error._problem), *map(questions.hash_of, others)}
 
     def _open(
         self, uuid: str, state: State, share: Range = (0, 0), former_name: str = "", **fields: Any

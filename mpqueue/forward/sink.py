@@ -18,7 +18,7 @@ detect that it is connected to a former leader again.
 If a sink may have lost confirmed records, it calls `Source.acked()`. The call reports the possible
 loss and returns the operator's `--acked` choice, or None if no choice applies. The report covers
 the records sent under the queue UUID and name with which the sink was opened. A built-in sink can
-pass a `Doubt` to report another kind of loss.
+pass a `Doubt` to report another kind of loss, and a description of the extent of the loss.
 
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.

@@ -96,6 +96,34 @@ async def find_break(
     return tip if detached or (holes is None and tip[0] < until) else None
 
 
+async def list_breaks(
+    next_link: NextLink, holes: Sequence[int] | None, end: int, until: Offset
+) -> list[tuple[Offset, Offset]]:
+    """Return every range (after, last] of offsets up to `until` that the messages do not cover.
+
+    `end` is the stream sequence number of the newest message. If `holes` is None, all messages are
+    read. Otherwise, only the neighbors of each hole are read (see `find_break()`), so the messages
+    must be stored in order.
+    """
+    covered: list[tuple[Offset, Offset]] = []
+    seq = 0
+    while seq < end and (first := await next_link(seq + 1)):
+        last = first
+        if holes is not None:
+            index = bisect.bisect(holes, first.seq)
+            hole = holes[index] if index < len(holes) else end + 1
+            last = await last_between(next_link, first.seq, hole) or first
+        continues = covered and covered[-1][1] == first.after
+        covered.append((covered.pop()[0] if continues else first.after, last.offset))
+        seq = last.seq
+    breaks, tip = [], (0, 0)
+    for after, offset in sorted([*covered, (until, until)]):
+        if tip < min(after, until):
+            breaks.append((tip, min(after, until)))
+        tip = max(tip, offset)
+    return breaks
+
+
 async def locate_removal(next_link: NextLink, deleted: Sequence[int], known: int) -> int:
     """Return a lower bound for the sequence number of the subject's newest removed message.
 

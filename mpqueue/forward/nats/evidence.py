@@ -167,12 +167,12 @@ class Evidence:
             return classify(self)[1]
         return _find_fault(self) or "the stream's leader may have changed since the last check"
 
-    def explain(self, stream: str, subject: str, gap: tuple[Offset, int] | None) -> str:
+    def explain(self, stream: str, subject: str, gap: tuple[Offset, int] | None, items: str) -> str:
         """Return the error message that asks the operator whether to resend missing items.
 
         `gap` identifies the last message before the missing ones, as ((epoch, seq) of its item,
         sequence number in the NATS stream). It is AT_START if no such message is known, and None
-        if the subject has no messages.
+        if the subject has no messages. `items` describes all missing items, if they are known.
         """
         repair = (
             "If a replica was down while the stream's settings changed, first restart it with an "
@@ -199,8 +199,9 @@ class Evidence:
         elif gap:
             missing = f"has a gap {describe_gap(gap[0])}"
             missing += f" (stream sequence {gap[1]})" if gap[1] else ""
+        total = items and f"In total, {items}. "
         return (
-            f"the stream {stream} {missing} on the subject {subject}. Unread items may be "
+            f"the stream {stream} {missing} on the subject {subject}. {total}Unread items may be "
             f"missing, because {self.reason}. {repair}If readers have processed the "
             "missing items, pass --acked skip. Otherwise, pass --acked resend to send the acked "
             "items again and count those that the queue no longer stores as lost"

@@ -13,8 +13,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from mpqueue._model.ledger import NO_EVIDENCE
+from mpqueue._model.forward_messages import Doubt
+from mpqueue._model.ledger import NO_EVIDENCE, Span, count_possible, offset_of
 from mpqueue._model.offset import Offset
+from mpqueue._util.plural import count
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, find_break, last_between
 from mpqueue.forward.nats.evidence import Evidence
 from mpqueue.forward.nats.messages import NO_OFFSET, UNKNOWN_TIME, Messages
@@ -26,6 +28,37 @@ Gap = tuple[Offset, int]
 
 AT_START: Gap = (NO_OFFSET, 0)
 """A gap at the start of the subject, or at an unknown place."""
+
+_SHOWN = 10  # An error lists this many of the oldest gaps, and as many of the newest.
+
+
+class Missing(NamedTuple):
+    """The items that a subject lacks, as phrases for the operator."""
+
+    items: str = ""
+    # The part that appeared between stored messages, unless readers normally remove those. Readers
+    # that keep running therefore cannot change this phrase by removing the oldest messages.
+    extent: str = ""
+
+
+def ask(source: Source, seen: Evidence, missing: Missing) -> str | None:
+    """Report a possible loss, and return the operator's --acked choice if it applies."""
+    choice = source.acked(Doubt.UNREAD, missing.extent)
+    # If only other replicas may lack messages, refuse a resend, which the leader could drop as
+    # duplicates. Report another doubt, so that its "skip" cannot dismiss a gap on the leader.
+    if choice != "skip" and seen.leader_is_intact:
+        return "skip" if source.acked(Doubt.REPLICAS) == "skip" else None
+    return choice
+
+
+def _describe(gaps: Sequence[Sequence[Span]]) -> str:
+    """Describe gaps, each of which is given as the ledger's entries for its items."""
+    bounds = ((offset_of(spans[0].first)[1], offset_of(spans[-1].last)[1]) for spans in gaps)
+    parts = [f"{first} to {last}" if first < last else f"{first}" for first, last in bounds]
+    if (hidden := len(parts) - 2 * _SHOWN) > 1:
+        parts[_SHOWN:-_SHOWN] = [f"({hidden} more gaps)"]
+    items = count(sum(map(count_possible, gaps)), "item")
+    return f"the subject lacks up to {items}: {', '.join(parts)}" if gaps else ""
 
 
 class Anchor(NamedTuple):
@@ -101,6 +134,31 @@ class GapSearch:
             self.messages.offset(self.last)[1], self.seen.confirmed[1]
         )
         return self.receipt > 0 and self.last.seq + later < self.saved.seq
+
+    @property
+    def _is_unlisted(self) -> bool:
+        """Whether the stream was rolled back, copied or renumbered.
+
+        The server then does not list the missing messages as removed.
+        """
+        displaced = self.seen.suspect and bool(self.seen.displaced)
+        return self.repair_was_undone or self.receipt == NO_EVIDENCE or displaced
+
+    async def list_missing(
+        self,
+        list_deleted: Callable[[], Awaitable[tuple[int, set[int] | None]]],
+        until: Offset,
+        readers_remove: bool,
+    ) -> Missing:
+        """Describe every gap up to the offset `until`, because --acked skip dismisses them all."""
+        if self.seen.corrupt or self.seen.leader_is_intact:
+            return Missing()  # The messages that can be read do not show what is missing.
+        read_all = self._is_unlisted or self.saved.repaired or self.receipt < 0
+        deleted, sent = None if read_all else (await list_deleted())[1], self.source.sent
+        gaps = await self.messages.list_gaps(deleted, self.last.seq, until, sent)
+        listed = {after: spans for after, last in gaps if (spans := sent(after[1], last[1]))}
+        inner = [spans for after, spans in listed.items() if any(after) and not readers_remove]
+        return Missing(_describe([*listed.values()]), _describe(inner))
 
     async def locate_repair(self, confirmed_is_intact: bool) -> Gap:
         """Return the message after which an interrupted resend of missing items must continue."""
@@ -204,10 +262,8 @@ class GapSearch:
         if readers_remove and not seen.suspect:
             return None  # Gaps are normal, because readers can ack in any order.
 
-        # If the stream was rolled back, copied or renumbered, the server does not list the missing
-        # messages as removed, so always search it. Any other stream can have a new gap only if the
-        # server reports new removals.
-        unlisted = undone or self.receipt == NO_EVIDENCE or bool(seen.suspect and seen.displaced)
+        # If the server lists every missing message, a new gap requires new removals.
+        unlisted = self._is_unlisted
         in_doubt = seen.suspect or (elected and saved.created and not seen.drained)
         if not (unlisted or (in_doubt and (changed or seen.postponed))):
             return None

@@ -23,7 +23,14 @@ from nats.js import api
 from mpqueue import _native
 from mpqueue._model.ledger import Sent
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, NextLink, find_break, last_between
+from mpqueue.forward.nats.chain import (
+    GAP_SEARCH_LIMIT,
+    Link,
+    NextLink,
+    find_break,
+    last_between,
+    list_breaks,
+)
 from mpqueue.forward.nats.errors import WRONG_LAST_SEQUENCE, describe_rejection
 from mpqueue.forward.nats.reads import Requests
 from mpqueue.forward.record import Record
@@ -185,12 +192,8 @@ class Messages:
             until: If `deleted` is None, the offset that the messages must reach.
             sent: `Source.sent`. See `Link.corrected()`.
         """
-
-        async def read(next_link: NextLink, seq: int) -> Link | None:
-            link = await next_link(seq)
-            return link.corrected(sent) if link else None
-
-        holes = None if deleted is None else sorted(n for n in deleted if n - 1 not in deleted)
+        read = partial(_read_corrected, sent)
+        holes = _holes(deleted)
         while True:
             first = await read(self.next_link, 1)
             if whole and (first is None or first.after != NO_OFFSET):
@@ -203,6 +206,14 @@ class Messages:
             # the oldest messages during the search, so search again.
             if not gap or await self.get(seq=gap[1]):
                 return gap
+
+    async def list_gaps(
+        self, deleted: set[int] | None, end: int, until: Offset, sent: Sent
+    ) -> list[tuple[Offset, Offset]]:
+        """Return all gaps in the subject. See `find_gap()` and `chain.list_breaks()`."""
+        next_link = self.scan() if deleted is None else self.next_link
+        read = partial(_read_corrected, sent, next_link)
+        return await list_breaks(read, _holes(deleted), end, until)
 
     def read_back(self, first: Offset, last: Offset, run: Callable[[Any], Any]) -> Iterator[Offset]:
         """Yield the offsets of the newest messages.
@@ -336,6 +347,16 @@ class Messages:
         offset, (epoch, seq, *bound) = self._offset(headers), map(int, headers[AFTER].split(":"))
         after_seq = bound[0] if bound else 0
         return Link((epoch, seq), offset, raw["seq"], CONTIGUOUS in headers, after_seq, time)
+
+
+async def _read_corrected(sent: Sent, next_link: NextLink, seq: int) -> Link | None:
+    link = await next_link(seq)
+    return link.corrected(sent) if link else None
+
+
+def _holes(deleted: set[int] | None) -> list[int] | None:
+    """Return the first sequence number of each range of removed messages."""
+    return None if deleted is None else sorted(n for n in deleted if n - 1 not in deleted)
 
 
 def _headers(raw: Any) -> dict[str, str]:

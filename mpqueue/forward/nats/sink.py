@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import json
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from concurrent.futures import CancelledError
 from functools import partial
 from time import monotonic
@@ -27,7 +27,6 @@ from nats import errors
 from nats.js import api
 from nats.js import errors as js_errors
 
-from mpqueue._model.forward_messages import Doubt
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
@@ -37,7 +36,7 @@ from mpqueue.forward.nats.create import await_leader, create_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
 from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, check_numbers, sink_error
 from mpqueue.forward.nats.evidence import Evidence, describe_gap, list_warnings
-from mpqueue.forward.nats.gaps import AT_START, Gap, GapSearch, read_anchor
+from mpqueue.forward.nats.gaps import AT_START, Gap, GapSearch, Missing, ask, read_anchor
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
 from mpqueue.forward.nats.publisher import Publisher, limit_resend, predecessors
@@ -110,7 +109,6 @@ class NatsSubject(BaseSink):
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = NO_OFFSET
         self._trusts_removals = False  # Whether every missing message is assumed to be consumed.
-        self._acked: Callable[..., str | None]
         self._stream = self._subject = self._uuid = ""
         self._confirmed: Offset | None = None
         self._resend_until: Offset = NO_OFFSET  # Records up to this offset are resends.
@@ -127,7 +125,7 @@ class NatsSubject(BaseSink):
         self._uuid, self._confirmed = source.uuid, source.confirmed
         self._heartbeat, self._has_written = source.heartbeat, False
         self.receipt, self._offset_read = source.receipt, False
-        self._acked, self._offered, self._in_doubt = source.acked, source.offered, source.in_doubt
+        self._offered, self._in_doubt = source.offered, source.in_doubt
         saved = Receipt.unpack(source.receipt)
         self._rollout.resume(saved)
         self._reordered = saved.seq if saved.reordered else 0
@@ -637,7 +635,7 @@ class NatsSubject(BaseSink):
             return end, self._receipt_for(last.seq, end)
         intact = await self._confirmed_is_intact(last)
         if intact and last is None and seen.suspect:
-            intact = not self._must_resend(seen, None)
+            intact = not self._must_resend(seen, None, Missing())
         links, numbers, contiguous = await self._messages.recent_links(
             last, end, saved.seq, seen.read
         )
@@ -704,21 +702,19 @@ class NatsSubject(BaseSink):
             gap, seen.leader_is_intact = AT_START, True
 
         resume_after = min(seen.confirmed, due[0]) if due else seen.confirmed
-        if gap and gap[0] < resume_after and not self._must_resend(seen, gap):
-            gap = None  # The operator chose to skip the missing items.
+        if gap and gap[0] < resume_after:
+            self._scanning, until = True, min(found, due[0]) if due else found
+            missing = await search.list_missing(list_deleted, until, self._readers_remove)
+            gap = gap if self._must_resend(seen, gap, missing) else None
         return [each for each in (due, gap) if each]
 
-    def _must_resend(self, seen: Evidence, gap: Gap | None) -> bool:
+    def _must_resend(self, seen: Evidence, gap: Gap | None, missing: Missing) -> bool:
         """Return whether the operator chose to resend the items whose messages have disappeared.
 
         Raise SinkRefused if the operator has not passed --acked.
         """
-        # If only other replicas may lack messages, refuse a resend, which the leader could drop as
-        # duplicates. Report another doubt, so that its "skip" cannot dismiss a gap on the leader.
-        if (choice := self._acked()) != "skip" and seen.leader_is_intact:
-            choice = "skip" if self._acked(Doubt.REPLICAS) == "skip" else None
-        if choice is None:
-            refusal = self._refusal(seen.explain(self._stream, self._subject, gap))
+        if (choice := ask(self._source, seen, missing)) is None:
+            refusal = self._refusal(seen.explain(self._stream, self._subject, gap, missing.items))
             refusal._annotate = partial(consumers.amend, self._subject, reason=seen.reason)
             raise refusal
         return choice == "resend"

@@ -112,6 +112,12 @@ def renew(
     return receipt.pack(), bool(previous) and (foreign or replaced)
 
 
+def describe_storage(table: bytes, location: bytes) -> str:
+    """Return a phrase that changes whenever the table is replaced, truncated or rewritten."""
+    files = location.rpartition(b" ")[0]  # Omit the server's start time.
+    return f"mpq_message has new storage (fingerprint {_native.xxh64(table + files) >> 32:08x})"
+
+
 def is_former_primary(previous: int, receipt: int) -> bool:
     """Return whether the server is an old primary, given the last and the current receipt.
 

@@ -73,6 +73,7 @@ from mpqueue.forward.postgres.receipt import (
     ROWS_LIMIT,
     Receipt,
     after_write,
+    describe_storage,
     has_new_partition,
     is_former_primary,
     renew,
@@ -424,7 +425,8 @@ class PostgresTables(BaseSink):
 
     def _must_resend(self, replaced: bool, last: Offset) -> bool:
         self._resend_from, self._doubted = (0, 0), last
-        if (choice := self._acked(Doubt.STORAGE, self._limit_resend)) is None:
+        extent = describe_storage(self._table, self._location) if replaced else ""
+        if (choice := self._acked(Doubt.STORAGE, extent, self._limit_resend)) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
                 "partitions, or another table shadows it in search_path, or a hash or default "

@@ -48,6 +48,11 @@ def compare(
     return Comparison(history, known, checked, moved, changed)
 
 
+def describe_extent(missing: int) -> str:
+    """Describe a lower bound on the missing entries for `Source.acked()`, or return "" for 0."""
+    return f"the stream lacks at least {count(missing, 'item')}" if missing else ""
+
+
 def describe_loss(key: str, unread: int, ambiguous: bool, undone: bool) -> str:
     """Describe the strongest evidence that the stream `key` has lost unread entries.
 

@@ -49,7 +49,7 @@ from mpqueue.forward.redis.info import (
 )
 from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
 from mpqueue.forward.redis.receipt import MODULUS, OUTGROWN, Receipt
-from mpqueue.forward.redis.removals import Comparison, compare, describe_loss
+from mpqueue.forward.redis.removals import Comparison, compare, describe_extent, describe_loss
 from mpqueue.forward.sink import (
     ASYNC_FAILOVER,
     NO_RESPONSE,
@@ -342,7 +342,7 @@ class RedisStream(BaseSink):
         else:
             return
         # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
-        if self._acked(Doubt.INCOMPLETE) != "skip":
+        if self._acked(Doubt.INCOMPLETE, describe_extent(absent)) != "skip":
             raise SinkRefused(f"{problem}. {_RECOVERY}")
         # The operator has accepted the incomplete copy. _check_removals() must now ask for --acked
         # only if it finds evidence that unread entries were removed.
@@ -372,7 +372,8 @@ class RedisStream(BaseSink):
             most = max(unread, sum(self._source.count_possible(*each) for each in ranges))
             if self._source.write_off(most):
                 return groups, denied
-        if (unread or ambiguous or (self._in_doubt and not intact)) and self._acked() != "skip":
+        suspect = unread or ambiguous or (self._in_doubt and not intact)
+        if suspect and self._acked(Doubt.UNREAD, describe_extent(unread)) != "skip":
             problem = describe_loss(self._key, unread, ambiguous, undone)
             raise SinkRefused(f"{problem}. {_RECOVERY}")._with_offset(_offset(last_id_of(stream)))
         return groups, denied

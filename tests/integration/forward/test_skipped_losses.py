@@ -1,0 +1,107 @@
+"""`--acked skip` dismisses only the loss that an error has shown."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from brokers import Nats, Redis
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, broker, forward_once
+from test_nats_removals import create_stream, nats, restart_without, server
+from test_refusals import Schema, postgres, schema
+
+pytestmark = pytest.mark.exhaustive
+
+__all__ = ["broker", "forward_once", "nats", "postgres", "schema", "server"]  # fixtures
+
+NOT_APPLIED = "did not apply --acked skip"
+
+
+@pytest.mark.parametrize("retention", ["limits", "workqueue"])
+@pytest.mark.parametrize("first", [1, 2])
+def test_the_error_shows_every_gap_in_a_nats_subject(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, retention: str, first: int
+) -> None:
+    (q := open_queue()).put_many([b"x"] * 12)
+    create_stream(nats, retention=retention, subjects=[f"mpq.spool.{q.uuid}"])
+    forward_once(nats.url)
+    restart_without(nats, first, 5, 6, 7, 10)
+    assert f"lacks up to 5 items: {first}, 5 to 7, 10." in forward_once(nats.url, code=7)
+    forward_once(nats.url, "--acked=skip")
+    forward_once(nats.url)
+
+
+def test_a_gap_that_a_resend_has_filled_is_not_shown(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    create_stream(nats)
+    open_queue().put_many([b"x"] * 8)
+    forward_once(nats.url)
+    restart_without(nats, 2)
+    forward_once(nats.url, "--acked=resend")
+    restart_without(nats, 4, 7)
+    assert "lacks up to 2 items: 4, 7." in forward_once(nats.url, code=7)
+
+
+def test_a_long_list_of_gaps_is_shortened(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    create_stream(nats)
+    open_queue().put_many([b"x"] * 51)
+    forward_once(nats.url)
+    restart_without(nats, *range(2, 51, 2))
+    text = forward_once(nats.url, code=7)
+    assert "lacks up to 25 items: 2, 4, " in text
+    assert "20, (5 more gaps), 32, " in text
+
+
+@pytest.mark.parametrize("gone", [1, 4, 8], ids=["purged by a reader", "older gap", "newer gap"])
+def test_a_skip_does_not_dismiss_a_nats_gap_that_appeared_after_the_error(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, gone: int
+) -> None:
+    create_stream(nats)
+    open_queue().put_many([b"x"] * 10)
+    forward_once(nats.url)
+    restart_without(nats, 6)
+    forward_once(nats.url, code=7)
+    restart_without(nats, gone)
+    if gone > 1:
+        assert NOT_APPLIED in forward_once(nats.url, "--acked=skip", code=7)
+    forward_once(nats.url, "--acked=skip")
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+@pytest.mark.parametrize("reader", ["stopped", "continues"])
+def test_a_skip_does_not_dismiss_a_redis_trim_after_the_error(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, reader: str
+) -> None:
+    (q := open_queue()).put_many([b"x"] * 10)
+    forward_once(broker.url)
+    client: Any
+    with broker.client() as client:
+        (key,) = client.keys(f"mpq:*:{q.uuid}")
+        client.xgroup_create(key, "group", "0")
+        client.xreadgroup("group", "reader", {key: ">"}, 2, noack=True)
+        client.xtrim(key, 7, approximate=False)
+        assert "1 item was removed" in forward_once(broker.url, code=7)
+        if reader == "continues":
+            client.xreadgroup("group", "reader", {key: ">"}, 5, noack=True)
+        client.xtrim(key, 2, approximate=False)
+    if reader == "stopped":
+        assert "6 items were removed" in forward_once(broker.url, "--acked=skip", code=7)
+    forward_once(broker.url, "--acked=skip")
+
+
+def test_a_skip_for_a_rewrite_does_not_dismiss_a_later_truncate(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    q.put(b"x")
+    forward_once(url)
+    client.execute("VACUUM FULL mpq_message")
+    forward_once(url, code=7)
+    client.execute("TRUNCATE mpq_message")
+    assert NOT_APPLIED in forward_once(url, "--acked=skip", code=7)
+    forward_once(url, "--acked=skip")
