@@ -215,8 +215,14 @@ class Prober:
         """
         if position <= self._ledger.confirmed:
             return False
+        expected = self._records_between(position - 1, position)
+        if not self._ledger.was_sent(position) and history.is_delayed(self._queue, position):
+            # is_foreign() accepts such an item although the ledger does not list it.
+            ledger = Ledger(position)
+            ledger.sink, ledger.spans = position - 1, [Span(position, position, 1)]
+            expected = history.missing_records(self._queue, ledger, 0)
         with self.limit():
-            return self._sink._ends_with_other_item(self._records_between(position - 1, position))
+            return self._sink._ends_with_other_item(expected)
 
     def _newest_resolved(self) -> Position:
         needed = not self._file.state.sink and self._opened_at is not None

@@ -305,9 +305,15 @@ class Messages:
         """Return whether the stream stores the record under this sequence number."""
         return bool(seq) and self.own_offset(await self.get(seq=seq)) == record.offset
 
-    async def ends_with_other_item(self, record: Record) -> bool:
-        """Return whether the newest message has the record's offset but another item's hash."""
-        if self.own_offset(message := await self.last()) != record.offset:
+    async def ends_with_other_item(self, record: Record, seq: int) -> bool:
+        """Return whether the message at the sink offset has the record's offset but another hash.
+
+        That message has the sequence number `seq`, or else is the newest one.
+        """
+        message: Any = await self.get(seq=seq) if seq else None
+        if self.own_offset(message) != record.offset:
+            message = await self.last()
+        if self.own_offset(message) != record.offset:
             return False
         ids = message.headers["Nats-Msg-Id"], self.id_of(record, 0)
         stored, own = (each.split(":")[3:] for each in ids)

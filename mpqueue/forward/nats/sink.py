@@ -180,7 +180,8 @@ class NatsSubject(BaseSink):
         self._loop.close()
 
     def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:
-        return any(self._run(self._messages.ends_with_other_item(each)) for each in expected)
+        seq = Receipt.unpack(self.receipt).seq
+        return any(self._run(self._messages.ends_with_other_item(each, seq)) for each in expected)
 
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         # Skip large bodies, because they can cause a disconnect and this search is not retried.

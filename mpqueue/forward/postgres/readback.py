@@ -95,17 +95,6 @@ def compare(session: Any, queue: UUID, batch: Sequence[Record]) -> set[Offset]:
     return set(found)
 
 
-def has_other_time(session: Any, queue: UUID, record: Record) -> bool:
-    """Return whether a readable row has the record's offset, but another enqueue time."""
-    query = f"SELECT extract(epoch FROM enqueued_at)::float8 {_IN_RANGE}"
-    with suppress(errors.InsufficientPrivilege):
-        row = session.execute(query, [queue, *record.offset, *record.offset]).fetchone()
-        if row and row[0] is not None:
-            # The column may have been declared with a lower precision, such as timestamptz(0).
-            return all(abs(row[0] - round(record.enqueued_at, n)) > 1e-3 for n in (0, 1, 2, 6))
-    return False
-
-
 def _lacks(text: str | bytes | None, headers: Mapping[str, str]) -> bool:
     # Ignore the ONCE_ID header, because a queue that was restored from a backup adds it to items
     # that the original queue sent without it.

@@ -56,7 +56,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.sql.database import WeakDurability
 from mpqueue._sinks.sql.database import text as as_text
 from mpqueue._sinks.sql.postgres import Postgres
-from mpqueue.forward.postgres import readback, requirements, rows
+from mpqueue.forward.postgres import last_write, readback, requirements, rows
 from mpqueue.forward.postgres.copy import COLUMNS, Copy
 from mpqueue.forward.postgres.corruption import CORRUPT, is_corruption, read_newest_row
 from mpqueue.forward.postgres.hosts import (
@@ -125,7 +125,7 @@ _LOCK = b"LOCK ONLY mpq_message IN ROW EXCLUSIVE MODE; "
 # At this isolation level, the checks see every change that was made before the lock was taken.
 _BEFORE_COPY = b"SET TRANSACTION ISOLATION LEVEL READ COMMITTED; " + _LOCK + b"%b; NOTIFY %b, %b; "
 _MOVE = (
-    "UPDATE mpq_source SET epoch = %b, next_seq = %b "
+    f"{last_write.CLAUSE} UPDATE mpq_source SET epoch = %b, next_seq = %b "
     f"WHERE epoch = %b AND next_seq = %b AND queue = %b AND name = %b AND {_SHOW_WARNINGS}"
 )
 # Terminates the sessions in which this queue has left a transaction open. A recent transaction is
@@ -188,6 +188,7 @@ _PLAIN_FILE = "pg_relation_filenode('mpq_message')"  # Identifies an unpartition
 _MOVE_ANY = f"{_MOVE} AND {_LOCATION % _ALL_FILES} = %b".encode()
 _MOVE_PLAIN = f"{_MOVE} AND {_LOCATION % _PLAIN_FILE} = %b AND ".encode() + requirements.PLAIN
 
+_Batch = Sequence[Record]
 _CHUNK = 256
 _AHEAD_MAX = 4 << 20  # Limits the extra memory for encoding a batch in advance, in bytes.
 _BODY_MAX = (1 << 30) - (1 << 20)
@@ -382,10 +383,9 @@ class PostgresTables(BaseSink):
         return has_new_partition(receipt, self.receipt)
 
     def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:
-        if (self._has_triggers and self._options.allow_weak) or not (own := next(expected, None)):
-            return False  # Such a trigger may have changed the row.
+        own = next(expected, None)
         with self._errors(), self._watchdog.limit():
-            return readback.has_other_time(self._session, self._queue, own)
+            return own is not None and last_write.contradicts(self._session, self._queue, own)
 
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         with self._errors():
@@ -633,7 +633,7 @@ class PostgresTables(BaseSink):
             if not self._plain and not self._options.allow_weak:
                 verify = requirements.verification(self._queue, batch, stored, self._has_triggers)
         try:
-            absent = len(new) - self._send(offset, new, verify)
+            absent = len(new) - self._send(offset, new, verify, batch)
         except errors.InvalidSqlStatementName as error:
             self._may_prepare = False
             raise SinkUnavailable(f"{_line(error)}, so statements will not be prepared") from error
@@ -666,15 +666,17 @@ class PostgresTables(BaseSink):
                 "count as sent; make the trigger RAISE unless it stores them elsewhere"
             )
 
-    def _send(self, offset: Offset, batch: Sequence[Record], verify: bytes) -> int:
+    def _send(self, offset: Offset, batch: _Batch, verify: bytes, whole: _Batch) -> int:
         """In one transaction, update mpq_source and copy the records. Return the inserted count.
 
-        The statement `verify` runs last, and rolls everything back if it fails.
+        The statement `verify` runs last, and rolls everything back if it fails. `whole` also has
+        the records that already have a row.
         """
         template = _MOVE_PLAIN if self._plain else _MOVE_ANY
         numbers = (b"%d" % number for number in (*offset, *self._offset))
         key, name = b"'%b'" % self._queue.hex.encode(), self._quoted
-        move = self._statements.bind(template, *numbers, key, name, b"'%b'" % self._location)
+        last, location = last_write.literals(self._queue, whole), b"'%b'" % self._location
+        move = self._statements.bind(template, *last, *numbers, key, name, location)
         request = _BEFORE_COPY % (move, CHANNEL.encode(), name) + _COPY + verify
         copy = Copy(self._session.pgconn, request)
         (head, data), self._encoded = self._encoded, ((), b"")

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
 
+import mpqueue
 from brokers import Broker
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once
@@ -17,24 +18,32 @@ pytestmark = pytest.mark.exhaustive
 __all__ = ["broker", "forward_once"]  # fixtures
 
 
+def fail_after_storing(queue: mpqueue.Queue, url: str, change: Callable[[Record], Record]) -> None:
+    """Run a forwarder whose write fails after the sink has stored two changed records."""
+
+    def fail(batch: Sequence[Record]) -> int:
+        assert write([change(record) for record in batch[:2]]) == 2
+        raise SinkUnavailable("the connection was reset")
+
+    sink: Any = open_sink(url)
+    write, sink.write = sink.write, fail
+    with pytest.raises(SinkUnavailable, match="reset"):
+        Forwarder(queue, sink, retry_timeout=0).run(once=True)
+
+
+def before_the_revert(record: Record) -> Record:
+    """Return the item that the machine sent under this offset between snapshot and revert."""
+    return record._replace(body=b"old", enqueued_at=record.enqueued_at - 0.1)
+
+
 @pytest.mark.parametrize("reverted", [False, True])
 def test_a_failed_write_is_confirmed_only_by_its_own_items(
     broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, reverted: bool
 ) -> None:
-    def fail(batch: Sequence[Record]) -> int:
-        stored = list(batch[:2])
-        if reverted:  # The machine sent these items between the snapshot and the revert.
-            stored = [r._replace(body=b"old", enqueued_at=r.enqueued_at - 0.1) for r in stored]
-        assert write(stored) == 2
-        raise SinkUnavailable("the connection was reset")
-
     (q := open_queue()).put(b"1")
     forward_once(broker.url, "--create")
     q.put_many([b"2", b"3", b"4"])
-    sink: Any = open_sink(broker.url)
-    write, sink.write = sink.write, fail
-    with pytest.raises(SinkUnavailable, match="reset"):
-        Forwarder(q, sink, retry_timeout=0).run(once=True)
+    fail_after_storing(q, broker.url, before_the_revert if reverted else lambda record: record)
     if reverted:
         for _ in range(2):
             assert "but this queue never sent that item" in forward_once(broker.url, code=7)
@@ -43,3 +52,65 @@ def test_a_failed_write_is_confirmed_only_by_its_own_items(
     else:
         assert "1 sent, 2 skipped" in forward_once(broker.url)
         assert bodies(broker, q) == [b"1", b"2", b"3", b"4"]
+
+
+def test_a_delayed_item_does_not_explain_another_item_under_its_offset(
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    def renumber(record: Record) -> Record:
+        epoch, seq = record.offset
+        return before_the_revert(record)._replace(offset=(epoch, min(seq, 3)))
+
+    (q := open_queue()).put(b"1")
+    forward_once(broker.url, "--create")
+    q.put(b"2")
+    q.put(b"3", delay=3600)
+    q.put(b"4")
+    fail_after_storing(q, broker.url, renumber)
+    assert "but this queue never sent that item" in forward_once(broker.url, code=7)
+    assert len(q) == 3
+
+
+@pytest.mark.parametrize("broker", ["postgres"], indirect=True)
+@pytest.mark.parametrize("reverted", [False, True])
+@pytest.mark.parametrize(
+    "statement",
+    ["DELETE FROM mpq_message", "UPDATE mpq_message SET enqueued_at = now() + '1h'"],
+    ids=["deleted", "postponed"],
+)
+def test_a_reader_of_the_table_does_not_affect_the_comparison(
+    broker: Any, open_queue: OpenQueue, forward_once: ForwardOnce, reverted: bool, statement: str
+) -> None:
+    (q := open_queue()).put(b"1")
+    forward_once(broker.url, "--create")
+    q.put_many([b"2", b"3", b"4"])
+    fail_after_storing(q, broker.url, before_the_revert if reverted else lambda record: record)
+    with broker.client() as client:
+        client.execute(statement)
+    forward_once(broker.url, code=7 if reverted else 0)
+    assert len(q) == (3 if reverted else 0)
+
+
+@pytest.mark.parametrize("broker", ["nats"], indirect=True)
+def test_the_last_item_before_a_nats_gap_is_compared(
+    broker: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    """The revert interrupted a batch, and a reader has removed the second of its three messages."""
+
+    def fail(batch: Sequence[Record]) -> int:
+        assert sink._run(sink._send([before_the_revert(record) for record in batch[:3]])) == 3
+        raise SinkUnavailable("the connection was reset")
+
+    async def remove(js: Any) -> None:
+        await js.delete_msg("mpq", (await js.stream_info("mpq")).state.last_seq - 1)
+
+    (q := open_queue()).put(b"1")
+    forward_once(broker.url, "--create")
+    q.put_many([b"2", b"3", b"4", b"5"])
+    sink: Any = open_sink(broker.url)
+    sink.write = fail
+    with pytest.raises(SinkUnavailable, match="reset"):
+        Forwarder(q, sink, retry_timeout=0).run(once=True)
+    broker.call(remove)
+    assert "but this queue never sent that item" in forward_once(broker.url, code=7)
+    assert len(q) == 4

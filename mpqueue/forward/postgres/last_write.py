@@ -1,0 +1,42 @@
+"""Record which item is at the sink offset, in an extra row of mpq_source.
+
+The row has the item's offset and enqueue time, which distinguishes two items with the same offset.
+It is written in the transaction of each batch. The item's own row in mpq_message cannot serve this
+purpose, because readers may update or delete that row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+from uuid import UUID, uuid5
+
+from mpqueue._sinks.sql.database import text as as_text
+from mpqueue.forward.record import Record
+
+_NAME = "(last)"  # A queue's name cannot have parentheses.
+
+CLAUSE = (
+    f"WITH last_write AS (INSERT INTO mpq_source (queue, name, host) VALUES (%b, '{_NAME}', %b) "
+    "ON CONFLICT (queue) DO UPDATE SET host = EXCLUDED.host WHERE EXCLUDED.host <> '')"
+)
+"""A prefix for the statement that moves the sink offset. It takes the result of `literals()`."""
+
+
+def literals(queue: UUID, batch: Sequence[Record]) -> tuple[bytes, bytes]:
+    """Return the SQL literals for `CLAUSE`. An empty batch leaves an existing row unchanged."""
+    value = " ".join(_describe(batch[-1])) if batch else ""
+    return f"'{uuid5(queue, _NAME).hex}'".encode(), f"'{value}'".encode()
+
+
+def contradicts(session: Any, queue: UUID, record: Record) -> bool:
+    """Return whether the last write ended at the record's offset, but with another item."""
+    query = "SELECT host FROM mpq_source WHERE queue = %s"
+    row = session.execute(query, [uuid5(queue, _NAME)]).fetchone()
+    offset, _, when = as_text(row[0] if row else "").partition(" ")
+    own_offset, own_time = _describe(record)
+    return offset == own_offset and when != own_time
+
+
+def _describe(record: Record) -> tuple[str, str]:
+    return "{}:{}".format(*record.offset), f"{record.enqueued_at:.6f}"
