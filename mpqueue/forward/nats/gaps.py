@@ -36,8 +36,8 @@ class Missing(NamedTuple):
     """The items that a subject lacks, as phrases for the operator."""
 
     items: str = ""
-    # The part that appeared between stored messages, unless readers normally remove those. Readers
-    # that keep running therefore cannot change this phrase by removing the oldest messages.
+    # The items that are missing between stored messages, or "" if acks remove messages. The items
+    # before the oldest message are left out, so that readers can keep purging.
     extent: str = ""
 
 
@@ -157,7 +157,9 @@ class GapSearch:
         deleted, sent = None if read_all else (await list_deleted())[1], self.source.sent
         gaps = await self.messages.list_gaps(deleted, self.last.seq, until, sent)
         listed = {after: spans for after, last in gaps if (spans := sent(after[1], last[1]))}
-        inner = [spans for after, spans in listed.items() if any(after) and not readers_remove]
+        # Read the oldest message only now, because a purge during the search also causes a gap.
+        oldest = None if readers_remove else await self.messages.next_link(1)
+        inner = [spans for after, spans in listed.items() if oldest and after >= oldest.offset]
         return Missing(_describe([*listed.values()]), _describe(inner))
 
     async def locate_repair(self, confirmed_is_intact: bool) -> Gap:

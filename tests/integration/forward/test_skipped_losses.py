@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from brokers import Nats, Redis
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, broker, forward_once
+from mpqueue.forward.nats.chain import list_breaks
 from test_nats_removals import create_stream, nats, restart_without, server
 from test_refusals import Schema, postgres, schema
 
@@ -105,3 +107,24 @@ def test_a_skip_for_a_rewrite_does_not_dismiss_a_later_truncate(
     client.execute("TRUNCATE mpq_message")
     assert NOT_APPLIED in forward_once(url, "--acked=skip", code=7)
     forward_once(url, "--acked=skip")
+
+
+def test_a_purge_during_the_search_for_gaps_does_not_cancel_a_skip(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def list_while_purging(next_link: Any, *arguments: Any) -> Any:
+        async def read(seq: int) -> Any:
+            if seq == 3:
+                await asyncio.to_thread(nats.call, lambda js: js.purge_stream("mpq", seq=7))
+            return await next_link(seq)
+
+        return await list_breaks(read, *arguments)
+
+    create_stream(nats)
+    open_queue().put_many([b"x"] * 10)
+    forward_once(nats.url)
+    restart_without(nats, 3)
+    forward_once(nats.url, code=7)
+    monkeypatch.setattr("mpqueue.forward.nats.messages.list_breaks", list_while_purging)
+    forward_once(nats.url, "--acked=skip")
+    assert nats.call(lambda js: js.stream_info("mpq")).state.first_seq == 7
