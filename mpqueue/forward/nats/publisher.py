@@ -154,19 +154,20 @@ class Publisher:
 
     @asynccontextmanager
     async def explaining_timeout(
-        self, describe: Callable[[], Awaitable[object]]
+        self, check: Callable[[], Awaitable[object]]
     ) -> AsyncIterator[None]:
         """Raise SinkRefused if the block times out because another stream took the messages.
 
-        A retry would only publish more messages into that stream. `describe` must raise if this
-        stream is unavailable, because a leaf node's stream can respond in addition to this one.
+        A retry would only publish more messages into that stream. `check` must raise if this
+        stream is unavailable, because a leaf node's stream can respond in addition to this one. It
+        must also raise if the stream no longer has the subject.
         """
         try:
             yield
         except TimeoutError as error:
             if not self._other_stream or self._answered.is_set():
                 raise
-            await describe()
+            await check()
             if self._answered.is_set():
                 raise
             raise SinkRefused(

@@ -774,7 +774,7 @@ class NatsSubject(BaseSink):
         resent = batch[0].offset <= max(self._resend_until, self._repair_until)
         after = predecessors(batch, self._last, self.receipt, self._state.last_seq, resent)
         work = self._publisher.send(batch, after, self.write_timeout)
-        async with self._publisher.explaining_timeout(self._describe):
+        async with self._publisher.explaining_timeout(self._check_settings):
             acks = await unless_stalled(self._client, work, self.write_timeout)
         await self._check_nothing_discarded([ack["seq"] for ack in acks])
         fresh = sum(not ack.get("duplicate") for ack in acks)

@@ -336,7 +336,7 @@ def test_a_statement_is_prepared_unless_a_pooler_can_share_the_session(
         assert client.execute("SELECT FROM mpq_message WHERE queue = %s", [q.uuid]).rowcount == 3
 
 
-@pytest.mark.parametrize("moment", ["between batches", "during a batch"])
+@pytest.mark.parametrize("moment", ["between batches", "during a batch", "briefly"])
 def test_another_stream_cannot_confirm_items(
     nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:
@@ -355,7 +355,7 @@ def test_another_stream_cannot_confirm_items(
         if body == b"2":
             await move(client.jetstream())
         await publish(client, subject, body, **options)
-        if body == b"2":
+        if body == b"2" and moment == "briefly":
             await client.jetstream().stream_info("other")
             await move_back(client.jetstream())
 
@@ -366,11 +366,13 @@ def test_another_stream_cannot_confirm_items(
     q, publish = open_queue(), Client.publish
     q.put_many([b"1", b"2"])
     running = Forwarder(q, open_sink(nats.url, create=True, timeout=10), batch=1, retry_timeout=0)
-    with monkeypatch.context() as patch, pytest.raises(SinkUnavailable) as raised:
-        if moment == "during a batch":
+    # If the subject has already moved back, the sink cannot rule out a subject mapping.
+    expected = SinkRefused if moment == "briefly" else SinkUnavailable
+    with monkeypatch.context() as patch, pytest.raises(expected) as raised:
+        if moment != "between batches":
             patch.setattr(Client, "publish", interfere)
         running.run(once=True, heartbeat=between)
-    if moment == "between batches":
+    if moment != "briefly":
         nats.call(move_back)
         assert "subject was removed" in str(raised.value)
     assert len(q) == 1, raised.value
