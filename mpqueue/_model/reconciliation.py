@@ -27,6 +27,7 @@ I2  If the address or name has changed, "skip" also answers whether the new dest
 I3  In a run that switches to an unused name, "skip" never dismisses a loss that the sink reports.
 I4  If the ledger is missing, every error that asks for --acked reports that problem too, so that
     one "skip" can answer both questions.
+I5  If a sink describes the extent of a loss, a different extent is a different question.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from functools import partial
 from typing import NamedTuple
 
 from mpqueue._model.forward_file import ALL_NAMES, State, join_scopes, scope_of
-from mpqueue._model.forward_messages import Doubt, Problem, Reason, Report
+from mpqueue._model.forward_messages import EXTENT_SEPARATOR, Doubt, Problem, Reason, Report
 from mpqueue._model.ledger import (
     Base,
     Bases,
@@ -89,6 +90,14 @@ class Questions(NamedTuple):
         """Return the hash under which the state file records a question."""
         return xxh64(" ".join([*self.target, summary]).encode())
 
+    def hashes_for(self, summary: str) -> frozenset[int]:
+        """Return the hashes of the questions that "skip" answers once `summary` was reported.
+
+        They include the same question without an extent, because a sink repeats its question even
+        after the evidence that showed the extent has disappeared.
+        """
+        return frozenset(map(self.hash_of, (summary, summary.partition(EXTENT_SEPARATOR)[0])))
+
     def answer(self, summary: str) -> str | None:
         """Return the value of --acked if it applies to a question that was asked, or else None."""
         allowed = self.skippable is None or self.hash_of(summary) in self.skippable
@@ -107,10 +116,10 @@ class Questions(NamedTuple):
         return asked, asked.answer(summary)
 
     def ask_for_sink(
-        self, doubt: Doubt, uuid: str, name: str, has_ledger: bool
+        self, doubt: Doubt, uuid: str, name: str, has_ledger: bool, extent: str = ""
     ) -> tuple[Questions, str | None]:
         """Like `ask()`, but for a possible loss that the sink reports for a UUID and name."""
-        summary = doubt.value.format(name, uuid)
+        summary = doubt.summary(name, uuid, extent)
         # A former primary's offset shows exactly which records it lacks, so ask for the operator's
         # choice without recording a possible loss.
         if doubt is Doubt.FORMER_PRIMARY:
@@ -129,7 +138,7 @@ class Questions(NamedTuple):
 
     def _reserving(self, summary: str) -> Questions:
         first = self.skippable == frozenset()
-        return self._replace(skippable=frozenset({self.hash_of(summary)})) if first else self
+        return self._replace(skippable=self.hashes_for(summary)) if first else self
 
 
 class Facts(NamedTuple):
@@ -164,6 +173,8 @@ class Probe(NamedTuple):
     bases: Bases  # The ranges sent under a former UUID or name, without the lost records.
     last: Offset | None = None  # The offset of the sink's last record under this queue's UUID.
     gaps: Sequence[Range] = ()  # The lost records that were sent under a former UUID or name.
+    # The gaps that begin at the first missing record, so that the sink may have later ones.
+    inexact_gaps: Sequence[Range] = ()
     gone: Sequence[Problem] = ()  # A problem for each former name that has such a gap.
     # Whether the address or name has changed, and the sink has no records from this queue.
     unused: bool = False
@@ -300,7 +311,7 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
     if outcome.refusal or options.checking:
         return outcome._replace(found=found)
 
-    doubted: list[Range] = []
+    doubted = list(found.inexact_gaps)
     _, watches = found.review_watches(facts.ledger)
     if found.restored and not options.trust_backup:
         # After the backup, the original queue may have counted records as lost and sent later ones.
@@ -313,8 +324,8 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
         named = tuple(base._replace(name=base.name or found.state.name) for base in found.bases)
         watches += watches_for(facts.ledger, named, 0, found.state.sink)
         bases, _ = check_bases(found.bases, lambda base: (0, 0))
-        doubted.append((end_of(bases), position_of(found.state.offset)))
-        found = found._replace(bases=bases, gaps=tuple(doubted))
+        doubted.append(gap := (end_of(bases), position_of(found.state.offset)))
+        found = found._replace(bases=bases, gaps=(gap,))
     if acked == "resend" and (questions.doubt or questions.renaming):
         # The sink may have the missing records, because it only suspected a loss or stores them
         # under a former name. Any loss in these ranges is therefore reported as an upper bound.

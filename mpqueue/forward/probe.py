@@ -125,6 +125,8 @@ class Prober:
         self._opened_at: Position | None = None  # The sink offset when it was opened, if known.
         # The number of records that were removed unread and are not yet counted, by UUID and name.
         self._removed_unread: dict[tuple[str, str], int] = {}
+        # The ranges that are missing under a former UUID or name, but may be partly stored.
+        self._inexact_gaps: set[Range] = set()
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns the context, such as a time limit, in which the sink is opened and first read."""
         self.unverified: dict[str, None] = {}
@@ -160,6 +162,7 @@ class Prober:
         """Open the sink and read its offset, without changing the ledger."""
         self.questions = self.questions._replace(doubt=0, renaming=False)
         self._omissions.clear()
+        self._inexact_gaps.clear()
         self.unverified, self._removed_unread, self._is_elsewhere = {}, {}, False
         queue, found = self._queue, self._destination()
         if found.unused and self.questions.acked is None:
@@ -185,6 +188,7 @@ class Prober:
             last=last,
             last_differs=self._differs(position_of(last)),
             gaps=gaps,
+            inexact_gaps=sorted(self._inexact_gaps),
             gone=[reconciliation.gone(base, queue.uuid) for base in gone],
             has_sent=has_sent,
             next_put=(stats.epoch, stats.next_seq),
@@ -211,8 +215,14 @@ class Prober:
         """
         if position <= self._ledger.confirmed:
             return False
+        expected = self._records_between(position - 1, position)
+        if not self._ledger.was_sent(position) and history.is_delayed(self._queue, position):
+            # is_foreign() accepts such an item although the ledger does not list it.
+            ledger = Ledger(position)
+            ledger.sink, ledger.spans = position - 1, [Span(position, position, 1)]
+            expected = history.missing_records(self._queue, ledger, 0)
         with self.limit():
-            return self._sink._ends_with_other_item(self._records_between(position - 1, position))
+            return self._sink._ends_with_other_item(expected)
 
     def _newest_resolved(self) -> Position:
         needed = not self._file.state.sink and self._opened_at is not None
@@ -313,6 +323,8 @@ class Prober:
                 self._require_skip(error, state, messages.UNREADABLE.format(base.name))
                 abandoned.append(base)
                 return 0, base.receipt
+            if position < base.position and not self._sink._offset_is_exact:
+                self._inexact_gaps.add((max(share[0], position), base.position))
             may_skip = base.name and not (position or renaming) and self.questions.acked == "skip"
             if may_skip and self._choice(reconciliation.gone(base, self._queue.uuid).summary):
                 abandoned.append(base)
@@ -483,9 +495,13 @@ class Prober:
         name: str,
         after: Position,
         doubt: Doubt = Doubt.UNREAD,
+        extent: str = "",
         rewind: _Rewind | None = None,
     ) -> str | None:
-        """Implement `Source.acked`. The last two arguments come from a built-in sink.
+        """Implement `Source.acked`. The last three arguments come from a built-in sink.
+
+        `extent` describes how far the loss goes. If it changes after an error has reported the
+        loss, --acked skip does not apply. Normal activity of readers should not change it.
 
         A sink passes the function `rewind` if it resets its offset as soon as this method returns
         "resend". `rewind(verify, records)` returns the position up to which the sink's records do
@@ -497,8 +513,8 @@ class Prober:
           its own copies.
         """
         has_ledger = bool(self._file.state.sink) and not self._file.bases_lost
-        self._sink_problem = doubt.value.format(name, uuid)
-        self.questions, choice = self.questions.ask_for_sink(doubt, uuid, name, has_ledger)
+        self._sink_problem = doubt.summary(name, uuid, extent)
+        self.questions, choice = self.questions.ask_for_sink(doubt, uuid, name, has_ledger, extent)
         # If --strict forbids the resend because some items are gone, raise before the sink forgets
         # its progress.
         if choice == "resend" and rewind:
@@ -549,7 +565,7 @@ class Prober:
         others = [each.summary for each in also if each and each.summary != error._problem]
         for summary in others:  # Show the operator the other problems that "skip" will dismiss.
             error.args = (f"{error}. {messages.ALSO_SKIPPED}: {summary}",)
-        return set(map(questions.hash_of, [error._problem, *others]))
+        return {*questions.hashes_for(error._problem), *map(questions.hash_of, others)}
 
     def _open(
         self, uuid: str, state: State, share: Range = (0, 0), former_name: str = "", **fields: Any
