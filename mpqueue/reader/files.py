@@ -172,9 +172,8 @@ def check_version(path: Path, version: int) -> None:
     """Raise FormatError if `version`, read from a header with a valid checksum, is unsupported."""
     if not layout.OLDEST_FORMAT_VERSION <= version <= layout.FORMAT_VERSION:
         raise UnsupportedVersion(
-            f"{path}: the file has format version {version}, but this mpqueue reads versions "
-            f"{layout.OLDEST_FORMAT_VERSION} to {layout.FORMAT_VERSION}; nothing was changed. Use "
-            "a newer mpqueue"
+            f"{path}: the file has format version {version}, but this mpqueue reads only version "
+            f"{layout.FORMAT_VERSION} and earlier; nothing was changed. Use a newer mpqueue"
         )
 
 
