@@ -110,6 +110,7 @@ class Baseline(NamedTuple):
     # version of mpqueue saved the baseline.
     anchor: Sequence[Any] = ()
     group: str = ""  # The name of the stream's Raft group, if it is known.
+    missed: int = 0  # The value of `Evidence.missed` when a later check stopped the forwarder.
 
     @property
     def findings(self) -> dict[str, Any]:

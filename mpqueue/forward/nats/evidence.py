@@ -116,6 +116,7 @@ class Evidence:
     # Whether a consumer has missed messages whose removal an earlier check could not classify.
     postponed: bool = False
     earlier_reason: str = ""  # Why an earlier run stopped, if the operator has not yet responded.
+    earlier_missed: int = 0  # The value of `missed` in that run.
     # Describes how the last confirmed message has moved or vanished, if it has.
     displaced: str = ""
     replicas_in_doubt: bool = False  # Whether a replica may still apply an unsafe setting.
@@ -126,6 +127,16 @@ class Evidence:
     def distrusted(self) -> bool:
         """Whether an earlier check refused the stream, and this check suspects a loss."""
         return self.suspect and Receipt.unpack(self.receipt).servers == DISTRUSTED
+
+    @property
+    def missed(self) -> int:
+        """A lower bound on the messages that the consumers have missed since the last check.
+
+        Redeliveries lower a consumer's count, so the count from an earlier error is used if it is
+        higher. Otherwise, working readers could keep --acked skip from ever applying.
+        """
+        counts = (0 if each.reset else each.missed for each in self.consumers if each.main)
+        return max(self.earlier_missed, min(counts, default=0))
 
     @property
     def uninterrupted(self) -> bool:

@@ -40,6 +40,11 @@ class Missing(NamedTuple):
     # before the oldest message are left out, so that readers can keep purging.
     extent: str = ""
 
+    def with_missed(self, missed: int) -> Missing:
+        """Add the consumers' count of missed messages, which reveals a purge of unread ones."""
+        phrase = f"the consumers have missed at least {count(missed, 'message')}" if missed else ""
+        return Missing(*(", and ".join(filter(None, (each, phrase))) for each in self))
+
 
 def ask(source: Source, seen: Evidence, missing: Missing) -> str | None:
     """Report a possible loss, and return the operator's --acked choice if it applies."""

@@ -406,7 +406,7 @@ class NatsSubject(BaseSink):
         saved = Receipt.unpack(self.receipt)
         await self._ask_servers()
         seen, before = self._evidence(), self._baselines[self._subject]
-        seen.earlier_reason = before.reason
+        seen.earlier_reason, seen.earlier_missed = before.reason, before.missed
         ends, replicas = self._running.track_restarts(before.replicas, saved.seq)
         baseline = await self._examine_storage(saved, seen, ends)
         last = await self._messages.last()
@@ -486,7 +486,7 @@ class NatsSubject(BaseSink):
             self._read_backs.pop((self._subject, self._running.leader, after_skip), None)
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
         self._baselines[self._subject] = baseline._replace(leader=leader, group=self._running.group)
-        self._amend(reason="", unreadable=(), corrupt=False)
+        self._amend(reason="", missed=0, unreadable=(), corrupt=False)
 
     def _begin_repair(self, gap: Gap, until: Offset) -> tuple[Offset | None, int]:
         """Prepare to resend from `gap` to `until`. Return the offset and receipt to resume from."""
@@ -714,9 +714,11 @@ class NatsSubject(BaseSink):
 
         Raise SinkRefused if the operator has not passed --acked.
         """
+        missing = missing.with_missed(seen.missed)
         if (choice := ask(self._source, seen, missing)) is None:
             refusal = self._refusal(seen.explain(self._stream, self._subject, gap, missing.items))
-            refusal._annotate = partial(consumers.amend, self._subject, reason=seen.reason)
+            reported: dict[str, Any] = {"reason": seen.reason, "missed": seen.missed}
+            refusal._annotate = partial(consumers.amend, self._subject, **reported)
             raise refusal
         return choice == "resend"
 

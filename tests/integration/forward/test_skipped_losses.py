@@ -128,3 +128,38 @@ def test_a_purge_during_the_search_for_gaps_does_not_cancel_a_skip(
     monkeypatch.setattr("mpqueue.forward.nats.messages.list_breaks", list_while_purging)
     forward_once(nats.url, "--acked=skip")
     assert nats.call(lambda js: js.stream_info("mpq")).state.first_seq == 7
+
+
+@pytest.mark.parametrize("retention", ["limits", "workqueue"])
+@pytest.mark.parametrize("kept", [0, 2])
+@pytest.mark.parametrize("reader", ["stopped", "continues", "redelivers"])
+def test_a_skip_does_not_dismiss_a_purge_of_unread_nats_messages_after_the_error(
+    nats: Nats,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    retention: str,
+    kept: int,
+    reader: str,
+) -> None:
+    async def read(js: Any, messages: int, redeliver: bool = False) -> None:
+        subscription = await js.pull_subscribe(f"mpq.spool.{q.uuid}", "reader", stream="mpq")
+        if redeliver:
+            await (await subscription.fetch(1, 60))[0].nak()
+        for _ in range(messages):
+            await (await subscription.fetch(1, 60))[0].ack_sync()
+
+    (q := open_queue()).put_many([b"x"] * 12)
+    create_stream(nats, retention=retention, subjects=[f"mpq.spool.{q.uuid}"])
+    forward_once(nats.url)
+    nats.call(lambda js: read(js, 2))
+    forward_once(nats.url)
+    nats.call(lambda js: js.purge_stream("mpq", seq=6))
+    assert "missed at least 3" in forward_once(nats.url, code=7)
+    if reader != "stopped":
+        nats.call(lambda js: read(js, 7 - kept, reader == "redelivers"))
+    nats.call(lambda js: js.purge_stream("mpq", seq=13 - kept))
+    if reader == "stopped":
+        text = forward_once(nats.url, "--acked=skip", code=7)
+        assert f"missed at least {10 - kept} messages" in text
+    forward_once(nats.url, "--acked=skip")
+    forward_once(nats.url)
