@@ -33,7 +33,9 @@ def refuse_weak(eviction_policy: str, info: dict[str, Any]) -> None:
 
 def weak_persistence(settings: dict[str, str], info: dict[str, Any]) -> tuple[str, str] | None:
     """Return why a crash can lose many entries and the setting that prevents it, or None."""
-    if settings.get("appendonly") == "no" or info.get("aof_enabled") == 0:
+    # Redis reports the append-only file as disabled while it is loading that file.
+    disabled = info.get("aof_enabled") == 0 and not info.get("loading")
+    if settings.get("appendonly") == "no" or disabled:
         return "the server has no append-only file", "appendonly yes"
     if settings.get("appendfsync") == "no":
         return "appendfsync is no", "appendfsync everysec"
