@@ -53,8 +53,8 @@ def statements(database: Database, outbox: str, table: str) -> list[str]:
     query = "SELECT name, sql FROM main.sqlite_master WHERE type = 'trigger'"
     installed = {text(name): text(sql) for name, sql in database.read(query)}
     if all(installed.get(name, "").endswith(sql) for name, sql in triggers.items()):
-        # The mirror is current, so do not copy the table again. Create the triggers anew all the
-        # same, because SQLite fires the newest trigger first.
+        # The mirror is current, so do not copy the table again. The triggers must still be
+        # recreated, because SQLite fires the newest trigger first.
         setup = [f'DROP TRIGGER main."{name}"' for name in triggers]
     else:
         # Also remove what watch() installed under an earlier name of the table.
