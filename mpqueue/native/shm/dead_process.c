@@ -17,6 +17,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
+#include <string.h>
 
 #include "base/error.h"
 #include "base/linux.h"
@@ -71,38 +72,10 @@ static int has_marker(struct mpq_queue *queue, const struct mpq_member *member)
                                   mpq_member_marker(queue, mpq_load(member->incarnation)));
 }
 
-bool mpq_weak_member_exists(struct mpq_queue *queue, uint32_t role)
+/* Returns true if /proc shows that the member's process may still be running. A process in another
+ * PID namespace cannot be looked up, so the result for it is false. */
+static bool may_be_running(struct mpq_queue *queue, const struct mpq_member *member)
 {
-    mpq_io *io = queue->io;
-    const int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDONLY, 0);
-    if (fd < 0)
-        return false;
-    /* The file may be stale or corrupt. That is harmless, because only a marker counts as proof. */
-    uint64_t table;
-    struct mpq_member member;
-    bool found = false;
-    const uint64_t field = offsetof(struct mpq_control, members_offset);
-    if (mpq_io_read(io, fd, &table, sizeof table, field) == 0)
-        for (uint32_t i = 0; !found && i < queue->initial_options.max_members; i++) {
-            if (mpq_io_read(io, fd, &member, sizeof member, table + i * sizeof member) != 0 ||
-                mpq_load(member.incarnation) == 0)
-                break;
-            found = mpq_load(member.weak) != 0 && (mpq_load(member.role) & role) != 0 &&
-                    has_marker(queue, &member) == 1;
-        }
-    io->close(io, fd);
-    return found;
-}
-
-/* A weak lock is a file lock that a stray close() can release (see file_lock.c), so its absence
- * does not prove that the member has died. Returns true if the member uses a weak lock and,
- * according to /proc, its process may still be running. A process in another PID namespace cannot
- * be looked up, so the result for it is false. */
-static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
-{
-    struct mpq_member *member = member_find(queue, incarnation);
-    if (member == NULL || mpq_load(member->weak) == 0)
-        return false;
     const uint64_t pid_namespace = mpq_process_pid_namespace(queue->io);
     if (mpq_load(member->pid_namespace) != pid_namespace)
         /* If the lookup failed inconclusively, assume that the member is alive (I3). */
@@ -113,8 +86,63 @@ static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
     uint64_t started = mpq_process_start_time(queue->io, mpq_load(member->pid), &state);
     if (started == 0)
         return mpq_errno_is_inconclusive(errno);
+    return started == mpq_load(member->start_time) && state != 'Z' && state != 'X';
+}
+
+/* Returns true if the control file `fd` was created for this meta file during the current boot. A
+ * file that was copied from another queue lists the members of that queue instead. */
+static bool control_is_current(struct mpq_queue *queue, int fd)
+{
+    mpq_io *io = queue->io;
+    uint64_t meta[2];
+    char stored[40], boot_id[40];
+    return mpq_io_read(io, fd, meta, sizeof meta, offsetof(struct mpq_control, meta_inode)) == 0 &&
+           meta[0] == queue->meta_inode && meta[1] == queue->meta_device &&
+           mpq_io_read(io, fd, stored, sizeof stored, offsetof(struct mpq_control, boot_id)) == 0 &&
+           io->boot_id(io, boot_id) == 0 && strncmp(stored, boot_id, sizeof stored) == 0;
+}
+
+/* Returns true if a member that is listed in the control file `fd` still has this queue open. The
+ * file may be stale or corrupt, so the proof is normally the member's marker. However, the kernel
+ * hides the marker of another user's process, and of a process that has called setuid(). */
+static bool listed_member_is_open(struct mpq_queue *queue, int fd, const struct mpq_member *member)
+{
+    const int marker = has_marker(queue, member);
+    if (marker < 0 && errno == EACCES)
+        return control_is_current(queue, fd) && may_be_running(queue, member);
+    return marker == 1;
+}
+
+bool mpq_weak_member_exists(struct mpq_queue *queue, uint32_t role)
+{
+    mpq_io *io = queue->io;
+    const int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDONLY, 0);
+    if (fd < 0)
+        return false;
+    uint64_t table;
+    struct mpq_member member;
+    bool found = false;
+    const uint64_t field = offsetof(struct mpq_control, members_offset);
+    if (mpq_io_read(io, fd, &table, sizeof table, field) == 0)
+        for (uint32_t i = 0; !found && i < queue->initial_options.max_members; i++) {
+            if (mpq_io_read(io, fd, &member, sizeof member, table + i * sizeof member) != 0 ||
+                mpq_load(member.incarnation) == 0)
+                break;
+            found = mpq_load(member.weak) != 0 && (mpq_load(member.role) & role) != 0 &&
+                    listed_member_is_open(queue, fd, &member);
+        }
+    io->close(io, fd);
+    return found;
+}
+
+/* A weak lock is a file lock that a stray close() can release (see file_lock.c), so its absence
+ * does not prove that the member has died. Returns true if the member uses a weak lock and,
+ * according to /proc, its process may still have the queue open. */
+static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
+{
+    struct mpq_member *member = member_find(queue, incarnation);
     /* A process that has called exec() keeps its ID and start time, but loses the marker. */
-    return started == mpq_load(member->start_time) && state != 'Z' && state != 'X' &&
+    return member != NULL && mpq_load(member->weak) != 0 && may_be_running(queue, member) &&
            has_marker(queue, member) != 0;
 }
 

@@ -4,6 +4,7 @@ import contextlib
 import os
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -33,6 +34,15 @@ def spool(tmp_path: Path) -> Iterator[Path]:
     # The layers are on tmpfs, because `tmp_path` may itself be on overlayfs.
     with rig.tmpfs(tmp_path / "layers", 256 * MIB) as layers, overlay(layers) as merged:
         yield merged / "spool"
+
+
+@pytest.fixture
+def public_spool() -> Iterator[Path]:
+    """Like `spool`, but other users can reach the directory."""
+    with tempfile.TemporaryDirectory(prefix="mpq-public-") as public:
+        os.chmod(public, 0o755)
+        with rig.tmpfs(Path(public, "layers"), 256 * MIB) as layers, overlay(layers) as merged:
+            yield merged / "spool"
 
 
 def test_slow_items_do_not_block_puts(spool: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -138,6 +148,37 @@ def test_a_daemon_keeps_its_handle_and_the_consumer_role(spool: Path) -> None:
             assert daemon.receive() == "item"
             daemon.expect_exit()
             q.consumer().close()
+
+
+def test_a_daemon_that_drops_privileges_keeps_the_consumer_role(public_spool: Path) -> None:
+    daemon_script = """
+        consumer = mpqueue.Queue(args[0]).consumer()
+        os.closerange(3, 1000)
+        os.setuid(65534)
+        send("dropped")
+        receive()
+    """
+    rival_script = """
+        import logging  # The new user may be unable to read the standard library.
+        os.setuid(65534)
+        try:
+            mpqueue.Queue(args[0]).consumer().close()
+            send("opened")
+        except mpqueue.ConsumerBusy:
+            send("busy")
+    """
+
+    def rival(path: Path) -> object:
+        subprocess.run(["chown", "-R", "65534", path], check=True)
+        with rig.Child(rival_script, path) as child:
+            return child.receive()
+
+    with rig.Child(daemon_script, public_spool) as daemon:
+        assert daemon.receive() == "dropped"
+        assert rival(public_spool) == "busy"
+        assert rival(shutil.copytree(public_spool, public_spool.with_name("copy"))) == "opened"
+        daemon.kill()
+        assert rival(public_spool) == "opened"
 
 
 def test_exec_ends_a_membership(spool: Path) -> None:
