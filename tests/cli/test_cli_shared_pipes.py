@@ -96,6 +96,23 @@ def test_a_truncated_item_is_never_stored(tmp_path: Path) -> None:
             assert len(queue) == depth
 
 
+def test_a_truncated_item_in_a_named_pipe_is_not_stored(tmp_path: Path) -> None:
+    os.mkfifo(fifo := tmp_path / "fifo")
+    with open(os.open(fifo, os.O_RDONLY | os.O_NONBLOCK), "rb") as reading:
+        with (
+            open(fifo, "wb") as writing,
+            start("get", tmp_path / "a", b"a" * LARGE, writing.fileno()) as writer,
+        ):
+            select.select([reading], [], [])
+            writer.kill()
+        put = forked.run([*MPQUEUE, "put", tmp_path / "b"], stdin=reading, capture_output=True)
+    assert put.returncode == 2
+    assert b"exactly fills the pipe" in put.stderr
+    for name, depth in {"a": 1, "b": 0}.items():
+        with mpqueue.Queue(tmp_path / name) as queue:
+            assert len(queue) == depth
+
+
 def test_short_lines_are_written_atomically(tmp_path: Path) -> None:
     reading, writing = pipe_of_killed_writer(tmp_path / "a", (b"a" * 1000 + b"\n") * 300)
     os.close(writing)

@@ -113,6 +113,7 @@ def chunks(
         jobs, ending = pipe_format.carries_jobs(descriptor), pipe_format.ENDINGS.get(form)
         kept = b""  # The bytes that were yielded and are still in the pipe.
         has_ending = from_get = False
+        capacity = linux.pipe_size(descriptor) if stat.S_ISFIFO(mode) else 0
         while True:
             try:
                 if not kept or (data := stream.peek_beyond(len(kept))) is None:
@@ -150,6 +151,14 @@ def chunks(
             remove(data[:end])
             kept = data[end:]
         truncated = jobs or from_get or pipe_sharing.ends_inside_item(descriptor)
+        if ending and 0 < incomplete() == capacity and not truncated:
+            # A writer that was killed while it waited for this process has filled the whole pipe.
+            remove(kept)
+            raise UsageError(
+                f"the last item has no separator and exactly fills the pipe ({capacity:,} bytes), "
+                "so its writer was probably killed; the item was not put. Run the pipeline again. "
+                "If the item is complete, end it with a separator or put it with --file"
+            )
         if ending and incomplete() and not truncated:
             # A writer that is killed in the middle of a long item stops at a multiple of PIPE_BUF.
             if has_ending or incomplete() % select.PIPE_BUF == 0:
