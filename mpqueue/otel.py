@@ -26,6 +26,7 @@ from typing import Any, Literal, overload
 import mpqueue
 from mpqueue import metrics
 from mpqueue._checks.background_work import refuse_background_work
+from mpqueue._checks.late_commit import refuse_late_commit
 from mpqueue._model.stats import Histogram
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
@@ -246,7 +247,9 @@ class Traced:
         ) as span:
             start = time.perf_counter()
             try:
-                refuse_background_work(sys._getframe(2))  # Skip contextlib's __enter__().
+                # Skip the frame of contextlib's __enter__().
+                refuse_background_work(sys._getframe(2))
+                refuse_late_commit(sys._getframe(2))
                 yield span
             except BaseException as error:
                 attributes["error.type"] = _error_type(error)

@@ -14,7 +14,6 @@ from __future__ import annotations
 import ast
 import dis
 import inspect
-import linecache
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -22,7 +21,9 @@ from itertools import pairwise
 from math import inf
 from types import CodeType, FrameType, FunctionType, MethodType
 
+from mpqueue._checks import source
 from mpqueue._checks.code_cache import code_cache
+from mpqueue._checks.source import called_name
 from mpqueue.exceptions import UnsettledItem
 
 # A "starter" is a function or class that starts work without waiting for it. These are their names.
@@ -59,9 +60,6 @@ _TRACKING = {
 }
 _LAZY = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _MAY_WAIT = (ast.Await, ast.AsyncFor, ast.AsyncWith, ast.With, ast.While, ast.Yield, ast.YieldFrom)
-# The source file may have changed since its import, and some versions of ast.parse() raise
-# SystemError if two threads call it at once. Neither problem should cause the item to fail.
-_UNREADABLE = SyntaxError, ValueError, RecursionError, SystemError
 
 
 def refuse_background_work(frame: FrameType) -> None:
@@ -105,8 +103,8 @@ def candidate_blocks(code: CodeType) -> dict[int, list[str]]:
     """
     if not (_mentions_starter(code) or _returns_in_block(code)):
         return {}
-    with suppress(*_UNREADABLE):
-        return _find_blocks(_parse(code), code)
+    with suppress(*source.UNREADABLE):
+        return _find_blocks(source.parse(code), code)
     return {}
 
 
@@ -127,8 +125,12 @@ def _candidate_calls(code: CodeType) -> dict[int, list[str]]:
     The result maps the line number of each task_done() call to the names of the calls that start
     the work, such as "pool.submit". The list is empty if the code after get() may do other work.
     """
-    with suppress(*_UNREADABLE):
-        nodes = ast.walk(_parse(code)) if _mentions_starter(code) or code.co_exceptiontable else ()
+    with suppress(*source.UNREADABLE):
+        nodes = (
+            ast.walk(source.parse(code))
+            if _mentions_starter(code) or code.co_exceptiontable
+            else ()
+        )
         bodies = (body for node in nodes if isinstance(body := getattr(node, "body", 0), list))
         return dict(each for body in bodies for each in _early_calls(body))
     return {}
@@ -191,10 +193,6 @@ def _returns_in_block(code: CodeType) -> bool:
     return any(a.startswith(("CALL", "LOAD_FAST")) and b == "SWAP" for a, b in pairwise(names))
 
 
-def _parse(code: CodeType) -> ast.Module:
-    return ast.parse("".join(linecache.getlines(code.co_filename)))
-
-
 def _find_blocks(tree: ast.Module, code: CodeType) -> dict[int, list[str]]:
     lines = {line for _, _, line in code.co_lines() if line}
     return {
@@ -215,9 +213,11 @@ def _only_starters(block: ast.With) -> list[str]:
     Return an empty list if the block may also process the item itself or wait for the work.
     """
     nodes = [node for statement in block.body for node in _evaluated(statement)]
-    starters = [node for node in nodes if isinstance(node, ast.Call) and _name(node) in _STARTERS]
+    starters = [
+        node for node in nodes if isinstance(node, ast.Call) and called_name(node) in _STARTERS
+    ]
     match block.body[-1:]:
-        case [ast.Expr(ast.Call() as call)] if _name(call) in _MAPS:
+        case [ast.Expr(ast.Call() as call)] if called_name(call) in _MAPS:
             starters.append(call)
         # `return f(...)` leaves the item unprocessed too if `f` is a coroutine function. That is
         # checked later, at run time.
@@ -232,8 +232,8 @@ def _only_starters(block: ast.With) -> list[str]:
     coroutines = [
         arg
         for call in starters
-        if _name(call) in _COROUTINE_STARTERS
-        for arg in (call.args if _name(call) == "gather" else call.args[:1])
+        if called_name(call) in _COROUTINE_STARTERS
+        for arg in (call.args if called_name(call) == "gather" else call.args[:1])
     ]
     item = block.items[0].optional_vars or block.items[0].context_expr
     match block.items[0].context_expr:
@@ -268,7 +268,7 @@ def _only_starters(block: ast.With) -> list[str]:
             case ast.Call() if _gets_loop(node):
                 return True
             case ast.Call():
-                name = _name(node)
+                name = called_name(node)
                 return name in _BOOKKEEPING or (name in _TRACKING and uses_result(node))
             case ast.Assign():  # An assignment such as `shelf[key] = value` can save the item.
                 return all(map(_is_variable, node.targets)) or uses_result(node)
@@ -337,10 +337,6 @@ def _evaluated(node: ast.AST) -> list[ast.AST]:
     return [node, *(each for child in children for each in _evaluated(child))]
 
 
-def _name(call: ast.Call) -> str:
-    return getattr(call.func, "attr", "") or getattr(call.func, "id", "")
-
-
 def _is_variable(target: ast.expr) -> bool:
     return not any(isinstance(node, ast.Attribute | ast.Subscript) for node in ast.walk(target))
 
@@ -352,27 +348,11 @@ def _is_starter(frame: FrameType, name: str) -> bool:
     of an event loop or to code in _PACKAGES. Any other name must refer to a coroutine function or a
     generator function, because calling one does none of its work. The lookup runs no application
     code.
-
-    Before Python 3.13, this function also empties the copy of the variables in `frame.f_locals`.
     """
     prefix, _, last = name.rpartition(".")
     if last in _STARTERS and prefix.endswith(_LOOP_GETTERS):
         return True
-    first, *attributes = name.split(".")
-    variables, code = frame.f_locals, frame.f_code
-    value = variables.get(first, frame.f_globals.get(first))
-    if (
-        type(variables) is dict
-        and code.co_flags & inspect.CO_OPTIMIZED
-        and "locals" not in code.co_names
-    ):
-        # Before Python 3.13, the frame keeps this copy of its variables. Empty the copy, so that it
-        # does not keep an object such as a file alive after the application has dropped it.
-        for variable in code.co_varnames + code.co_cellvars + code.co_freevars:
-            variables.pop(variable, None)
-    owner = None
-    for attribute in attributes:
-        owner, value = value, inspect.getattr_static(value, attribute, None)
+    owner, value = prefix and source.look_up(frame, prefix), source.look_up(frame, name)
     if last not in _STARTERS | _MAPS:
         return type(value) is FunctionType and bool(value.__code__.co_flags & _LAZY)
     if issubclass(type(owner), getattr(sys.modules.get("asyncio"), "AbstractEventLoop", ())):

@@ -7,6 +7,7 @@ import sys
 from types import CodeType
 
 from mpqueue._checks.background_work import candidate_blocks, refuse_background_work
+from mpqueue._checks.late_commit import nested_blocks, refuse_late_commit
 from mpqueue._checks.yield_check import refuse_yield
 
 _GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
@@ -23,6 +24,7 @@ def check_block(depth: int = 0) -> bool:
         return False
     refuse_yield(1 + depth)
     refuse_background_work(frame)
+    refuse_late_commit(frame)
     return True
 
 
@@ -31,4 +33,6 @@ def _needs_check(code: CodeType) -> bool:
     # such helpers need the check too. ExitStack.enter_context() is recognized by its name, because
     # its code does not mention `__enter__` from Python 3.15 on.
     enters = "__enter__" in code.co_names or code.co_name == "enter_context"
-    return bool(code.co_flags & _GENERATOR_FLAGS or enters or candidate_blocks(code))
+    return bool(
+        code.co_flags & _GENERATOR_FLAGS or enters or candidate_blocks(code) or nested_blocks(code)
+    )

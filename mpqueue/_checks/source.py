@@ -1,0 +1,44 @@
+"""Read the application's source code and variables, without running any of its code."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import linecache
+from types import CodeType, FrameType
+
+# The source file may have changed since its import, and some versions of ast.parse() raise
+# SystemError if two threads call it at once. Neither problem should cause the item to fail.
+UNREADABLE = SyntaxError, ValueError, RecursionError, SystemError
+
+
+def parse(code: CodeType) -> ast.Module:
+    """Parse the file that defines `code`. This can raise the exceptions in UNREADABLE."""
+    return ast.parse("".join(linecache.getlines(code.co_filename)))
+
+
+def called_name(call: ast.Call) -> str:
+    """Return the last part of the called function's name, such as "submit" for `pool.submit()`."""
+    return getattr(call.func, "attr", "") or getattr(call.func, "id", "")
+
+
+def look_up(frame: FrameType, name: str) -> object:
+    """Return the value of a variable or dotted name in `frame`, or None if it has none.
+
+    Before Python 3.13, this function also empties the copy of the variables in `frame.f_locals`.
+    """
+    first, *attributes = name.split(".")
+    variables, code = frame.f_locals, frame.f_code
+    value = variables.get(first, frame.f_globals.get(first))
+    if (
+        type(variables) is dict
+        and code.co_flags & inspect.CO_OPTIMIZED
+        and "locals" not in code.co_names
+    ):
+        # Before Python 3.13, the frame keeps this copy of its variables. Empty the copy, so that it
+        # does not keep an object such as a file alive after the application has dropped it.
+        for variable in code.co_varnames + code.co_cellvars + code.co_freevars:
+            variables.pop(variable, None)
+    for attribute in attributes:
+        value = inspect.getattr_static(value, attribute, None)
+    return value
