@@ -40,6 +40,7 @@ class _Nesting:
 
     outer: ast.withitem
     inner: ast.expr
+    last_line: int  # The last line of the inner block.
 
 
 def refuse_late_commit(frame: FrameType) -> None:
@@ -55,8 +56,11 @@ def refuse_late_commit(frame: FrameType) -> None:
                 f"flushed. Nothing was acked. Enter the item first, as in `with item, {outer}:`, "
                 "or call ack() after the outer block has ended"
             )
-    # Looking up the names is slow, so accept this line from now on without checking it.
-    candidates.pop(frame.f_lineno, None)
+    # Looking up the names is slow, so accept this block from now on without checking it. The blocks
+    # around it have already been entered, so they need no check either.
+    for line, nestings in candidates.copy().items():
+        if line <= frame.f_lineno <= nestings[0].last_line:
+            candidates.pop(line, None)
 
 
 @code_cache
@@ -97,7 +101,7 @@ def _nestings(
         if may_be_item and isinstance(node, ast.With) and not _contains(node, {"ack", "commit"}):
             # Flushing completes a write to a file, but does not commit a transaction.
             outers = transactions + ([] if _contains(node, {"flush", "close"}) else adjacent)
-            yield from ((node, _Nesting(outer, inner)) for outer in outers)
+            yield from ((node, _Nesting(outer, inner, node.end_lineno or 0)) for outer in outers)
         if _calls(inner, _TRANSACTIONS):
             transactions = [*transactions, entry]
         else:
