@@ -96,9 +96,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Run the action, and return the exit code.
 
-    The code is 5 if corrupt dead letters were found, or else 8 if `list` or `show` could not
-    decrypt one. Otherwise it is 1 if nothing matched. It is also 1 if a requested LABEL was not
-    found, unless -n was given.
+    The first of these codes that applies is returned:
+
+    - 5: Corrupt dead letters were found.
+    - 8: `list` or `show` could not decrypt a dead letter.
+    - 1: Nothing matched, or a requested LABEL was not found and -n was not given.
+    - 0: The action succeeded.
     """
     default_path = os.environ.get("MPQUEUE_PATH")
     if default_path and args.path not in (None, default_path) and _LABEL.fullmatch(args.path):
@@ -150,7 +153,7 @@ class _Selection:
         The result is `code`, except that 0 becomes 1 if a label was not found.
         """
         for seq in sorted(self._missing):
-            output.report(f"there is no dead letter d{seq}")
+            output.report(f"there is no dead letter d{seq}; `mpqueue dead list` shows the labels")
         return code or (exit_codes.EMPTY if self._missing else exit_codes.OK)
 
 

@@ -104,7 +104,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Forward items until SIGTERM arrives or the queue is sealed and drained.
+    """Forward items until a termination signal arrives or the queue is sealed and drained.
 
     With --once, stop as soon as no item is ready. With --check, only test the sink.
     """
@@ -201,8 +201,9 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
         failed = False
     except exit_codes.Terminated as stop:
         # SIGTERM normally gives status 0. With --once, that would wrongly say that every ready item
-        # was sent, so exit with 143 unless there is a loss to report. SIGHUP is often not a request
-        # to stop, so it gives 129, after which a service manager restarts the forwarder.
+        # was sent, so exit with 143. SIGHUP is often not a request to stop, so it gives 129, after
+        # which a service manager restarts the forwarder. If there is a loss to report, status 5
+        # takes precedence over both.
         unfinished = once or stop.number == signal.SIGHUP
         if unfinished and not (forwarder.lost or forwarder.missing or forwarder.loss_events):
             raise

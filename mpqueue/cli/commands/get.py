@@ -5,10 +5,11 @@ item is not written until then, so a reader such as `head` cannot buffer items a
 To ack an item only after it has been processed, use `mpqueue exec`.
 
 A script such as `if jobs=$(mpqueue get -n 10 spool)` discards the output of a command that fails,
-which would lose the acked items. A *counted* get (one with a numeric limit and no --follow)
-therefore succeeds once it has acked an item. If it then reaches an item that it cannot write, such
-as a corrupt one, it stops there, and the next get fails. If the queue reports an I/O error, the
-counted get prints the error and still succeeds.
+which would lose the acked items. A *counted* get therefore succeeds once it has acked an item. A
+get is counted if its limit is one item, or if it has a numeric limit and no --follow. If a counted
+get has acked an item and then reaches one that it cannot write, such as a corrupt one, it stops
+there, and the next get fails. If the queue reports an I/O error, the counted get prints the error
+and still succeeds.
 """
 
 from __future__ import annotations
@@ -240,7 +241,10 @@ class _ItemWriter:
         self._consumer._supervise(self._consumer.queue.options.max_attempts or 0)
 
     def _dead_lettered(self) -> int:
-        """Count the new dead letters. The consumer creates one if an item has no attempts left."""
+        """Return how many items were dead-lettered since this command started.
+
+        Even without --undecodable dead, the consumer dead-letters items that have no attempts left.
+        """
         return self._consumer.queue._counter_stats().dead_items - self._dead_before
 
     def report_dead_letters(self) -> None:
@@ -368,7 +372,8 @@ class _ItemWriter:
             if piped:
                 try:
                     item.ack()
-                except OSError as error:  # If this propagated, it would count as a failed write.
+                except OSError as error:
+                    # Do not raise, or the caller would take this for a failed write to stdout.
                     return error
         return None
 

@@ -133,7 +133,8 @@ def run(args: argparse.Namespace) -> int:
             batches = framing.decodable(batches, queue.options.codec, sys.stdin.fileno(), skip[0])
         piped = foreign is None and stdin_pipe.is_stream(sys.stdin.fileno())
         importer = _Importer(queue, skip, args.allow_plaintext, piped, args.stall_timeout)
-        # Collect garbage less often, because the entries form no reference cycles.
+        # Save time by collecting garbage less often. The many entries form no reference cycles, so
+        # the collections would free nothing.
         thresholds = gc.get_threshold()
         gc.set_threshold(100_000)
         first_step = ""
@@ -249,6 +250,8 @@ class _Importer:
 
     def _identity(self, id: str, enqueued_at: float, content: str, location: str = "") -> bytes:
         """Return a deduplication key made of an item's ID, location, enqueue time and checksum.
+
+        The location is the "UUID:SEQ" from which a moved item was read; see `framing.locator`.
 
         The ID alone is not enough, because a queue that was restored to an earlier state reuses
         IDs. The key also includes the number of items that this queue has discarded, so that the
@@ -534,7 +537,8 @@ class _Importer:
         """Return the `_identity()` values of a stored item, or [] if it cannot be decrypted."""
         with contextlib.suppress(CodecError):
             content = checksum(self._plaintext(record.body), record.headers)
-            # The time 0 matches input lines that have no enqueue time.
+            # Also return the identity for the time 0, to match input lines that have no enqueue
+            # time.
             return [self._identity(record.id, at, content) for at in (record.enqueued_at, 0)]
         return []
 
@@ -562,7 +566,8 @@ class _Importer:
         """Put the item without flushing it. Return False if it was dropped as a duplicate.
 
         If the queue is full or its header lock times out, flush the earlier items and try again
-        until `Stall` finds that the consumer makes no progress. A full disk is not waited for.
+        until the consumer has freed no space for --stall-timeout. If the disk is full, raise
+        NoSpace at once.
         """
         claim, metadata = self._queue._claim, entry.metadata or framing.Metadata()
         derived = key not in (None, entry.key)

@@ -93,7 +93,9 @@ def run(args: argparse.Namespace) -> int:
             queue,
             max_bytes=args.max_bytes,
             backups=args.backups,
-            dated=args.backups is None,  # Numbering renames every rotated file at each rotation.
+            # If all files are kept, name them by date. Numbered files would all have to be renamed
+            # at each rotation.
+            dated=args.backups is None,
             private=args.key_file is not None,
             on_warning=output.report,
         )
@@ -143,12 +145,13 @@ class _Log(LogFile):
 
 
 def _finalize_status() -> None:
-    if not isinstance(sys.exception(), SinkRefused):  # After SinkRefused, LogWriter runs again.
+    # After SinkRefused, LogWriter runs again, so signals must still be able to stop it.
+    if not isinstance(sys.exception(), SinkRefused):
         Interrupts.finalize_status()
 
 
 class _Text(Bytes):
-    """A stand-in for a custom codec, which logd never loads. Only text bodies can be decoded."""
+    """Replaces a custom codec, which logd never loads. It accepts only bodies that are text."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -160,7 +163,10 @@ class _Text(Bytes):
 
 
 def _open(path: str, keys: str | None) -> mpqueue.Queue:
-    """Open the queue so that its items are decrypted, and also decoded unless they are text."""
+    """Open the queue so that its items are decrypted.
+
+    The items are also decoded, unless the codec stores them as uncompressed bytes or JSON.
+    """
     codec = key_file.stored_codec(path).removesuffix("+aes")
     base = codec.partition(":")[0]  # A schema or dtype does not change the format.
     if codec.endswith("+zstd") or base not in ("bytes", "json"):

@@ -37,8 +37,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Show an interactive display on a terminal, or print one report per interval.
 
-    --json and --once always print reports. With --once, the exit code is 1 if none of the queues
-    could be read.
+    With --json or --once, print reports even on a terminal. With --once, the exit code is 1 if none
+    of the queues could be read.
     """
     args.interval = polling_interval(args.interval)
     paths = list({metrics.label(path): path for path in args.paths}.values())

@@ -181,9 +181,11 @@ class _LineReader:
     """
 
     def __init__(self) -> None:
-        self._count = 0  # The lines read of the current export. It is reset to 0 at the last line.
+        # The number of lines read from the current export. It is reset to 0 at the export's last
+        # line.
+        self._count = 0
         self._first = b""  # The `seq` and `id` of that export's first item.
-        self._repeated = False  # Whether the previous export had the same first item.
+        self._repeated = False  # Whether this export and the previous one have the same first item.
         self._edited = False
         self._truncated: list[int] = []  # The number of lines in each truncated export.
 
@@ -226,7 +228,7 @@ class _LineReader:
 
 
 def _check_unhashed(frame: bytes) -> None:
-    """Raise InvalidEntry unless a frame without a hash could come from an earlier version."""
+    """Raise InvalidEntry unless `frame` could come from an earlier mpqueue that wrote no hashes."""
     packed = frame[4 : 4 + int.from_bytes(frame[:4], "little")]
     entries = extension.unpack(packed)
     if not entries or entries.keys() - _UNHASHED_TYPES or extension.pack(entries) != packed:

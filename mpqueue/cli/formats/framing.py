@@ -144,7 +144,8 @@ def read_batches(
             item is not always rejected here.
         key_from: The delimiter after each line's deduplication key, or the key's JSON field.
             If it is None, a JSON line with a deduplication key is rejected, because the key would
-            be discarded. The output of `mpqueue dead` is accepted, because its keys were released.
+            be discarded. Lines from `mpqueue dead` are accepted, because a dead letter's key no
+            longer applies.
         own: The UUIDs of the destination queue. A JSON line that was exported from that queue is
             rejected, unless it is a dead letter.
         dead: A function that returns the dead-letter queue's UUIDs, by which dead letters can be
@@ -242,7 +243,9 @@ def parse_batches(
 
 
 def put_before(number: int, unit: str = "item") -> str:
-    """Return a clause about the items before item `number`, or "" if there are none.
+    """Return a clause for an error message, saying that the items before `number` were processed.
+
+    Return "" if there are no such items.
 
     Some of them may have been skipped or dropped, so the clause does not say that they were put.
     """
@@ -279,7 +282,9 @@ def _read_split(
             yield [b"".join(pending), *parts[:-1]]
             pending, size = [parts[-1]], len(parts[-1])
         elif form == "null":
-            yield []  # Let the caller refuse decrypted input before it leaves the pipe.
+            # Yield an empty batch, so that the caller can refuse decrypted input before the next
+            # read removes it from the pipe.
+            yield []
         # Reject binary input at the first NUL byte. Otherwise the search for a newline could read
         # the whole input, and an `mpqueue get` that writes to the pipe would ack items that are
         # never stored.

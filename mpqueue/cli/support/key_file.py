@@ -30,7 +30,7 @@ _DECRYPTED = "MPQUEUE_DECRYPTED"
 
 
 def _file_name(text: str) -> str:
-    if not text:  # With an unset variable, `--key-file "$FILE"` must not turn encryption off.
+    if not text:  # If $FILE is unset, `--key-file "$FILE"` must not turn encryption off.
         raise argparse.ArgumentTypeError("the name is empty; name a file or unset MPQUEUE_KEY_FILE")
     return text
 

@@ -63,7 +63,8 @@ class StdoutRelay(OutputRelay):
         # Each entry is (n, items). The items are acked once the reader has read n bytes in total.
         self._sent: deque[tuple[int, Items]] = deque()
         self._blocked = False
-        self._rejected_at: int | None = None  # The value of _delivered() at the last rejection.
+        # How many bytes the reader had read when it last reported invalid input.
+        self._rejected_at: int | None = None
         self._error: Exception | None = None
         self._report_at = self._stop_by = math.inf
         self.announce(pipe_format.JOBS)
@@ -92,7 +93,8 @@ class StdoutRelay(OutputRelay):
         self._pump()
 
     def take(self, signalled: bool) -> Items:
-        # Check this first, so that the following steps see everything that the reader has read.
+        # Check first whether the reader has exited. If it has, the steps below are then sure to see
+        # everything that it read.
         gone = stdout_pipe.reader_gone()
         self._pump()
         if pipe_format.receive_rejection(self._reader.descriptor):
@@ -167,7 +169,8 @@ class StdoutRelay(OutputRelay):
         if self._form is None:
             self._identify(output)
         if not self._reader.is_pipe and len(self._sent) >= _PENDING_OUTPUTS:
-            # Items are acked only when the socket is empty, so stop writing until it has drained.
+            # stdout is a socket, so items are acked only when it is empty. Stop writing until it
+            # has drained.
             return False
         if self._sent and self._form != _ORDINARY:
             neighbors = (*self._sent[-1][1], *self._pending[0][1])

@@ -49,7 +49,8 @@ def install() -> None:
     """Replace `sys.stdout` and `sys.stderr` in this process."""
     out, err = sys.stdout, sys.stderr
     errors = "backslashreplace"  # Paths and bodies can contain any byte.
-    by_line = bool(out.line_buffering) or isinstance(out.buffer, io.RawIOBase)  # PYTHONUNBUFFERED
+    # stdout has a raw buffer if PYTHONUNBUFFERED is set. Use line buffering in that case too.
+    by_line = bool(out.line_buffering) or isinstance(out.buffer, io.RawIOBase)
     buffered = _Buffered(io.FileIO(1, "w", closefd=False))
     sys.stdout = io.TextIOWrapper(buffered, out.encoding, errors, line_buffering=by_line)
     # Give stderr no binary buffer. A thread that blocks while writing holds the buffer's lock, and

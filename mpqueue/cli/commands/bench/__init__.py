@@ -69,14 +69,16 @@ def run(args: argparse.Namespace) -> int:
     """Benchmark a new queue, delete it and print the results."""
     load = round(os.getloadavg()[0], 1)
     with subprocesses.work_directory("mpqueue-bench-", args.path) as (work, path):
-        if os.path.isdir(path):  # Use a subdirectory, so that cleanup keeps the user's files.
+        # Use a subdirectory, so that deleting the queue afterward does not delete the user's files.
+        if os.path.isdir(path):
             path = tempfile.mkdtemp(prefix="mpqueue-bench-", dir=path)
         with queues.create(path, {"durability": args.durability}) as queue:
             max_item = queue.options.max_item
         try:
             if args.size > max_item:
                 raise exit_codes.UsageError(
-                    f"--size {args.size} exceeds the max_item limit of {max_item} bytes"
+                    f"--size {args.size} exceeds the max_item limit of {max_item} bytes; use a "
+                    "smaller size"
                 )
             result = _measure(path, work, args)
             result["load_before"] = load

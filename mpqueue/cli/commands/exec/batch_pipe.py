@@ -29,7 +29,7 @@ class BatchPipe:
     def __init__(self, parts: list[bytes | memoryview]) -> None:
         self.reading, writing = os.pipe()
         os.set_blocking(writing, False)
-        with contextlib.suppress(OSError):  # The system limits the size.
+        with contextlib.suppress(OSError):  # The system may refuse a pipe of this size.
             linux.grow_pipe(writing, min(4 * max(map(len, parts)), _PIPE_MAX))
         self._written = False
         self._bytes_written = 0

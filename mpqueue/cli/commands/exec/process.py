@@ -82,7 +82,7 @@ class Command(Child):
         `data` is the input for a single item, or a list with the input for each item of a batch.
         If `watch_input` is true, `finish` checks whether the process left a single item unread, and
         stores the result in `ignored_input`. That check keeps an extra file descriptor open.
-        If `secret` is true, the output is never buffered on disk.
+        If `secret` is true, the command's output is never buffered on disk.
         """
         self.items = items
         self._reaper = reaper

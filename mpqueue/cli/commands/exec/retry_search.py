@@ -22,7 +22,7 @@ class RetrySearch:
 
     def __init__(self, batch_size: int) -> None:
         self._budget = self._depth = (batch_size - 1).bit_length()
-        # How many times each postponed batch has been refused, by the ID of its first item.
+        # How many times each delayed batch has exited with status 75, by the ID of its first item.
         self._refusals: dict[str, int] = {}
         self.batch: Items = ()
         """The batch that is being searched, if any."""
@@ -57,7 +57,10 @@ class RetrySearch:
         return False
 
     def split(self, items: Items) -> None:
-        """Split a refused part if the budget allows it, and otherwise add it to `refused`."""
+        """Halve a part that exited with status 75, or add it to `refused` if it cannot be split.
+
+        A part cannot be split if it has only one item, or if the budget of splits is used up.
+        """
         if len(items) > 1 and self._budget:
             self._budget -= 1
             halves = [items[len(items) // 2 :], items[: len(items) // 2]]

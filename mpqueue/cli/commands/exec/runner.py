@@ -110,21 +110,24 @@ class Runner(Supervisor):
         self._relay = monitor.relay
         self._environ = base_environment(queue.path)
         self._locate = framing.locator(queues.meta(queue.path))
-        # The format of stdin. The format "text" adds a missing final newline to text, passes
-        # clearly binary data unchanged, and dead-letters any other body.
+        # The format in which commands receive items on stdin. The format "text" adds a missing
+        # final newline to text, passes clearly binary data unchanged, and dead-letters any other
+        # body.
         raw = args.raw or _BINARY_CODEC.search(str(queue.options.codec))
         self._format: str = args.format or ("lines" if args.batch else "raw" if raw else "text")
         self._running: dict[int, Command] = {}
         self._batches: deque[Items] = deque()  # Reserved, but not yet started.
         self._resume_at = math.inf  # No command starts before this time. Infinity means no pause.
         self._search = RetrySearch(args.batch or 1)
-        self._probe: Command | None = None  # The command that is running a part of the search.
-        # The runner warns if this command exits with status 0 without reading stdin. To avoid
-        # repeating the warning, it is limited to one command: the first one or, if that fails, the
-        # next one to start.
+        # The command that is running one part of the batch that `_search` is bisecting.
+        self._probe: Command | None = None
+        # The runner warns if this command exits with status 0 without reading stdin. Only one
+        # command is watched, so that the warning is not repeated. It is the first command to start.
+        # If it fails, the next one to start takes its place.
         self._watched: Command | None = None
-        # Until a command succeeds, the runner checks whether each one reads stdin, because the
-        # command line may be broken. Later it does not, because each check needs a descriptor.
+        # Whether any command has succeeded. Until then, the runner checks whether each command
+        # reads stdin, because the command line may be broken. Afterward it stops checking, because
+        # each check needs a file descriptor.
         self._has_succeeded = False
         # Whether the command has a placeholder such as {} or $1. While this flag is true, the
         # runner checks whether each command reads stdin, and succeeding without reading it is an
@@ -444,9 +447,9 @@ def _is_unrunnable(program: str, command: Command) -> bool:
     """Return whether a command that exited with status 126 or 127 would do so for every item.
 
     The status alone does not prove that, because an item can name the program to run. Return True
-    if the script's interpreter is missing. Also return True if the item cannot have affected the
-    command: its body was not read, and it has no headers or key, which the command would receive in
-    its environment. A command that processes a batch receives neither in its environment.
+    if the script's interpreter is missing, or if the item cannot have affected the command. A batch
+    cannot have affected it if no part was read. A single item cannot have affected it if its body
+    was not read and it has no headers or key, which the command receives in its environment.
     """
     if command.ignored_batch:
         return True

@@ -1,4 +1,4 @@
-"""Copy each command's stderr to this process's, and keep the last bytes for failure reasons.
+"""Copy each command's stderr to that of this process, and keep its end for the failure reason.
 
 The relay never blocks. If the reader of stderr stalls, the commands eventually block on their
 pipes, but the supervisor continues to handle timeouts and signals.
@@ -112,5 +112,7 @@ class StderrRelay:
             del self._pending[: os.write(STDERR, self._pending[:PIPE_BUF])]
         except BlockingIOError:  # Another process has filled a non-blocking stderr.
             pass
-        except OSError:  # Later output is tried again, because a full disk may have space by then.
+        except OSError:
+            # Discard the buffered output. Later output is still written, because the error may be
+            # temporary, as on a full disk.
             self._pending.clear()
