@@ -22,7 +22,9 @@ from mpqueue._model import extension, layout
 from mpqueue.stores.base import Op
 from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, checked_size, key_of, scan
 
-SEPARATE_FROM = 3  # Items that fail together get different delays after this many attempts.
+# Once items that fail together have had this many attempts, their retry delays are randomized, so
+# that they are retried at different times.
+SEPARATE_FROM = 3
 # This bit is set in a stored attempt count if a failure of the latest attempt cannot be blamed on
 # the item, as when the consumer crashes with several items in flight.
 _UNATTRIBUTED = 1 << 31

@@ -166,7 +166,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             durable: Return only after the acks are on disk. The "sync" policy always does this.
 
         Raises:
-            StaleItem: Some items are neither in flight nor already acked. The others were acked.
+            StaleItem: Some items are neither in flight nor already acked. The others were acked. An
+                item that was redelivered after its lease expired causes only a logged warning.
         """
         self._role.ack_many(items, durable)
 
@@ -183,7 +184,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                 that this consumer saw are stored if the item becomes a dead letter.
 
         Raises:
-            StaleItem: The reservation has ended.
+            StaleItem: The delivery has already ended. If an expired lease ended it, the call logs a
+                warning instead of raising.
             NoSpace: The store has no space to record `delay`. The item stays in flight.
             FlushFailed: The commit failed, and its outcome is unknown.
             Closed: The consumer or the queue is closed.
@@ -212,7 +214,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             item: An item in flight.
 
         Raises:
-            StaleItem: The item is no longer in flight.
+            StaleItem: The delivery has already ended. If an expired lease ended it, the call logs a
+                warning instead of raising.
             NoSpace: The store is full. The item stays in flight.
             FlushFailed: The commit failed, and its outcome is unknown.
         """
@@ -301,8 +304,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
     def _redrive_skip(self, item: StoreItem[T]) -> None:
         """Skip a dead letter that was not selected to be redriven or deleted.
 
-        It stays in flight until the consumer closes, so that the same pass does not receive it
-        again. The delivery does not count as an attempt.
+        The dead letter stays in flight until the consumer closes, so that this consumer does not
+        receive it again. The delivery does not count as an attempt.
         """
         item._settled = True
 

@@ -95,7 +95,9 @@ def seq_of(key: bytes) -> int:
 
 
 def keys_are_intact(keys: Iterable[object], expected: int | None = None) -> bool:
-    """Return whether `keys` are well-formed and ascending, and number `expected` if it is given.
+    """Return whether the store keys in `keys` are well-formed and in ascending order.
+
+    If `expected` is given, there must also be exactly that many keys.
 
     A search in a B-tree silently misses items if a corrupt key is out of order.
     """
@@ -135,7 +137,7 @@ def last_seq(store: Store, prefix: bytes) -> int:
 def checked_size(store: Store, value: bytes, size: int) -> bytes:
     """Return a stored key or value, or raise FormatError if its size is not `size`."""
     if len(value) != size:
-        raise corrupt_store(store, f"a record has the impossible size of {len(value)} bytes")
+        raise corrupt_store(store, f"a key or value has {len(value)} bytes instead of {size}")
     return value
 
 
@@ -172,7 +174,7 @@ def is_intact(value: object) -> bool:
 
 def unpack(value: bytes) -> Entry:
     """Parse a store value into an entry, or raise FormatError if it is corrupt."""
-    # Corrupt would be the wrong exception, because it promises that the item has been skipped.
+    # Do not raise `Corrupt`, because that exception tells the caller that the item was skipped.
     if not is_intact(value):
         raise FormatError(
             "an item in the store has become corrupt; close the StoreQueue and open it again to "
@@ -215,7 +217,10 @@ def due_of(value: bytes) -> int:
 
 
 def with_due(entry: Entry, due: int) -> Entry:
-    """Return a copy of `entry` that is due at the Unix time `due` in nanoseconds, or 0 for none."""
+    """Return a copy of `entry` that is delayed until `due`, a Unix time in nanoseconds.
+
+    If `due` is 0, the copy has no delay.
+    """
     kept = extension.unpack(entry.extension)
     kept.pop(layout.EXT_NOT_BEFORE, None)
     if due:

@@ -20,7 +20,8 @@ from mpqueue.exceptions import MpqueueError, NoSpace
 from mpqueue.stores.base import Op, Store, errno_of
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
 
-_STEP = 256 << 10  # Release little at a time, because other processes can take the released space.
+# Reserved space is released in small steps, because other processes can take it once it is free.
+_STEP = 256 << 10
 _SMALL_PUT = 32 << 10  # The space that a database may need for one small item.
 _FILESYSTEM_OWN = 16 << 20  # ext4 withholds up to this much free space even from root.
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)

@@ -107,8 +107,8 @@ class InFlight(Generic[T]):
         # attributed to that item.
         self._sole_seq = 0
         self._leases: list[tuple[float, int]] = []  # A heap of (expiry time, seq).
-        # The later expiry time of the last two leases that ended almost together. If an item's
-        # lease expires at or before this time, the item is not blamed, because another slow item
+        # When two leases expire almost together, this is set to the later of their expiry times. An
+        # item whose lease expires at or before this time is not blamed, because another slow item
         # may have caused the expiry.
         self._shared_expiry = 0.0
         # The time and reason of each item's first and latest failure.
@@ -154,7 +154,7 @@ class InFlight(Generic[T]):
             # one of those items behaves as it would with an open consumer.
             if self._auto_closed:
                 return
-            raise error(f"{self.queue.path}: this consumer was closed")
+            raise error(f"{self.queue.path}: this consumer was closed; open a new one")
         if self._process != process_key():
             raise error(
                 f"{self.queue.path}: this consumer belongs to the parent process; open a new "
@@ -293,15 +293,15 @@ class InFlight(Generic[T]):
                 self._returned.add(seq)
 
     def _rank_retry(self, seq: int) -> None:
-        """Order an item after the other ready items if it keeps failing or being postponed.
+        """Order an item after the other ready items if it keeps failing or being delayed.
 
         Call this just before a failed or delayed item becomes ready. The caller holds the lock.
         """
         queue, count = self.queue, self.queue._counts.get(seq, 0)
-        # Demote the item if it has failed twice, or has been released with a delay twice. One of
-        # each is not enough.
+        # Place the item after the others if it has failed at least twice, or has been released with
+        # a delay at least twice. One failure and one release are not enough.
         demoted = attempts.failed_repeatedly(queue, max(count, queue._postponements.get(seq, 0)))
-        # Do not demote an item that has no attempts left. It should be dead-lettered, or retried
+        # An item that has no attempts left keeps its place. It should be dead-lettered, or retried
         # alone, without waiting for the other items.
         if demoted and not attempts.exhausted(queue, count):
             self._returned.rank_retry(seq)
@@ -315,7 +315,7 @@ class InFlight(Generic[T]):
         """
         times = self.queue._postponements[seq] = self.queue._postponements.get(seq, 0) + 1
         if attempts.failed_repeatedly(self.queue, times):
-            # `_round_left` is the number of retries left in this round. Only a postponement
+            # `_round_left` is the number of retries left in this round. Only a release with a delay
             # decrements it, so it is too high if some retries were acked. Limit it to the number
             # still waiting.
             self._round_left = min(self._round_left, len(self._returned) + 1) - 1

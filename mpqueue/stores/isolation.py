@@ -7,8 +7,10 @@ The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). Th
 queue's state lock.
 
 I1  A suspect blocks other items for a limited time, which is LIMIT_S at first.
-I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times. For example, an item
-    that crashes the consumer after 15 seconds is blamed once it may run alone for 20 seconds.
+I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times. For example, suppose
+    that an item crashes the consumer after 15 seconds. Its first retry runs alone for only 10
+    seconds, so it may escape blame. Its second retry runs alone for up to 20 seconds, and is
+    blamed.
 I3  The time limit does not apply to other items that were in flight during a crash. They wait until
     the suspect is settled or isolation ends (I6). If one of them ran alongside the suspect and the
     consumer crashed again, the cause would still be unknown.
@@ -55,7 +57,7 @@ class Isolation:
         self._in_flight = in_flight
         # The sequence number of the item that was last retried to see whether it causes a crash.
         self._suspect = 0
-        self._extra = 0  # How many attempts beyond max_attempts that suspect had already used.
+        self._extra = 0  # How many attempts beyond max_attempts `_suspect` had already used.
         # While `_suspect` is in flight, it blocks the other items that were in flight during the
         # crash. The block ends at this monotonic time at the latest.
         self._exclusion_end = 0.0
@@ -68,9 +70,9 @@ class Isolation:
         # The monotonic time since which items have been retried one at a time without giving the
         # other items a turn, or 0.
         self._turn_began = 0.0
-        # Until this time, new items go before those that must be retried alone.
+        # Until this monotonic time, other ready items go before those that must be retried alone.
         self._next_turn = 0.0
-        self._waiting = False  # An item is waiting to be retried until no other item is in flight.
+        self._waiting = False  # A suspect is waiting for the other items in flight to finish.
         self._reported = False  # The warning about retrying items alone has been logged.
         # The monotonic time at which the one-at-a-time retries began, used to limit their total
         # duration (I6). It is reset to 0 when another item reaches max_attempts through a failure
@@ -124,9 +126,9 @@ class Isolation:
     def others_go_first(self, was_deferred: bool) -> bool:
         """Return whether the next suspect should be moved behind the other ready items (I4).
 
-        After suspects have been retried for _TURN_S seconds, the other items get a turn. Their turn
-        ends early if a suspect that was moved behind them is next again, which shows that no other
-        item is ready.
+        A suspect is an item that may have caused a crash. After suspects have been retried for
+        _TURN_S seconds, the other items get a turn. Their turn ends early if a suspect that was
+        moved behind them is next again, which shows that no other item is ready.
 
         Args:
             was_deferred: Whether the suspect was moved behind the other items before.

@@ -35,7 +35,7 @@ class Delivery:
     # Whether an ack must raise an error, because the item's `Inbox.once()` transaction is open.
     ack_refused: bool = False
     expired: bool = False  # The lease has expired, and the item has not been put back in flight.
-    received: bool = False  # rewind() skips items that the application has not received.
+    received: bool = False  # The application has received the item. If not, rewind() skips it.
     started: bool = False  # The application has read the item or entered its `with` block.
     signals: int = field(default_factory=signals_handled)
     # Identifies the application's latest read of this item, if it has a deduplication key. A put
@@ -118,7 +118,7 @@ class StoreItem(Generic[T]):
 
     @property
     def enqueued_at(self) -> float:
-        """The Unix time in seconds of the original put, or for a dead letter, of its move."""
+        """The Unix time, in seconds, of the original put. For a dead letter, when it became one."""
         return self._entry.enqueued_at / 1e9
 
     @property
@@ -212,7 +212,8 @@ class StoreItem(Generic[T]):
                 that this consumer saw are stored if the item becomes a dead letter.
 
         Raises:
-            StaleItem: The reservation has ended.
+            StaleItem: The delivery has already ended. If an expired lease ended it, the call logs a
+                warning instead of raising.
             Closed: The consumer or the queue is closed.
         """
         self._role.nack(self, delay, reason=reason)
@@ -224,7 +225,9 @@ class StoreItem(Generic[T]):
             reason: A description of the failure, stored with the dead letter.
 
         Raises:
-            StaleItem: The reservation has ended.
+            StaleItem: The delivery has already ended. If an expired lease ended it, the call logs a
+                warning instead of raising.
+            NoSpace: The store is full. The item stays in flight.
             Closed: The consumer or the queue is closed.
             FlushFailed: The commit failed, and its outcome is unknown.
         """
@@ -256,14 +259,15 @@ class StoreItem(Generic[T]):
                 millisecond, the call also sleeps for a millisecond.
 
         Raises:
-            StaleItem: The reservation has ended.
+            StaleItem: The delivery has already ended. If an expired lease ended it, the call logs a
+                warning instead of raising.
             Closed: The consumer or the queue is closed.
         """
         self._role._release(self, delay)
 
     @property
     def _lost(self) -> bool:
-        """Whether lease expiry has ended this delivery."""
+        """Whether the lease has expired and this delivery can no longer settle the item."""
         return self._delivery is not None and self._delivery.expired and self.settled
 
     @property
@@ -346,7 +350,7 @@ class StoreItem(Generic[T]):
                 self._fail_block(type(refusal), refusal)
                 raise
             self.ack()
-            if self._entries != entries:  # Another thread entered during the checks or the commit.
+            if self._entries != entries:  # Another thread began a `with` block for this item.
                 self._report_reentry()
         elif kind is None:
             # A nack, release, requeue or dead_letter call did not complete. Redeliver the item

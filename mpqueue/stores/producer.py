@@ -497,9 +497,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     def _must_yield(self, count: int, woken_at: float) -> bool:
         """Return whether a waiting put must leave the free space to an older, larger one.
 
-        The result is false if the consumer has no ready item or has stopped freeing space, because
-        the larger put might then never fit. `woken_at` is when space was last freed. The caller
-        holds the lock.
+        The result is false if there is no consumer, no item is ready, or the consumer has stopped
+        freeing space. The larger put might then never fit. `count` is the number of items in the
+        waiting put, and `woken_at` is when space was last freed. The caller holds the lock.
         """
         role = self._own_consumer()
         return (

@@ -25,7 +25,9 @@ def quarantine(store: Store, corrupt: Mapping[bytes, object]) -> Corrupt:
     outcome = "and saved in the store under keys that start with the byte 0x05"
     try:
         store.commit(deletions + copies, True)
-    except NoSpace:  # The queue must open, because draining it may be the only way to free space.
+    except NoSpace:
+        # Delete the items without saving them. The queue must be able to open, because draining it
+        # may be the only way to free space.
         store.commit(deletions, True)
         outcome = "but not saved, because the store is full"
     error = Corrupt(

@@ -258,7 +258,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         else:  # An older version added dead letters without recording the next number.
             with contextlib.suppress(*NOT_WRITTEN):
                 self.store.commit([(entries.NEXT_DEAD, self._next.to_bytes(8))], False)
-        self._written = self._next  # All puts below this number have committed or failed.
+        self._written = self._next  # Every put with a lower seq has committed or failed.
         self._oldest = next((seq for seq, _ in entries.scan(self.store, prefix)), self._next)
         self._depth = 0
         self._delays = Delays()
@@ -444,7 +444,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
 
     def _check(self, writes: bool = False) -> None:
         if self._closed:
-            raise Closed(f"{self.path}: this queue was closed")
+            raise Closed(f"{self.path}: this queue was closed; open it again")
         if self._process != process_key():
             self._take_over()
         if writes and self._poison:

@@ -70,8 +70,8 @@ class ReadyItems:
         # until the item is delivered, so that peeking does not change the delivery order.
         self._ranks: dict[int, int] = {}
         self._next_retry_rank = _FIRST_RETRY_RANK
-        # The rank that the next retry would have received when the current drain() began. Retries
-        # with this rank or a higher one became due during that call, so it skips them.
+        # The value of `_next_retry_rank` when the current drain() began. Items with this rank or a
+        # higher one became ready for a retry during that call, so drain() skips them.
         self._pass_end = 0
         # The current drain() delivers the unread items below this sequence number, then the items
         # that keep failing, and then the other unread items. If it is 0, the failing items go last
@@ -83,7 +83,7 @@ class ReadyItems:
 
         The value is saved in the store. If it is 0, the next consumer chooses its own limit.
         """
-        self._pass_seq = 0  # The item that a pass delivered most recently.
+        self._pass_seq = 0  # The seq of the item that drain() delivered most recently.
         self._pass_failed = False  # Whether the item `_pass_seq` has failed since that delivery.
         # Unread items below this sequence number go before items that have failed repeatedly (I1).
         self._others_end = 0
@@ -150,7 +150,7 @@ class ReadyItems:
         self._ranks[seq] = _DEFERRED_RANK
 
     def is_deferred(self, seq: int) -> bool:
-        """Return whether item `seq` is deferred, that is, placed last by rank_deferred()."""
+        """Return whether rank_deferred() has placed item `seq` last in the delivery order."""
         return self._ranks.get(seq) == _DEFERRED_RANK
 
     def count_deferred(self) -> int:

@@ -39,7 +39,8 @@ from mpqueue.stores.settle import SettleMixin
 T = TypeVar("T", default=bytes)
 
 _ISOLATION_POLL_S = 0.1
-_DISCARD_BATCH = 256  # A small commit needs little space on a full disk.
+# purge() deletes this many items per commit, so that each commit fits on a nearly full disk.
+_DISCARD_BATCH = 256
 
 
 def _unreserve_all(items: list[StoreItem[T]], _: object = None) -> None:
@@ -122,9 +123,10 @@ class Role(SettleMixin[T], Generic[T]):
         return True
 
     def _check_sealed(self, ignored: int = 0) -> None:
-        """Raise Sealed if the queue is sealed or shut down and has only `ignored` items left.
+        """Raise Sealed if the queue is sealed or shut down, and is drained.
 
-        After an immediate shutdown, raise even if more items remain. The caller holds the lock.
+        `ignored` is the number of remaining items that do not count. After an immediate shutdown,
+        raise even if the queue is not drained. The caller holds the lock.
         """
         queue = self.queue
         drained = queue._depth == ignored
@@ -268,17 +270,17 @@ class Role(SettleMixin[T], Generic[T]):
         return StoreItem(self, seq, entry, before, None)
 
     def _is_demoted(self, seq: int, count: int, due_ns: int) -> bool:
-        """Return whether other items must go before a retry inherited from an earlier consumer."""
+        """Return whether unread items must go before a retry that an earlier consumer left."""
         queue = self.queue
         # A requeued item has no entry in `_counts`. It is already at the end of the queue, so it
-        # need not be demoted.
+        # need not be placed any later.
         if seq not in queue._counts:
             return False
         postponed = count == 0 and seq in queue._postponements
         if not (count >= 2 or postponed) or not attempts.may_reorder(queue):
             return False
-        # A retry without a delay is demoted only if attempts are unlimited. With max_attempts,
-        # it cannot block the queue for long, because it will become a dead letter.
+        # A retry without a delay goes after the unread items only if attempts are unlimited. With
+        # max_attempts, it cannot block the queue for long, because it will become a dead letter.
         if not due_ns:
             return count >= 2 and queue.max_attempts is None
         return count >= 2 or due_ns > self._find_unread()[1]
@@ -406,7 +408,7 @@ class Role(SettleMixin[T], Generic[T]):
         """
         seqs = [item.seq for item in items]
         # If an item was alone in flight until now, it is no longer the only possible cause of a
-        # crash, so clear its flag.
+        # crash. Record that it must not be blamed for one.
         previous_seq, self._sole_seq = self._sole_seq, 0
         previous = self._in_flight.get(previous_seq)
         if previous is not None and not previous.committing and previous_seq not in seqs:

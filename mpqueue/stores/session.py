@@ -62,7 +62,8 @@ class _Session:
     def close(self) -> None:
         """Close the database and then its lock.
 
-        Do nothing if they are already closed, or if this process has since forked or daemonized.
+        Do nothing if they are already closed. Also do nothing in a forked child, or if other code
+        has closed the descriptors.
         """
         if not (self.stale or self.lock.closed):
             with contextlib.closing(self.lock):
@@ -109,7 +110,8 @@ class Database:
         self._path, self._lock_path = path, lock_path
         self._connect, self._headroom, self._resumable = connect, headroom, resumable
         self._closed = False
-        # One lock per process, because a forked child could inherit a lock that is held.
+        # Locks that let only one thread at a time reopen the database. Each process has its own,
+        # because a forked child could inherit a lock that is held.
         self._resuming: dict[int, threading.RLock] = {}
         self._open(_lock_file(lock_path, 0, descriptors.stat_first(path)))
         self._watched = data_file or path
@@ -147,7 +149,7 @@ class Database:
         weakref.finalize(self, _release, self._lock_path, session)
 
     def handles(self) -> Sequence[Any]:
-        """Return the database's handles, reopening it if this process has forked or daemonized.
+        """Return the handles. In a forked child or after daemonizing, reopen the database first.
 
         Raises:
             Closed: The store was closed, or it cannot be used in this process.
@@ -165,7 +167,7 @@ class Database:
     def witness(self) -> Witness | None:
         """Return the witness file, which records how many of the database's commits are durable.
 
-        Reopen the database first if this process has forked or daemonized.
+        In a forked child or after daemonizing, reopen the database first.
         """
         self.handles()
         return self._session.witness
@@ -229,7 +231,7 @@ def witness_of(store: object) -> Witness | None:
 def _release(lock_path: str, session: _Session) -> None:
     """Stop using an open database, without closing its handles now.
 
-    If the process has since forked or closed its descriptors, the handles are leaked, because
+    In a forked child, or if other code has closed the descriptors, the handles are leaked, because
     closing them could close descriptors that the application has reused. Otherwise, they are closed
     when `session` is garbage-collected.
     """

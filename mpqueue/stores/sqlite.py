@@ -53,7 +53,7 @@ class _Connection:
         self.execute = self._connection.execute
         self.rollback = self._connection.rollback
         self.lock = threading.Lock()
-        self.durable: bool | None = None  # The current `synchronous` setting.
+        self.durable: bool | None = None  # Whether `PRAGMA synchronous` is FULL, or None if unset.
 
     def close(self) -> None:
         with self.lock:
@@ -130,7 +130,7 @@ def _refuse_foreign(path: str) -> None:
             if not schema or (f"CREATE TABLE {_TABLE}".encode(),) in schema:
                 return
             problem = "the database has other tables and no queue"
-    if kind == stat.S_IFREG and os.path.exists(f"{path}-mpqueue-witness"):  # It was once a store.
+    if kind == stat.S_IFREG and os.path.exists(f"{path}-mpqueue-witness"):  # The file was a store.
         raise corrupt_store(path, problem)
     raise NotAQueue(f"{path}: {problem}; nothing was changed. Give the store a file of its own")
 
@@ -254,7 +254,9 @@ class SqliteStore:
             return found, bytes(value)
         if not found.startswith((ITEMS, DEAD_LETTERS)):
             raise corrupt_store(self.path, f"the value of the key {found.hex()} is not a blob")
-        return found, b""  # The item fails its checksum, and the other items remain available.
+        # Return an empty value, which fails its checksum. Only this item is then treated as
+        # corrupt.
+        return found, b""
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
         """Apply a sequence of writes atomically.
