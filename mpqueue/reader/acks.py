@@ -30,8 +30,9 @@ class Acks:
         window_start: The first sequence number in the ack window.
         window_position: The position of that item's frame.
         held_items: The number of held items, or None if the count is lost.
-        committed_mark_number: The serial number of the last "resolved" mark that the consumer
-            committed. An item whose mark has a higher number is still held.
+        committed_mark_number: When the consumer resolves a held item, it writes a serial number
+            into the item's mark and then commits that number. This is the last number committed. An
+            item whose mark has a higher number is still held.
     """
 
     def __init__(self, control: Control | None, cursor: Cursor | None) -> None:
@@ -72,18 +73,19 @@ class Acks:
         return self.passed(seq)
 
     def passed(self, seq: int) -> bool:
-        """Return whether the consumer has moved past an item, which is then resolved or held.
+        """Return whether an item is below the ack window, or its bit in the window is set.
 
-        This is true if the item is below the ack window or its bit in the window is set.
+        Such an item is either resolved or held (unresolved, but left behind by the window).
         """
         if seq < self.window_start:
             return True
         return bool(self._words.get(seq >> 5, 0) >> (seq & 31) & 1)
 
     def unresolved(self, first: int, count: int) -> int:
-        """Return how many of the `count` items from `first` on are neither resolved nor held.
+        """Return how many of the `count` items from `first` on are unresolved.
 
-        The time is bounded by the size of the ack window, however large `count` is.
+        Items below the ack window are not counted. The running time is bounded by the size of the
+        window, however large `count` is.
         """
         if count == 1:
             return 0 if self.passed(first) else 1

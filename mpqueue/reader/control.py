@@ -22,7 +22,8 @@ from mpqueue._util.queue_files import open_file, read_file
 from mpqueue.exceptions import Closed
 from mpqueue.reader.files import Meta, check_version, xxh64
 
-# A read can overlap a write, so a record counts as corrupt only after this many failed reads.
+# A read of the control file can overlap a write, so a record in it counts as corrupt only after
+# this many failed reads.
 STABLE_READS = 16
 
 
@@ -157,7 +158,10 @@ def _consumer(descriptor: int) -> dict[str, Any]:
 
 
 def _active(descriptor: int, select: str, name: str, table: layout.Layout) -> dict[str, Any]:
-    """Return the active copy of a double-buffered record. Raise ValueError if it is corrupt."""
+    """Return the active one of the two copies that the control file keeps of a record.
+
+    If that copy is corrupt, raise ValueError with the record's name.
+    """
     select_at = layout.CONTROL.offset(select)
     base = layout.CONTROL.offset(name)
     for _ in range(STABLE_READS):
@@ -167,7 +171,7 @@ def _active(descriptor: int, select: str, name: str, table: layout.Layout) -> di
             # A writer may have switched to the other copy by now. This copy passes its checksum, so
             # it is still a consistent recent state.
             return table.unpack(half)
-    raise ValueError(name)
+    raise ValueError(name.removesuffix("_record"))
 
 
 def record_is_valid(data: bytes) -> bool:
@@ -286,7 +290,8 @@ def member_entries(control: Control | None) -> Iterator[dict[str, Any]]:
 def has_weak_member(directory: Path) -> bool:
     """Return whether a running process has the queue open with a weak lock, as on overlayfs.
 
-    This reads only the control file, so it also works if `meta` and its locks are gone.
+    A weak lock is a file lock that is held through a descriptor instead of a memory mapping. This
+    function reads only the control file, so it also works if `meta` and its locks are gone.
     """
     try:
         raw = read_file(directory / "control")

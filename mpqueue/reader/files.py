@@ -41,7 +41,9 @@ class Finding(NamedTuple):
 
 
 class Meta(NamedTuple):
-    """The newest valid slot of the meta file.
+    """The contents of the meta file, which holds the queue's identity and options.
+
+    The file has two copies of this data, called slots. The values are from the newest valid slot.
 
     Attributes:
         number: The slot's serial number, which increases with every write.
@@ -58,7 +60,8 @@ class Meta(NamedTuple):
         sealed: Whether the queue is sealed.
         options: The stored options by name.
         encryption_keys: The ID and check value of each encryption key, oldest first.
-        dedup_mask: The masked secret with which an encrypted queue protects deduplication keys.
+        dedup_mask: The encrypted form of the secret with which an encrypted queue protects
+            deduplication keys.
         files_uuid: The UUID in the file headers, which a queue shares with all its backups.
         previous_uuids: Each earlier `uuid` and the last epoch in which it was used, oldest first.
         version: The version of the file format.
@@ -102,8 +105,9 @@ class Meta(NamedTuple):
 class Cursor(NamedTuple):
     """A valid slot of the cursor file, which persists the consumer's progress.
 
-    A position is `generation << 27 | offset // 32`, where `offset` is a byte offset in the segment
-    with that generation. All counts except `held_items` cover the queue's lifetime.
+    The file has two slots, which are copies of the data that are written alternately. A position is
+    `generation << 27 | offset // 32`, where `offset` is a byte offset in the segment with that
+    generation. All counts except `held_items` cover the queue's lifetime.
 
     Attributes:
         number: The slot's serial number, which increases with every write.
@@ -130,8 +134,9 @@ class Cursor(NamedTuple):
         claimed_items: The number of frames that puts have allocated.
         durable_items: The number of those frames that a completed flush covered.
         held_items: The number of unresolved items below `window_start`.
-        committed_mark_number: The last committed mark number. An item whose mark has a higher
-            number is still held.
+        committed_mark_number: Items below `window_start` are resolved by writing a serial number
+            into their frame header. This is the last such number that the consumer committed. An
+            item with a higher number is still unresolved.
     """
 
     number: int
@@ -165,7 +170,7 @@ xxh64: Callable[[bytes | memoryview, int], int] = xxhash.xxh64_intdigest
 
 
 class UnsupportedVersion(FormatError):
-    """A file has a format version that this release cannot read, so it may well be intact."""
+    """A file has a format version that this release cannot read. It is not known to be corrupt."""
 
 
 def check_version(path: Path, version: int) -> None:
@@ -326,7 +331,7 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
     try:
         data = read_file(directory / "cursor")
     except FileNotFoundError:
-        text = "is missing: every item will be delivered again"
+        text = "is missing: acked items may be delivered again"
         return None, [Finding("warning", "cursor", -1, -1, text)]
     size = layout.cursor_slot_bytes(meta.window_items)
     check_header_versions(directory / "cursor", data, size, layout.CURSOR_MAGIC)

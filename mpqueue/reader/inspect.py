@@ -41,7 +41,7 @@ from mpqueue.reader.scan import Scan, start_after_detached
 # takes longer, but if one of them finds as many items as the queue's depth, none was missed.
 _MOVE_PASSES = 12
 _TAIL_PASSES = 4
-_MOVE_BUFFER_BYTES = 32 << 20  # The memory for moved items that have not been yielded yet.
+_MOVE_BUFFER_BYTES = 32 << 20  # The limit on moved items that were read but not yet yielded.
 _RECORD_BYTES = 1024  # The approximate size of a QueueRecord without its body.
 _PUT_TIMEOUT_S = 1.0
 _BODY_HASH = struct.Struct("<40xQ").unpack_from
@@ -217,7 +217,7 @@ class Inspection:
 
         Args:
             deep: Verify the checksum of every body.
-            resolved: Include all other segment files too.
+            resolved: Also scan the segments whose items are all resolved.
         """
         return Scan(self.source, deep, resolved)
 
@@ -281,7 +281,7 @@ class Inspection:
         unacked_only: bool = True,
         puts: UnfinishedPuts | None = None,
     ) -> Iterator[QueueRecord]:
-        """Yield the same items as `items`, but by default skip puts in progress without waiting."""
+        """Implement `items`. If `puts` is None, skip the puts in progress without waiting."""
         puts = puts or UnfinishedPuts()
         seen = array("q")  # Hashes of the IDs take far less memory than the IDs.
         earlier: set[int] = set()

@@ -23,8 +23,9 @@ W5  If the control file is current (valid and built since the last boot), the sc
 W6  If the control file is not current, a frame above the durable watermark that is not an item may
     be an abandoned claim with a wrong length. If a valid item starts within that length, the scan
     ignores the outer frame and continues at the item.
-W7  A segment is reclaimed only after the window start has passed it. If the segment of the window
-    start or its roll record is missing, the items from there to the first readable frame are lost.
+W7  A segment is reclaimed only after the window start has passed it. So if the segment that
+    contains the window start is missing or has no roll record, the items from the window start to
+    the first readable frame are lost.
 W8  The search after an invalid header never skips the position of the window start, because a
     frame or padding written by recovery starts there.
 W9  If the control file is not current, the scan applies the rules of scan_frames.c in the same
@@ -175,7 +176,7 @@ class Scan:
             yield Frame(LOST_HELD, -1, missing, *place, 0, epoch=self._epoch)
 
     def _shorten(self, frame: Frame) -> Frame:
-        """Remove the sequence numbers that were never issued from a range of lost items (W12)."""
+        """Shorten a range of lost items by the numbers in it that no item ever had (W12)."""
         acks = self._source.acks
         if (lost := frame.unresolved(acks)) <= self._source.meta.window_items:
             return frame
@@ -216,7 +217,11 @@ class Scan:
         return seq
 
     def _epoch_of(self, segment: SegmentFile) -> int:
-        """Return the epoch of a segment's items, by the rule of mpq_segment_infer_epoch()."""
+        """Return the epoch of a segment's items, as mpq_segment_infer_epoch() does.
+
+        If the segment's header does not record the epoch, use that of the next segment whose header
+        does, or else the queue's current epoch.
+        """
         if segment.roll is not None:
             return segment.roll.epoch
         source = self._source
@@ -493,7 +498,9 @@ def _own_segments(source: Source) -> dict[int, str]:
         if roll is not None and (backup or roll.epoch != meta.epoch):
             del names[generation]
     segments = list(open_segments(source.directory, names, meta)) if backup else []
-    if any(each.has_backup_tag for each in segments):  # Older backups have no tags.
+    # A backup tags its segments, so the untagged ones belong to the replaced queue. If no segment
+    # has a tag, an older mpqueue made the backup, and all segments are kept.
+    if any(each.has_backup_tag for each in segments):
         for each in segments:
             if each.valid and each.roll and not each.has_backup_tag:
                 del names[each.generation]

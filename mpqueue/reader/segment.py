@@ -159,7 +159,7 @@ class SegmentFile:
                 check_version(path, values["version"])
                 stated = values["bytes"]
             else:
-                self._warn(offset, f"static header {letter} is corrupt")
+                self._warn(offset, f"copy {letter} of the file's header is corrupt")
         self.intact = stated is not None and stated <= self.size
         self.exact_size = stated == self.size
         if stated is not None and stated != self.size:
@@ -192,7 +192,8 @@ class SegmentFile:
                 continue  # The record is unwritten, or is left over from a reused file.
             valid = _read_record(layout.ROLL, head, offset, seed)
             if valid and values["magic"] == layout.ROLL_MAGIC:
-                # A power cut can leave different copies. Like the C core, use the first.
+                # After a power cut, the two copies of the record can differ. Like the C core, use
+                # the first valid one.
                 best = best or Roll(*(values[name] for name in Roll._fields))
             else:
                 remedy = "its values are taken from the other roll record or from the frames"

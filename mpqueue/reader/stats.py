@@ -43,8 +43,8 @@ class SegmentState(NamedTuple):
     `state` is one of:
 
     - "resolved": all its items are resolved, but it is retained (`retain`) or not reclaimed yet.
-    - "held": the ack window has passed it, but it remains because it has held items.
-    - "reserved": it is between the window start and the consumer's read position.
+    - "held": the consumer has moved past it, but it remains because it still has unresolved items.
+    - "reserved": the consumer has read items from it that may still be in flight.
     - "ready": its items are waiting for delivery.
     - "written": producers are appending to it.
     - "prepared": it is preallocated for future puts.
@@ -127,7 +127,7 @@ def read_floor(view: Inspection) -> int:
 
 
 def _skip_unused(control: Control | None, seq: int) -> int:
-    """Return `seq`, or the next assigned number if `seq` is in the range that recovery skipped."""
+    """Return `seq`, unless recovery skipped that number. Then return the next one in use."""
     if control is None or seq < control.values["epoch_previous_seq"]:
         return seq
     return max(seq, int(control.values["epoch_first_seq"]))
@@ -206,7 +206,7 @@ def read_members(view: Inspection) -> list[stats.Member]:
 
 
 def read_segments(view: Inspection) -> list[SegmentState]:
-    """Return the live segments, oldest first, followed by those that are kept for reuse.
+    """Return the segments in use, oldest first, followed by those that are kept for reuse.
 
     The list is empty if the queue awaits recovery, for example after a reboot.
     """

@@ -26,8 +26,9 @@ from mpqueue.reader.inspect import Counts, Inspection, Tally
 from mpqueue.reader.scan import Scan
 from mpqueue.reader.segment import list_segments, open_segment
 
-# verify_sample() checks about _SAMPLE_BYTES of frames on each side of the window start. Each frame
-# counts as at least _FRAME_COST bytes, which also limits the number of frames that are checked.
+# verify_sample() checks about _SAMPLE_BYTES of frames before the start of the ack window, and as
+# many from there on. Each frame counts as at least _FRAME_COST bytes, which also limits the number
+# of frames that are checked.
 _SAMPLE_BYTES = 32 << 20
 _FRAME_COST = 4096
 
@@ -347,7 +348,7 @@ def _check_bounds(inspection: Inspection, scan: Scan) -> Iterator[Finding]:
             text = "was truncated or overwritten; " + _PREALLOCATED
             yield Finding("warning", name, -1, -1, text)
         elif not segment.valid:
-            text = "has no valid static header, but contains no unacked items"
+            text = "has no valid header, but contains no unacked items"
             yield Finding("note", name, -1, -1, text)
         segment.close()
     control = inspection.source.control
@@ -355,10 +356,17 @@ def _check_bounds(inspection: Inspection, scan: Scan) -> Iterator[Finding]:
         # The high-water mark may have been raised since the meta file was read, so read it again.
         high_water_mark = read_meta(inspection.path)[0].seq_high_water
         if control.tail["next_seq"] > high_water_mark:
-            text = f"the sequence number high-water mark ({high_water_mark}) is below the tail"
+            text = (
+                f"the high-water mark ({high_water_mark}), which must bound all sequence numbers, "
+                f"is below the next one ({control.tail['next_seq']}); numbers could be reused "
+                "after a power cut"
+            )
             yield Finding("error", "meta", -1, control.tail["next_seq"], text)
     if inspection.acks.window_start > scan.next_seq:
-        text = f"the consumer's position is beyond the next sequence number ({scan.next_seq})"
+        text = (
+            f"the consumer's position ({inspection.acks.window_start}) is beyond the next sequence "
+            f"number ({scan.next_seq}), so the acks do not match the segment files"
+        )
         yield Finding("error", "cursor", -1, inspection.acks.window_start, text)
 
 
