@@ -125,7 +125,9 @@ class Aes(Base, Generic[T]):
 
         :meta private:
         """
-        return read_keys(self.key_file or "")  # This runs only if _unpickle() could not read them.
+        # __init__() normally sets `ring`. This code runs only if _unpickle() could not load the
+        # keys.
+        return read_keys(self.key_file or "")
 
     def bind(self, uuid: str) -> Codec[T]:
         """Return a codec that encrypts and decrypts the items of one queue.
@@ -250,7 +252,8 @@ class _Bound(Generic[T]):
         form, id, salt, nonce = HEAD.unpack_from(body)
         if form != FORMAT_VERSION:
             raise ValueError(
-                f"the body is not an encrypted item of format version {FORMAT_VERSION}"
+                f"the body is not an encrypted item of format version {FORMAT_VERSION}; its "
+                f"version field is {form}"
             )
         head = bytes(body[: HEAD.size])
         cipher = self._cached_cipher(id, salt)

@@ -4,7 +4,8 @@ Deduplication keys are encrypted with AES-SIV, which is deterministic, so the C 
 them without decrypting. Their encryption key comes from `KeyRing.dedup_secret` and does not change
 on rotation.
 
-Reasons are encrypted like bodies and stored as text, because the core expects UTF-8 without NUL.
+A failure reason is the text that explains why an item was nacked or dead-lettered. It is encrypted
+like a body and stored in base64, because the C core expects UTF-8 without NUL.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ class FieldCipher:
         """Derive the ciphers from the user's encryption keys in `ring`.
 
         `key_state` is the queue's record of its keys. The caller must have verified `ring` with it.
-        If the open `queue` is given, the encryption of reasons follows its key rotations.
+        If the open `queue` is given, failure reasons are encrypted with a new key once the queue
+        has switched to it.
         """
         aead = library("cryptography.hazmat.primitives.ciphers.aead", "crypto")
         self._invalid = library("cryptography.exceptions", "crypto").InvalidTag

@@ -134,7 +134,7 @@ class KeyRing(_Unpicklable):
         if key is None:
             raise KeyMismatch(
                 f"the item was encrypted with key {id}, but the available keys are "
-                f"{_format_ids(self._keys)}"
+                f"{_format_ids(self._keys)}; add key {id} to the key file or to keys="
             )
         key = self._keys.setdefault(id, key)
         kdf = self._hkdf(algorithm=self._hashes.SHA256(), length=length, salt=salt, info=purpose)

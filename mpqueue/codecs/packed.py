@@ -135,7 +135,8 @@ class Msgspec(Base, Generic[T]):
                 such as 1 and "1".
         """
         body = self._encode(value)
-        if isinstance(value, dict) and (b"{}" if self._is_json else b"\x80") in body:  # Empty dict
+        # An empty dict in the body may be a dict subclass whose items msgspec did not see.
+        if isinstance(value, dict) and (b"{}" if self._is_json else b"\x80") in body:
             for mapping in dict_subclasses(value):
                 require_own_items(mapping)
         if not self._loose_equality:

@@ -85,7 +85,7 @@ class Json(Base):
 
 
 class FiniteJson(Json):
-    """Also refuses to decode a number such as 1e999, which `Json` decodes as infinity.
+    """A JSON codec that refuses to decode numbers such as 1e999, which `Json` reads as infinity.
 
     `Json` must accept such numbers, because `Outbox.watch()` writes SQLite's infinity as 9e999.
     """
