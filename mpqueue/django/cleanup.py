@@ -113,7 +113,8 @@ def _has_changes(connection: Any) -> bool:
     # begins a transaction, and rolling that back loses nothing.
     raw = connection.connection
     if connection.vendor == "sqlite":
-        with contextlib.suppress(connection.Database.ProgrammingError):  # The task closed it.
+        # sqlite3 raises ProgrammingError if the task has closed the connection.
+        with contextlib.suppress(connection.Database.ProgrammingError):
             return bool(raw.in_transaction) and has_written(raw)
         return False
     if connection.vendor != "postgresql":

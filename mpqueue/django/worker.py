@@ -29,9 +29,10 @@ from mpqueue.django import cleanup, discovery
 from mpqueue.exceptions import Reject, Retry
 
 _FIELDS = {"task": str, "args": list, "kwargs": dict, "id": str, "run_after": float | None}
-# How long a task that may need newer code waits for the pool to be restarted.
+# An unknown or changed task may come from newer code than the pool runs. Such a task is retried for
+# this many seconds after it was enqueued, so that a deploy has time to restart the pool.
 _DEPLOY_SECONDS = 3600
-_DEPLOY_DELAY_MAX = 30  # The maximum seconds between the deliveries of such a task.
+_DEPLOY_DELAY_MAX = 30  # The maximum delay in seconds between those retries.
 
 
 def close_connections() -> None:
