@@ -230,7 +230,7 @@ def descriptor_path(descriptor: int) -> str:
 def is_abandoned(descriptor: int) -> bool:
     """Return whether a file was deleted, and no visible process has it open for reading.
 
-    The caller must already have checked that the file has no hard links.
+    The caller must already have checked that the file's link count is 0.
     """
     if fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_RDWR | os.O_TMPFILE):
         return False

@@ -43,7 +43,7 @@ for line in sys.stdin.buffer:
         sys.exit()
 
 import os, time
-for session, start_time in sessions.items():  # Kill the main groups before the slow import.
+for session, start_time in sessions.items():  # Kill the leaders' groups before the slow import.
     try:
         if not start_time:
             os.killpg(session, signal.SIGKILL)
