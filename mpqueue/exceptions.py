@@ -95,7 +95,7 @@ class Closed(MpqueueError, ValueError):
 
 
 class Sealed(MpqueueError, _ShutDown):
-    """The queue is sealed, or the handle was shut down.
+    """The queue accepts no more puts, because `seal()` or the handle's `shutdown()` was called.
 
     Puts raise this immediately. A consumer gets it once the queue is drained, or at once after
     `shutdown(immediate=True)`. From Python 3.13 on, it is a subclass of `queue.ShutDown`.
@@ -107,8 +107,8 @@ class UnfinishedTasks(MpqueueError, RuntimeError):
 
     No item was lost. The error is raised in the following cases:
 
-    - The unacked items have blocked the call for 30 seconds, or for less if waiting cannot help.
-      This does not apply while another thread is known to be working on the items.
+    - The unacked items have blocked the call for 30 seconds, and no other thread is known to be
+      working on them. If waiting cannot help, the error is raised sooner.
     - `join()` would wait forever, because the process holds the consumer role and has no other
       thread that could finish the items.
     """
@@ -190,8 +190,8 @@ class Corrupt(MpqueueError):
 class Poisoned(_SystemError):
     """An earlier flush failed with the error in `errno`.
 
-    Puts and durable acks fail in every process until the data has been verified again. To do so,
-    close the queue in all processes, and then open it or call `repair()`.
+    Puts and durable acks fail in every process until the queue is recovered. To recover it, close
+    it in all processes, and then open it or call `repair()`.
     """
 
 
@@ -240,7 +240,7 @@ class OptionsMismatch(MpqueueError, ValueError):
     """The queue's stored options conflict with the request. The queue was not changed.
 
     The queue has a different codec, a weaker durability policy or a smaller `key_window` than the
-    call needs, or it has a codec that must be requested explicitly and was not.
+    call needs. This is also raised if the call omits a codec that must be requested explicitly.
     """
 
 
@@ -271,10 +271,10 @@ class UnsupportedFilesystem(_SystemError):
 class LockTimeout(_SystemError, TimeoutError):
     """The timeout expired during a wait for a lock. The operation that waited changed nothing.
 
-    The lock is usually the header lock. Even a non-blocking call waits up to 250 ms for that lock,
-    so this error suggests that the process holding it is suspended. A put can also time out while
-    it waits for another put with the same deduplication key. A SQLite store can time out while
-    another connection locks its database.
+    The lock is usually the header lock, which a producer holds briefly during each put. Even a
+    non-blocking call waits up to 250 ms for that lock, so this error suggests that the process
+    holding it is suspended. A put can also time out while it waits for another put with the same
+    deduplication key. A SQLite store can time out while another connection locks its database.
 
     Attributes:
         pid: The process ID of the holder, or -1 if it is unknown.

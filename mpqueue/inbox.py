@@ -88,7 +88,8 @@ _HASHED = 1 << 62
 _TIMED = 1 << 61
 # These headers can change with each attempt of the producer, so they do not count as content.
 _TRACE_HEADERS = ("traceparent", "tracestate", "baggage", "sentry-trace")
-_CONFLICT = "conflict"  # An element of `Item._outputs`, set by _dead_letter_conflict().
+# _dead_letter_conflict() adds this flag to `Item._outputs` of each item that it dead-letters.
+_CONFLICT = "conflict"
 _IDS_PER_DELETE = 500
 _EXPIRE_AT_ONCE = 10_000  # Limits the duration of prune() if many rows expire at the same time.
 
@@ -112,8 +113,8 @@ def _require_unsettled(batch: list[Item[Any]]) -> None:
     if ended := [item for item in batch if item.settled]:
         _require_in_flight(item for item in ended if item._lost)
         raise TransactionError(
-            "an item is already settled; pass only reserved items. To use several inboxes "
-            "for one item, put their blocks inside `with item:`"
+            f"item {ended[0].seq} is already settled; pass only reserved items. To use several "
+            "inboxes for one item, put their blocks inside `with item:`"
             if ended[0]._acked
             else f"item {ended[0].seq} is already settled. If its once() block failed, "
             "that block has already nacked the item, which will be redelivered if it has "
@@ -266,7 +267,9 @@ class Inbox:
             self._database.index(table, "queue, marked_at"),
             counter_table_definition(name),
         )
-        if durable:  # The transaction of a duplicate may write nothing, and so sync nothing.
+        # A duplicate is acked because of a row that an earlier consumer committed. Make those
+        # commits durable now, because the duplicate's own transaction may not sync the database.
+        if durable:
             database.sync_visible_commits(self._database)
         self._allow_weak = allow_weak
         self._unlogged: UnloggedTables | None = None
@@ -337,9 +340,11 @@ class Inbox:
             ConsumerGone: See `once()`.
             DatabaseRolledBack: See `once()`.
             TransactionError: See `once()`.
-            UnsettledItem: The block ended before it used the yielded list, left a loop over that
-                list early, or left a put unfinished. Or the `with` statement ignores the list, and
-                only some of the items are new. Nothing was committed.
+            UnsettledItem: Nothing was committed, for one of the following reasons:
+
+                - The block did not use the yielded list, or left a loop over it early.
+                - The block left a put unfinished.
+                - The `with` statement ignores the list, although only some of the items are new.
             WeakDurability: See `once()`.
         """
         given = list(items)
@@ -416,7 +421,11 @@ class Inbox:
                 self.prune()
 
     def _insert_rows(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
-        """Record the new items in the table and in `fresh`. Remove dead letters from `batch`."""
+        """Insert a row for each item that was not processed before, and add the item to `fresh`.
+
+        An item is dead-lettered and removed from `batch` if its earlier effect may be partial, or
+        if it has the `once-id` of an item with different content.
+        """
         queue = self._consumer.queue
         for item in list(batch):
             if (first := fresh.get(identity(item))) is not None:
@@ -446,7 +455,7 @@ class Inbox:
         with contextlib.ExitStack() as undo, transaction:
             undo.callback(_in_block.discard, self._connection_id)
             _in_block.add(self._connection_id)
-            # If the flag is already set, the block of an outer inbox set it and will clear it.
+            # If `_ack_refused` is already set, an outer inbox's block set it and will clear it.
             for item in (each for each in batch if not each._ack_refused):
                 undo.callback(setattr, item, "_ack_refused", False)
                 item._ack_refused = True
@@ -639,7 +648,7 @@ class Inbox:
         try:
             expired = self._expired(cutoff)
         except (NotAQueue, QueueInUse):
-            pass  # The queue or its items are being moved, so leave the rows for a later call.
+            pass  # The queue was renamed or is too busy to scan, so leave the rows for later.
         except (MpqueueError, OSError) as error:  # Unreadable dead letters must not stop the inbox.
             log.warn_rarely(
                 "%s: the inbox keeps its expired rows, because it cannot read the queue or its "
@@ -683,7 +692,7 @@ class Inbox:
     def _dead_letters(self) -> Any:
         try:
             return self._consumer.queue.dead
-        except ValueError:  # A store's dead-letter queue has no dead letters.
+        except ValueError:  # The queue is itself the dead-letter queue of a StoreQueue.
             return ()
 
     def _has_dead_letters(self) -> bool:
@@ -693,7 +702,7 @@ class Inbox:
             return True
 
     def _expired(self, cutoff: float) -> list[str]:
-        """Return the IDs of the rows before `cutoff` that match no queued item or dead letter.
+        """Return the IDs of rows older than `cutoff` that match no queued item or dead letter.
 
         Finding those rows requires reading every queued item and dead letter. To keep the cost per
         ack constant, a search of N items is made at most once per N / 10 acks, and only if more

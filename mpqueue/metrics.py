@@ -165,7 +165,7 @@ FAMILIES: tuple[Family, ...] = (
     Family("next_seq", "gauge", "Sequence number that the next put will receive."),
     Family("read_seq", "gauge", "Sequence number that the consumer will read next."),
     Family("floor_lag_items", "gauge", "Next sequence number minus the lowest unresolved one."),
-    Family("epoch", "gauge", "Queue epoch, which changes after a reboot or in a copy."),
+    Family("epoch", "gauge", "Number that increases after a reboot or when a copy is opened."),
     Family("segments", "gauge", "Segment files in use, including the preallocated one."),
     Family("kept_segments", "gauge", "Segment files kept for reuse."),
     Family("disk_bytes", "gauge", "Size of the queue's files, excluding corrupt/ and dead/."),
@@ -194,7 +194,7 @@ FAMILIES: tuple[Family, ...] = (
     Family(
         "recovered_at_most",
         "gauge",
-        "Maximum number of items lost in the last system crash, unless the policy is none.",
+        "Upper bound on the items lost in the last system crash. Not valid with durability=none.",
     ),
     Family("sealed", "gauge", "1 if the queue is sealed and rejects puts."),
     Family("poisoned", "gauge", "1 if the queue rejects puts because a flush failed."),

@@ -359,8 +359,9 @@ class Relay:
             timeout: Seconds to wait for free space for each row.
 
         Returns:
-            The number of rows that were deleted or refused. 0 means that no row was pending, that
-            the first put timed out, or that another relay has the lock (only behind a pooler).
+            The number of rows that were deleted or refused. It is 0 if no row was pending or the
+            first put timed out. Behind a connection pooler, it is also 0 if another relay of the
+            table is in the middle of a step.
 
         Raises:
             ValueError: `timeout` is negative.
@@ -500,7 +501,9 @@ class Relay:
         ticket = self._queue._claim(data, _with_identity(key, data, stored), timeout)[1]
         self.relayed += 1
         self._put.add(row)
-        if ticket == 0:  # The put needs no flush, but the next segment file must be preallocated.
+        # Ticket 0 means that the put needs no flush, but has left the preallocation of the next
+        # segment file to _await_flush().
+        if ticket == 0:
             self._queue._await_flush(0)
 
     def _finish(self, done: list[tuple[int, int]], refused: list[tuple[str, int]]) -> int:
@@ -658,7 +661,7 @@ class Relay:
         return _LOCK_WAIT_S + (min(extension, _LOCK_WAIT_MAX_S) if take_turns else 0)
 
     def _finish_before_stopping(self) -> None:
-        """Try briefly to delete the rows that were put. Otherwise, the next relay deletes them."""
+        """Try briefly to delete the rows that were put. If that fails, the next relay does so."""
         try:
             if self._put:
                 with _database.limiting_lock_waits(self._database, _LOCK_POLL_S):
