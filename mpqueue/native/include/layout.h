@@ -53,7 +53,7 @@
 
 /* ---- Offsets of byte-range locks, far beyond the end of the file ----------------------------- */
 
-#define MPQ_BYTE_TESTS (1ULL << 60) /* in meta: starts the 2^60 bytes used to confirm locks */
+#define MPQ_BYTE_TESTS (1ULL << 60) /* in meta: see byte_to_test() in shm/file_lock.c */
 #define MPQ_BYTE_OPEN (1ULL << 61) /* in meta: the open lock, held to open, repair or destroy */
 #define MPQ_BYTE_CONSUMER ((1ULL << 61) + 1) /* in meta: held by the consumer */
 #define MPQ_BYTE_META ((1ULL << 61) + 2) /* in meta: held while a member writes the file */
@@ -470,7 +470,7 @@ struct mpq_dedup_slot {
 };
 #define MPQ_DEDUP_DURABLE 0u /* the item is known to be published and durable */
 #define MPQ_DEDUP_INVALID UINT64_MAX /* the claim became a gap, so the key is ignored */
-/* The item was dead-lettered or lost, so a new put may use its key. */
+/* The item was dead-lettered, lost or purged, so a new put may use its key. */
 #define MPQ_DEDUP_RELEASED (UINT64_MAX - 1)
 
 /* The header of the deduplication table, followed by the hash buckets and the slots. The table is
@@ -479,7 +479,7 @@ struct mpq_dedup_ring {
     _Atomic uint64_t count; /* number of the newest key */
     _Atomic uint64_t saved; /* the `keys` file is up to date through this key number */
     _Atomic uint64_t corrupt; /* number of corrupt records that the last rebuild found */
-    _Atomic uint64_t lost; /* number of keys released because their items were lost */
+    _Atomic uint64_t lost; /* number of keys released because their items were lost or purged */
     /* The value of `lost` when released keys were last saved. If the two differ, the `keys` file
      * does not yet record that the keys of some lost items were released. */
     _Atomic uint64_t lost_saved;
@@ -732,7 +732,10 @@ struct mpq_control {
     _Atomic uint64_t flush_recent_ns; /* moving average of the flush duration */
     _Atomic uint64_t flushed_at_ns; /* monotonic time at which the latest flush ended */
     _Atomic uint64_t torn_items; /* incomplete writes that recovery found */
-    _Atomic uint64_t recovered_at_most; /* estimate of the items lost in the last recovery */
+    /* An estimate of how many items the last crash can have lost. It is the number of torn items
+     * that the last rebuild found, or interval_items if that is higher and the policy is
+     * `interval`. */
+    _Atomic uint64_t recovered_at_most;
     _Atomic uint64_t recoveries;
     /* Each *_event field is a futex word. Waiters set the matching *_waiting flag before they sleep
      * on it. */
@@ -740,9 +743,8 @@ struct mpq_control {
     _Atomic uint32_t items_waiting;
     _Alignas(MPQ_LINE) _Atomic uint32_t space_event;
     _Atomic uint32_t space_waiting;
-    /* The size in bytes of the last segment that a put could not allocate on disk. A put that
-     * succeeds in allocating a segment resets this field to 0. The field is only used for
-     * diagnosis. */
+    /* For diagnosis only: the size in bytes of the last segment that a put could not allocate on
+     * disk. A put that succeeds in allocating a segment resets this field to 0. */
     _Atomic uint64_t refused_bytes;
     /* The sequence number of the last item that could not be dead-lettered, or 0. The item may have
      * been resolved since. The field is only used for diagnosis. */

@@ -366,7 +366,8 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
  * for the close, and the close would wait for the interrupted call to return. */
 MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
                                      const struct mpq_call *call, struct mpq_error *error);
-/* Both flush all published items under any policy. mpq_flush also flushes this handle's acks. */
+/* These two functions flush all published items to disk, whatever the durability policy. mpq_flush
+ * also flushes this handle's acks. */
 MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                  struct mpq_error *error);
 MPQ_CHECKED mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
@@ -415,7 +416,7 @@ struct mpq_buffer {
 MPQ_CHECKED mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *call,
                                          struct mpq_consumer **consumer, struct mpq_error *error);
 /* Makes the acks durable, unless the queue is poisoned, and releases the consumer role. Items in
- * flight become ready again. Idempotent. Fails if a background flush of the acks failed. */
+ * flight become ready again. Idempotent. Also reports a failed background flush of the acks. */
 mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *error);
 void mpq_consumer_free(struct mpq_consumer *consumer);
 /* Fetches the MPQ_CORRUPT error for lost items that the consumer has detected but not yet reported.
@@ -496,8 +497,8 @@ uint64_t mpq_take_expiry(struct mpq_consumer *consumer);
  * Only one call per consumer returns a seq, and all later calls return 0. The result is always 0
  * after mpq_supervise or mpq_keep_order. */
 uint64_t mpq_take_suspect(struct mpq_consumer *consumer);
-/* Returns true if the delivery has ended. Call this only for a delivery that the application has
- * not settled, so that true means that its lease expired. The core does not remember how a delivery
+/* Returns true if the delivery has ended and an expired lease may be the reason. Call this only for
+ * a delivery that the application has not settled. The core does not always remember how a delivery
  * ended, so the result can also be true after an ack or a nack. */
 bool mpq_lease_is_lost(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Makes the caller responsible for counting attempts. This is for a caller that knows when the
@@ -544,8 +545,8 @@ MPQ_CHECKED mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd,
 MPQ_CHECKED mpq_status mpq_consumer_peek(struct mpq_consumer *consumer, struct mpq_item *item,
                                          struct mpq_error *error);
 /* Reads up to `count` ready items in delivery order without reserving them, and sets *found to
- * their number. Corrupt items are omitted, and items with no attempts left are dead-lettered.
- * Returns MPQ_OK even if no item is found. */
+ * their number. Corrupt items are omitted. Items with no attempts left are omitted too, and are
+ * scheduled to be dead-lettered. Returns MPQ_OK even if no item is found. */
 MPQ_CHECKED mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items,
                                      uint32_t count, uint32_t *found, struct mpq_error *error);
 void mpq_segment_release(struct mpq_segment *segment);
@@ -558,8 +559,8 @@ MPQ_CHECKED bool mpq_copy_out(void *to, const void *from, size_t bytes);
  * must discard the data. The consumer must be open. */
 bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item, uint32_t count);
 /* Call this after mpq_item_intact has returned false, to find out why. MPQ_OK means that another
- * thread resolved the item, so the caller can go on to read another one. MPQ_INTERNAL means that
- * the control file was overwritten, so reading another item would fail too. */
+ * thread acked or discarded the item, so the caller can go on to read another one. MPQ_INTERNAL
+ * means that the control file was overwritten, so reading another item would fail too. */
 MPQ_CHECKED mpq_status mpq_check_item_resolved(struct mpq_consumer *consumer,
                                                struct mpq_error *error);
 /* Creates a second mapping of the item's segment for a zero-copy view, and points *body into it.
