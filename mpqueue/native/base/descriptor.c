@@ -66,7 +66,7 @@ int mpq_descriptor_reopen(mpq_io *io, struct mpq_descriptor *descriptor, int dir
     }
     const bool same_number = fd == current;
     (void)io->tag(io, fd, descriptor->tag);
-    /* If another thread has reopened the file first, use its descriptor and close ours.
+    /* If another thread has reopened the file first, use that thread's descriptor and close ours.
      *
      * open() can also return the number that is already stored, because the accidental close made
      * that number free. Never close our descriptor in that case: other threads may have started to

@@ -75,7 +75,8 @@ void mpq_process_name(mpq_io *io, char name[16])
     io->close(io, fd);
 }
 
-/* The result is a valid file offset, and is aligned for every page size. */
+/* Derives a marker's file offset from its `id` (see mpq_marker_map() in linux.h). The result is a
+ * valid file offset, and is aligned for every page size. */
 static uint64_t marker_offset(uint64_t id)
 {
     return id >> 22 << 20;
@@ -169,7 +170,8 @@ int mpq_filesystem_disable_cow(mpq_io *io, int dirfd)
     struct statfs fs;
     if (io->statfs(io, dirfd, &fs) != 0)
         return 0;
-    /* An overlay does not reveal whether its files are on btrfs, but it passes the request on. */
+    /* overlayfs does not reveal whether its files are on btrfs, but it passes the request to the
+     * underlying filesystem. Try to disable copy-on-write, and ignore a failure. */
     if ((uint32_t)fs.f_type == OVERLAY_MAGIC)
         (void)io->no_cow(io, dirfd);
     return (uint32_t)fs.f_type == BTRFS_MAGIC ? io->no_cow(io, dirfd) : 0;
