@@ -8,8 +8,8 @@
  * assigned. Returns false if the member is alive or its lock cannot be tested. A member that was
  * reported dead never becomes alive again.
  *
- * If the member has a weak lock (see file_lock.c) and belongs to another user, the result can stay
- * false after exec(), until its process exits. */
+ * exec() normally ends a member. However, if the member has a weak lock (see file_lock.c) and
+ * belongs to another user, it can count as alive until its process exits. */
 bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
 
 /* Returns the ID of the marker (see base/linux.h) that accompanies a member's weak lock. */

@@ -14,11 +14,12 @@
  * I3. A forked child closes the descriptors of all weak locks before fork() returns. Otherwise it
  *     would keep the locks of its parent in place after the parent's death.
  * I4. A member with a weak lock also has a marker (see base/linux.h), which close() cannot remove.
- *     While that marker is visible, the member keeps other handles from acquiring the exclusive
- *     lock, and the consumer role if it has that role.
+ *     While that marker is visible, no other handle can acquire the exclusive lock. If the member
+ *     is the consumer, no other handle can acquire the consumer role either.
  * I5. Locks on overlayfs are always weak, because a mapping there refers to a different open file
- *     description. A test cannot reliably detect that: vfork() and posix_spawn() bypass I2, and the
- *     child's copy of the descriptor would keep the lock alive until the child calls exec(). */
+ *     description. The test in I1 cannot reliably detect that. vfork() and posix_spawn() do not
+ *     wait as fork() does (I2), so a child's copy of the descriptor could keep the lock alive
+ *     during the test. */
 #include "shm/file_lock.h"
 
 #include <errno.h>
@@ -239,7 +240,8 @@ void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_l
  * kernel may release the open lock first. The next process to open the queue would then mistake the
  * exclusive lock for a live member and skip recovery.
  *
- * Only the exclusive lock covers byte MPQ_BYTE_MEMBERS itself, because incarnations start at 1. */
+ * Only the exclusive lock covers byte MPQ_BYTE_MEMBERS itself, because a member locks the byte at
+ * that offset plus its incarnation, which is never 0. */
 static bool exclusive_lock_remains(struct mpq_queue *queue)
 {
     return queue->io->locked(queue->io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS) == 1;

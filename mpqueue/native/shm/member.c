@@ -1,7 +1,7 @@
 /* member.c - Join and leave a queue, and join it again after a fork.
  *
- * A member is an open handle in some process, identified by an incarnation number. It holds an
- * exclusive file lock on byte MPQ_BYTE_MEMBERS + incarnation of meta (see file_lock.c).
+ * A member is an open handle in some process, identified by an incarnation number. It holds a write
+ * lock on byte MPQ_BYTE_MEMBERS + incarnation of meta (see file_lock.c).
  *
  * I1. Incarnations are never reused.
  * I2. A member adds to its enqueued_bytes counter only after it has published the frames. */
@@ -144,9 +144,12 @@ static void member_register(struct mpq_queue *queue)
     queue->member = entry;
 }
 
-/* Returns the result of mpq_file_lock_try(). The exclusive lock that this handle has just released
- * can still cover the byte, if another thread called vfork() or posix_spawn() while that lock was
- * being acquired. The child keeps that lock until it calls exec(), so retry for a short time. */
+/* Locks this member's byte of the meta file, and returns the result of mpq_file_lock_try().
+ *
+ * The byte can briefly appear to be taken. This handle may have just released the exclusive lock,
+ * which covers the bytes of all members. If another thread called vfork() or posix_spawn() while
+ * that lock was being acquired, the child keeps the lock until it calls exec(). The function
+ * therefore retries for a short time. */
 static int lock_member_byte(struct mpq_queue *queue, uint64_t incarnation)
 {
     for (uint64_t waited_ns = 0;; waited_ns += MPQ_MS) {
@@ -200,8 +203,8 @@ void mpq_leave(struct mpq_queue *queue)
     if (queue->member != NULL && !queue->member_is_shared &&
         mpq_load(queue->member->incarnation) == queue->incarnation) {
         mpq_store(queue->member->role, 0);
-        /* Clear the flag. Otherwise the closed member could count as alive until its process
-         * exits (see dead_process.c). */
+        /* Clear the `weak` flag. A member with that flag can count as alive for as long as its
+         * process runs, even after it has released its lock (see dead_process.c). */
         mpq_store(queue->member->weak, 0);
     }
     /* Memory ordering (close result): this release pairs with the acquire in

@@ -95,9 +95,9 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
     return MPQ_OK;
 }
 
-/* Writes and syncs both slots in turn, in the opposite order from the previous update. That update
- * may have been interrupted before it synced its second slot. Only its first slot is known to be
- * durable, so that one is overwritten last. */
+/* Writes and syncs both slots in turn, in the opposite order from the previous update. The previous
+ * update may have been interrupted before it synced its second slot. Only the slot that it wrote
+ * first is known to be durable, so that slot is overwritten last. */
 static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *meta)
 {
     meta->number++;
