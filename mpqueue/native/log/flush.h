@@ -35,8 +35,9 @@ mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error);
  * flushed. */
 bool mpq_visible_is_durable(const struct mpq_queue *queue);
 
-/* Returns `status`, the result of a put or flush that the application requested. If it says that
- * the queue is removed or poisoned, records that mpq_close() need not report that again. */
+/* Returns `status`, the result of a put or flush that the application requested. If `status` says
+ * that the queue was removed or is poisoned, also records that the application has been told, so
+ * that mpq_close() need not report the failure again. */
 mpq_status mpq_report_failure(struct mpq_queue *queue, mpq_status status);
 
 #endif

@@ -174,8 +174,9 @@ static MPQ_INLINE void mpq_frame_header_write(const struct mpq_queue *queue,
 bool mpq_claim_to_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
                       const struct mpq_frame_info *info);
 
-/* Returns the deduplication key in an extension, or NULL if the extension has no key or the item
- * was redriven. */
+/* Returns the deduplication key in an extension, or NULL if the extension has no key. Also returns
+ * NULL if the item was redriven (returned from the dead-letter queue), because deduplication
+ * ignores the key of such an item. */
 const uint8_t *mpq_extension_key(const uint8_t *ext, size_t ext_length, size_t *length);
 
 #endif

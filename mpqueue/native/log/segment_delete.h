@@ -8,7 +8,7 @@
  *
  * Unlinking does not free a file's disk blocks while an idle handle has it mapped, so this function
  * also frees them explicitly. It skips that step if a zero-copy view, backup or hard link may need
- * the contents, or if this handle has a weak lock (see shm/file_lock.c). */
+ * the contents. */
 int mpq_segment_delete(struct mpq_queue *queue, const char *name);
 
 /* Deletes the files that are kept for reuse, so that their disk space can serve another purpose.

@@ -285,7 +285,8 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     uint64_t state = atomic_load(&entry->state);
     while (MPQ_STATE_CODE(state) != MPQ_RING_PREPARED ||
            mpq_load(entry->generation) != generation) {
-        /* Do not set PREPARED if other members have since filled and reclaimed the segment. */
+        /* Do not mark the segment as PREPARED if other members have filled and reclaimed it while
+         * this member was creating the file. */
         if (generation < atomic_load(&control->oldest_generation) ||
             (MPQ_STATE_CODE(state) == MPQ_RING_KEPT && mpq_load(entry->generation) == generation))
             break;
