@@ -195,10 +195,11 @@ static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t
         queue)[hash[0] & (mpq_dedup_bucket_count(queue->initial_options.key_window) - 1)];
 }
 
-/* A snapshot of the consumer's and the flusher's progress, taken before deduplication keys are
- * looked up. It often shows that a key's put succeeded, so that the frame need not be read. The
- * consumer invalidates the key of a failed put before it moves the window start past that put. If a
- * key is still valid and its item is below `window_start`, the put therefore succeeded. */
+/* A snapshot of how far the queue has been consumed and flushed, taken before deduplication keys
+ * are looked up. The snapshot often shows that a key's put succeeded, so that the frame need not be
+ * read. The consumer invalidates the key of a failed put before it moves the window start past that
+ * put. If a key is still valid and its item is below `window_start`, the put therefore
+ * succeeded. */
 struct bounds {
     uint64_t window_start, oldest, durable;
 };

@@ -54,9 +54,9 @@ struct mpq_lost_key mpq_dedup_identify(const struct mpq_queue *queue,
                                        const struct mpq_segment *segment, uint64_t offset,
                                        uint64_t end, uint64_t seq);
 
-/* These functions release the deduplication keys of lost items: the first for one item, and the
- * second for the items with seqs in [first, end). No lock is needed. mpq_dedup_save_lost() makes
- * the change durable. */
+/* These functions release the deduplication keys of lost or purged items, so that the keys can be
+ * put again. The first function handles one item, and the second handles the items with seqs in
+ * [first, end). No lock is needed. mpq_dedup_save_lost() makes the change durable. */
 void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost);
 void mpq_dedup_release_range(struct mpq_queue *queue, uint64_t first, uint64_t end);
 

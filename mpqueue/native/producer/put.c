@@ -370,9 +370,9 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             slept |= armed && status != MPQ_TIMEOUT;
             attempt.claim.waiting |= armed && status != MPQ_TIMEOUT;
             if (status == MPQ_TIMEOUT && attempt.claim.waiting && !repeated) {
-                /* This put may have left free space unused, so that a larger waiting put could have
-                 * it (see starvation.c). Now that its deadline has passed, try once more without
-                 * yielding to that put. */
+                /* This put may have waited although it would fit, in order to leave the free space
+                 * to a larger waiting put (see starvation.c). Now that its deadline has passed, try
+                 * once more without yielding to that put. */
                 attempt.claim.waiting = false;
                 status = MPQ_OK;
             } else if (status == MPQ_TIMEOUT) {

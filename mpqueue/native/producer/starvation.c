@@ -2,9 +2,9 @@
  *
  * Acks free space a little at a time. If small puts took that space at once, there would never be
  * enough for a large put. The control file therefore describes one waiting put, the "priority put".
- * After it has waited for a second, smaller puts that are waiting too leave the free space to it.
- * An asynchronous put retries through many separate calls to the core, so the core recognizes the
- * priority put by its numbers of items and bytes.
+ * Once the priority put has waited for one second, smaller puts that are also waiting leave the
+ * free space to it. An asynchronous put retries through many separate calls to the core, so the
+ * core recognizes the priority put by its numbers of items and bytes.
  *
  * I1. A put's first attempt never yields to the priority put. Only puts that are already waiting
  *     for space do.
