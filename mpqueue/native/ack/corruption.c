@@ -14,8 +14,8 @@
  * I3. Corrupt bytes are quarantined (copied to corrupt/), if space allows, before the consumer
  *     skips them.
  * I4. A lost item stays unresolved until the consumer reports it. Lost items in a long range or at
- *     the end of the log cannot be counted from the sequence numbers around them, so the queue's
- *     totals are the only record of them. */
+ *     the end of the log cannot be counted from the sequence numbers around them. The only record
+ *     of such items is that the queue's totals still count them as unresolved. */
 #include "ack/corruption.h"
 
 #include "base/error.h"
@@ -390,9 +390,9 @@ static uint64_t missing_generation(struct mpq_queue *queue, const struct lost_ra
     return same_epoch ? generation : 0;
 }
 
-/* Resolves the items of a range as lost, and resumes the scan after it.
- * Seqs that were already resolved, or that the latest rebuild skipped, are not
- * counted. Returns MPQ_CORRUPT if any item was lost, and MPQ_OK if none was.
+/* Resolves the items of a range as lost, and resumes the scan after the range. Seqs that were
+ * already resolved, or that the latest rebuild skipped, are not counted. Returns MPQ_CORRUPT if any
+ * item was lost, and MPQ_OK if none was.
  *
  * The first item of the range is resolved last, so the window start stays there until the whole
  * range is counted. If this process dies partway through, the next consumer finds the range again

@@ -486,8 +486,9 @@ static bool serve_requests(struct mpq_consumer *consumer)
     mpq_mutex_lock(&consumer->mutex);
     consumer->writer_failed |= status == MPQ_FLUSH_FAILED;
     consumer->held.emptied |= reclaim && status != MPQ_OK;
-    /* Retry a failed write without waiting for the next ack. That ack may never come if producers
-     * are waiting for the space that the write would free. */
+    /* Retry a failed cursor write without waiting for the next ack. Segments are freed only after a
+     * successful write. If producers are waiting for that space, no new item arrives, so the next
+     * ack may never come. */
     const bool retry = status != MPQ_OK && status != MPQ_REMOVED &&
                        mpq_load(queue->control->fault) == 0 &&
                        mpq_load(queue->control->poison_errno) == 0;

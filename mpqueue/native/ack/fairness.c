@@ -223,9 +223,9 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
     return mpq_xxh64_24(state, 0) % choices == 0;
 }
 
-/* Counts a release of the item with a delay. Returns true if more unread items should now go ahead
- * of the demoted items. That happens once per round, that is, once all ready retries have had a
- * delivery (see I1). */
+/* Records that the item was postponed (released with a delay). Returns true if more unread items
+ * should now go ahead of the demoted items. That happens once per round, which is one delivery of
+ * each retry that is ready (see I1). An item's first postponement always returns false. */
 static bool postpone(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     entry->postponements = entry->postponements == 0 ? 1 : 2;

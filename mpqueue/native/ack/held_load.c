@@ -83,8 +83,9 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
     return status;
 }
 
-/* Releases the deduplication key of item `seq`, if `iter` has skipped corrupt data in its place.
- * The key of a moved item is listed under another seq, so releasing a range would miss it. */
+/* If `iter` has skipped corrupt data where item `seq` was expected, releases that item's
+ * deduplication key. Releasing the keys of a range of seqs is not enough, because the key of an
+ * item that was moved to the tail is listed under the item's original seq. */
 static void release_corrupt(struct mpq_queue *queue, const struct mpq_frame_iter *iter,
                             uint64_t seq)
 {

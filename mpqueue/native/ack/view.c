@@ -7,7 +7,7 @@
  * I1. A segment file is never reused while it has views. Reuse requires an exclusive lock on
  *     MPQ_BYTE_VIEWS. If that lock is unavailable, the file is unlinked instead, and the views stay
  *     valid.
- * I2. A view keeps the disk blocks of its whole segment from being freed (see trim.c). If slow
+ * I2. A view keeps the disk blocks of its whole segment from being freed (see trim.c). If unacked
  *     items already keep many segments on disk, no further segment is mapped for views, and bodies
  *     are copied instead.
  * I3. Bodies are always copied if a mapping cannot keep a lock, as on overlayfs (see
