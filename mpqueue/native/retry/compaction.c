@@ -10,12 +10,12 @@
  * of its resolved frames instead.
  *
  * I1. Compaction cannot go on forever in an idle queue. A file is selected only if the copies of
- *     its items would take at most half of it. Files can be smaller than segment_size, so the
- *     file's own size is used. The file that receives the copies can be selected later only if the
- *     tail leaves it at least half empty. That happens if the next batch of copies does not fit, so
- *     that batch is more than half as large as the file, and must come from a larger file. Each
- *     batch of copies therefore leaves at most one more file to compact, which is smaller than the
- *     file that the batch came from.
+ *     its items would take at most half of that file, which can be smaller than segment_size. The
+ *     file that receives the copies can therefore be selected in turn only if the tail moves on
+ *     while that file is at least half empty. The tail moves on when the next batch of copies does
+ *     not fit. Such a batch takes more than half of the receiving file, but at most half of its
+ *     source file, so the receiving file is the smaller of the two. Each batch thus leaves at most
+ *     one more file to compact, and those files keep getting smaller.
  * I2. There is space for the copies, because they may use spare segments that producers cannot use.
  * I3. If an item is ready or the reserve is non-blocking, compaction delays the reserve by at most
  *     one batch of moves for every BATCH_ITEMS items that the caller requested. */
@@ -41,8 +41,8 @@ static bool is_sparse(const struct mpq_queue *queue, const struct mpq_held_segme
 }
 
 /* Returns the segment to compact, or NULL if space is not short or no segment qualifies. A segment
- * qualifies if it is detached and sparse, and all its held items are delayed. The emptiest such
- * segment is chosen.
+ * qualifies if it is detached, its held items are all delayed, and their copies would fill at most
+ * half of it. The emptiest such segment is chosen.
  *
  * Space is short if the disk is nearly full. It is also short if at least three quarters of
  * max_segments are in use and at least one quarter of max_segments are detached. */

@@ -49,7 +49,7 @@ struct mpq_dead_letters {
     /* Seqs that are waiting to be moved, oldest first. Protected by consumer->mutex. */
     uint64_t *pending;
     uint32_t count, capacity;
-    /* Set when an item is removed from `pending` to be dead-lettered. While this is set, one
+    /* Set when an item is removed from `pending` to be dead-lettered. While this flag is set, one
      * element of `pending` is kept free, so that the item can be added again if the move fails. */
     bool popped;
     uint64_t after_ns; /* earliest time to retry a failed move */

@@ -153,8 +153,8 @@ static bool others_go_first(struct mpq_consumer *consumer, const struct mpq_entr
         isolation->next_turn_ns = began + 2 * mpq_min64(now - began, ISOLATION_NS);
         isolation->turn_began_ns = 0;
     } else if (mpq_tree_rank(&consumer->ready, entry) >= MPQ_RANK_DEFERRED) {
-        /* This suspect was moved behind the other items, but is next in line again. The other items
-         * have therefore used up their turn or none of them is ready, so end their turn. */
+        /* This suspect was ranked behind all other items, yet it is next in line. The other items
+         * therefore have nothing left to deliver, so end their turn. */
         isolation->next_turn_ns = 0;
     }
     return mpq_fairness_may_reorder(consumer) && now < isolation->next_turn_ns;

@@ -25,8 +25,9 @@ static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
                        struct mpq_item_copy **out, struct mpq_error *error)
 {
     struct mpq_item item;
-    /* Count a corrupt item as lost only if it is first in the batch, because the caller reports no
-     * other item's error. A later corrupt item ends the batch and comes first in the next call. */
+    /* Count a corrupt item as lost only if it is first in the batch, because the caller reports
+     * errors only for the first item. A later corrupt item ends the batch and comes first in the
+     * next call. */
     const bool first = *bytes == 0;
     mpq_status status = mpq_item_reread(consumer, seq, token, first, &item, error);
     if (status != MPQ_OK)
