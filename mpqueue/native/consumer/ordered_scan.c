@@ -198,8 +198,8 @@ static bool request_pages(struct mpq_consumer *consumer, struct mpq_segment *seg
     const uint64_t page = ~(uint64_t)(MPQ_PAGE - 1);
     const uint64_t from = mpq_max64(offset & page, segment->prefetched);
     const uint64_t end = mpq_min64((visible + MPQ_PAGE - 1) & page, segment->bytes);
-    /* If the segment is larger than segment_size, it contains a single item, so request all of
-     * it. */
+    /* If the segment is larger than segment_size, it was created for one large item, so request the
+     * whole segment. */
     const bool all =
         end <= offset + 2 * READ_AHEAD_BYTES || segment->bytes > consumer->queue->segment_size;
     const uint64_t to = all ? end : (offset + READ_AHEAD_BYTES) & page;

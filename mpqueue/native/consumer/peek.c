@@ -4,10 +4,10 @@
  *
  * I1. Peeking does not count as a delivery attempt.
  * I2. A peek omits the items that have no attempts left, and schedules them to be dead-lettered.
- * I3. A peek must not change what the next reserve returns. It stops the scan when a demoted item
- *     is next to be delivered (see ack/fairness.c), because any item that it added to the tree
- *     would overtake the demoted one. It also stops the scan at corruption, so that a reserve
- *     reports the loss. In both cases, it reads the remaining items without changing their
+ * I3. A peek must not change what the next reserve returns. A peek stops the scan when a demoted
+ *     item is next to be delivered (see ack/fairness.c), because any further item in the ready tree
+ *     would overtake the demoted one. A peek also stops the scan at corruption, so that a reserve
+ *     reports the loss. In both cases, the peek reads the remaining items without changing their
  *     state. */
 #include "base/error.h"
 #include "shm/handle.h"

@@ -62,9 +62,10 @@ bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
 }
 
 /* Returns true if the caller should not sleep, because a reserve could make progress or the
- * consumer is closing. Sets *pending to whether there are unread items, but to false while delivery
- * is paused to retry an item alone. Sets *waits to the number of consecutive waits that ended with
- * unread items still unreadable, for example because they were not flushed. */
+ * consumer is closing. Also sets two outputs:
+ * - *pending is true if there are unread items, unless delivery is paused to retry an item alone.
+ * - *waits is the number of consecutive waits after which the unread items still could not be read,
+ *   for example because they were not flushed. */
 static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t *waits)
 {
     mpq_mutex_lock(&consumer->mutex);
