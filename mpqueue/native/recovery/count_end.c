@@ -44,8 +44,8 @@ static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq
         return false;
     while (mpq_segment_has_successor(r->queue, mpq_rebuild_borrow(r, newest)))
         newest++;
-    /* If the file was truncated and an earlier repair has counted the loss, that repair placed the
-     * tail at the file's new end. Do not count the same loss again. */
+    /* If the newest segment's file was truncated and an earlier repair has counted the loss, that
+     * repair placed the tail at the file's new end. Do not count the same loss again. */
     const struct mpq_segment *file = mpq_rebuild_borrow(r, newest);
     const uint64_t tail = ((const struct mpq_cursor_slot *)(void *)r->slots[0])->durable_position;
     if (file != NULL && MPQ_POSITION(newest, file->bytes) - tail < MPQ_FRAME_HEADER)

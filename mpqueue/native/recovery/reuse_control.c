@@ -3,9 +3,10 @@
  * Each member (an open handle) locks one byte of a range in the meta file. The caller has locked
  * that whole range, so no other member is alive. The control file is current if it belongs to this
  * queue and this boot, its checksums are valid, and neither the segments nor the cursor file show
- * an item beyond its tail. The page cache then contains every write, and no scan is needed.
- * Otherwise, and also if the queue is poisoned or was restored from a copy, rebuild_control.c
- * creates a new control file.
+ * an item beyond its tail. The page cache then contains every write, and no scan is needed. If the
+ * control file is not current, rebuild_control.c creates a new one. It also does so if the queue is
+ * poisoned, was restored from a copy, or has an intent record from an interrupted rebuild (see
+ * intent.c).
  *
  * I1. The result of recovery is durable before any process joins the queue. */
 #include "recovery/reuse_control.h"
@@ -221,8 +222,8 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     const uint64_t start = mpq_consumer_record_read(queue->control).window_position;
     const uint64_t current = MPQ_POSITION_GEN(start);
     /* If the last rebuild found no items, it placed the window start in a generation that never
-     * gets a file, and began the ring in the next one. If the consumer has not moved since, keep
-     * the ring's start where it is. */
+     * gets a file, and set oldest_generation to the next generation. If the window start has not
+     * moved since then, leave oldest_generation unchanged. */
     if (MPQ_POSITION_OFF(start) == 0 && previous_oldest == current + 1 &&
         !mpq_generations_contain(found, current))
         return previous_oldest;

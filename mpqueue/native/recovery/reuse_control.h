@@ -4,10 +4,14 @@
 
 #include "include/mpq.h"
 
-/* Reuses the control file if it is verifiably current, the queue is not poisoned and its files were
- * not restored from a copy. Otherwise rebuilds it. If the rebuild fails because the disk cannot be
- * flushed, the old control file is used after all, provided that it is up to date. The items can
- * then still be read. */
+/* Reuses the control file if all of these conditions hold, and otherwise rebuilds it:
+ * - The control file is valid and up to date.
+ * - The queue is not poisoned, and its files were not restored from a copy.
+ * - No earlier rebuild or repair has left an intent record (see intent.c).
+ *
+ * If the queue is poisoned and the rebuild fails because the disk still cannot be flushed, the old
+ * control file is used after all, provided that it is up to date. The items can then still be
+ * read. */
 mpq_status mpq_recover(struct mpq_queue *queue, struct mpq_error *error);
 
 #endif

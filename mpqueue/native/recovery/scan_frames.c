@@ -248,9 +248,9 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
         keep_batch(r, segment, upto);
     else
         drop_batch(r, segment);
-    /* Normally the frame after the corrupt bytes is taken to continue the batch that was just kept.
-     * If that frame is unpublished or may be torn, do not assume so, because it may belong to
-     * another batch that is incomplete. */
+    /* The frame after the corrupt bytes is normally assumed to belong to the same batch as the
+     * frames before them. Drop that assumption if the frame is unpublished or may be torn, because
+     * the frame may then belong to another, incomplete batch. */
     struct mpq_frame_info after;
     if (mpq_frame_read(r->queue, segment, to, upto, &after) == MPQ_FRAME_VALID &&
         (after.code == MPQ_CLAIMED || !is_guaranteed(r, segment->generation, to)))

@@ -18,7 +18,9 @@
 #include "log/segment.h"
 #include "recovery/rebuild_control.h"
 
-/* No member has incarnation 0, so the name is unique. The next open removes a leftover file. */
+/* The temporary name of the shorter copy. Members use names of the form
+ * preparing-<incarnation>-<serial>, and no member has incarnation 0, so this name cannot clash with
+ * theirs. If a crash leaves the file behind, the next open removes it. */
 #define COPY_NAME "preparing-0-0"
 
 static bool write_copy(struct mpq_rebuild_state *r, const struct mpq_segment *segment, int fd,
