@@ -7,8 +7,9 @@
  * reads each frame only once. The index is divided into blocks, and a block is searched for items
  * that have become ready only after its earliest due time has passed.
  *
- * I1. The frames that the index covers do not change. Only a consumer changes a frame, and only
- *     below its read position. The index is discarded whenever a consumer opens, closes or dies.
+ * I1. The due times that the index covers do not change. Only a consumer changes a due time, and
+ *     only in frames that it has already read. The index does not cover those frames. The index is
+ *     discarded whenever a consumer opens, closes or dies.
  * I2. The search for a ready item resumes at the position `ready_from`. Every unresolved frame that
  *     the index covers below that position is delayed. */
 #include "queue/delay_index.h"
@@ -120,7 +121,7 @@ static uint64_t skip_missing(struct pass *pass, uint64_t generation)
 }
 
 /* Calls `visit` for each unresolved frame from `position` up to the position `end`, until `visit`
- * returns false or pass->budget is used up. Returns the position at which the walk stopped. */
+ * returns false or pass->budget is used up. Returns the position at which the scan stopped. */
 static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
                              bool (*visit)(struct pass *pass, const struct mpq_frame_iter *iter))
 {
@@ -305,8 +306,8 @@ static uint64_t summarize(struct pass *pass, uint64_t holder)
     uint64_t from = pass->consumer->held_items != 0 ? 0 : pass->consumer->window_position;
     if (holder != 0)
         from = mpq_max64(pass->consumer->window_position, mpq_load(control->read_position));
-    /* Read the tail before delayed_end. A put raises delayed_end before it advances the tail, so
-     * the value that is read then covers every delayed put below `tail`. */
+    /* Read the tail before delayed_end. A delayed put raises delayed_end before it advances the
+     * tail, so this order ensures that delayed_end covers every delayed put below `tail`. */
     const uint64_t tail = mpq_tail_position(control);
     const uint64_t end = mpq_min64(tail, atomic_load(&control->delayed_end));
     trim(pass->queue->io, index, from, pass->now);

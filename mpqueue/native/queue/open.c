@@ -498,7 +498,8 @@ mpq_status mpq_open(const struct mpq_open_args *args, const struct mpq_call *cal
     mpq_io *io = args->io != NULL ? args->io : &mpq_io_system;
     for (int tries = 1;; tries++) {
         mpq_status status = open_new(args, call, queue, error);
-        /* Retry if a concurrent destroy removed the directory during creation. */
+        /* When creating a queue, retry after any MPQ_REMOVED error, because a concurrent destroy
+         * may have removed the directory during creation. */
         if (!args->create || status != MPQ_REMOVED || tries == CREATE_ATTEMPTS)
             return status;
         if (call->check != NULL && call->check(call->arg) != 0)
@@ -537,8 +538,10 @@ static mpq_status last_flush(struct mpq_queue *queue, const struct mpq_call *cal
     return status == MPQ_INTERRUPTED ? MPQ_OK : status;
 }
 
-/* Returns true if an earlier call has found the queue removed. If the timer thread is responsible
- * for unflushed items, that thread may have found the removal without telling the application. */
+/* Returns true if an earlier call has told the application that the queue was removed. The flag
+ * `removed` normally shows that. However, the flush timer thread can set the flag without telling
+ * the application. If that thread still has items to flush, `failure_reported` must therefore be
+ * set too. */
 static bool removal_is_reported(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);
