@@ -176,7 +176,7 @@ static int role_close(struct consumer_object *self)
     struct role *role = self->role;
     if (!role->closing) { /* on_loss or another thread may have started the close */
         /* Do not release the items or undo their attempts if this consumer was inherited through
-         * fork(), because the items in flight then belong to another consumer. */
+         * fork(), because the items in flight then belong to the parent process. */
         if (mpq_consumer_is_local(role->consumer))
             items_refund(role->handle);
         role->closing = true;

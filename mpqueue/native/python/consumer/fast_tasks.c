@@ -118,7 +118,8 @@ static PyObject *general_call(PyObject *queue, enum fast_method method, PyObject
     return result;
 }
 
-/* Tells the general path that get() is raising the current exception. `item` may be NULL. */
+/* Tells the Python implementation of get() (mpqueue/_core/tasks.py) that the fast path is raising
+ * the current exception. `item` is the item that was reserved, or NULL. */
 static void report_failure(struct tasks_object *tasks, PyObject *item)
 {
     PyObject *type, *value, *traceback;

@@ -51,8 +51,9 @@ int wait_for_items(struct consumer_object *self, uint64_t deadline)
     PyObject *sleep;
     if (greenlet_sleeper(self->state, deadline, &sleep) < 0)
         return -1;
-    /* A call whose deadline has passed does not block, so it is safe for greenlets too. Give such a
-     * deadline to the core, so that it stops dead-lettering and compacting items. */
+    /* Under gevent, the core must not block, so it normally gets a deadline of 0. Once the real
+     * deadline has passed, pass that deadline instead. The core does not block then either, and the
+     * expired deadline also makes it stop dead-lettering and compacting items. */
     struct mpq_call call = {.deadline_ns = sleep && mpq_monotonic_ns() < deadline ? 0 : deadline};
     struct mpq_error error;
     mpq_status status;

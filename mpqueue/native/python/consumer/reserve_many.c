@@ -1,10 +1,11 @@
-/* reserve_many.c - Consumer.reserve_many and reserve_buffer.
+/* reserve_many.c - Consumer.reserve_many() and _reserve_buffer().
  *
- * Both reserve items in chunks until they reach their limit or the linger time ends. The linger
- * time is how long a call waits for more items after it has the first one.
+ * Both methods reserve items in chunks until they reach their limit or the linger time ends. The
+ * linger time is how long a call waits for more items after it has the first one.
  *
  * I1. An item that was reserved but cannot be returned to the caller goes back to the queue.
- * I2. No lease expires while a call lingers, so a batch never contains an item twice. */
+ * I2. The leases of the items collected so far do not expire while a call lingers, so a batch never
+ *     contains an item twice. */
 #include "python/consumer/reserve_many.h"
 
 #include "python/support/arguments.h"

@@ -1,4 +1,4 @@
-/* reserve_many.h - Consumer.reserve_many and reserve_buffer. */
+/* reserve_many.h - Consumer.reserve_many() and _reserve_buffer(). */
 #ifndef MPQ_PYTHON_CONSUMER_RESERVE_MANY_H
 #define MPQ_PYTHON_CONSUMER_RESERVE_MANY_H
 

@@ -54,7 +54,7 @@ static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
     struct item_object **owners = (void *)(tokens + count);
     bool *stale = (void *)(owners + count);
     /* Leave out the items that are already acked. A repeated ack must succeed, but the core rejects
-     * it as stale once the ack window has moved past the item. */
+     * it as stale once the core has forgotten the delivery. */
     uint32_t unacked = 0;
     for (Py_ssize_t i = 0; i < count; i++) {
         PyObject *object = at(items, i);

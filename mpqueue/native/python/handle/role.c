@@ -34,8 +34,8 @@ void role_auto_close(struct role *role)
     const mpq_status status = mpq_consumer_sync(role->consumer, NULL);
     PyEval_RestoreThread(thread);
     /* Do not close the consumer if the sync failed, so that a repeated ack can report the error. Do
-     * not close it either if another thread started to use it during the sync. That thread closes
-     * it when its call ends. */
+     * not close the consumer either if another thread started to use it during the sync. That
+     * thread closes the consumer when its own call ends. */
     if (--role->users != 0 || status != MPQ_OK)
         return;
     role->closing = role->auto_closed = true;

@@ -95,8 +95,9 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
     innermost = waiter->outer;
     if (waiter->handle)
         waiter->handle->waiters--;
-    /* Another thread must not perform the close. It would wait for the interrupted call, whose
-     * signal handler may be waiting for that thread to end. */
+    /* Only the thread whose signal handler requested the close may perform it. In any other thread,
+     * the close would wait for the interrupted call. That could deadlock, because the signal
+     * handler may be waiting for the other thread to end. */
     if (close_is_deferred(waiter) && waiter->handle->close_deferred_by == thread_key() &&
         !waiter_is_active(waiter->handle))
         close_now(waiter->handle);

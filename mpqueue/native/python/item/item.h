@@ -24,8 +24,8 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
 /* Releases an item that was reserved but cannot be passed to the application because of an error.
  * No attempt is counted and no warning is issued. */
 void item_unreserve(struct item_object *item);
-/* Called when a Consumer is deallocated. Makes each of its unsettled items keep the core consumer
- * open, so that the item can still be settled. */
+/* Called when a Consumer is deallocated. From then on, each of that Consumer's items in flight
+ * keeps the core consumer open, so that the item can still be settled. */
 void items_inherit_role(struct role *role);
 /* Decodes and caches the value of a TypedItem unless it is already cached. */
 int typed_decode(struct typed_object *typed);

@@ -89,8 +89,9 @@ struct mpq_buffer reserved_buffer(struct reserved_object *self)
 static int body_add(struct reserved_object *self, const struct mpq_item *item)
 {
     uint8_t *to = reserved_buffer(self).data;
-    /* An item without a segment was already copied into the buffer by the core. If its metadata was
-     * copied too, this body does not start where the previous body ends, so move it there. */
+    /* An item without a segment was already copied into the buffer by the core. If the item has
+     * metadata, the core copied that in front of the body. Move the body over the metadata, so that
+     * it starts where the previous body ends. */
     if (LIKELY(!item->segment)) {
         if (item->body != to)
             memmove(to, item->body, item->length);

@@ -16,7 +16,8 @@ static void update_key(void)
     cached_key = ((cached_key >> 32) + 1) << 32 | (uint32_t)getpid();
 }
 
-/* Unlike os.register_at_fork(), pthread_atfork() also covers a fork by an embedding C program. */
+/* Sets cached_key, and arranges for it to be updated in forked children. pthread_atfork() is used
+ * because os.register_at_fork() would miss a fork by a C program that embeds Python. */
 static void cache_key(void)
 {
     if (pthread_atfork(NULL, NULL, update_key) == 0)
