@@ -70,7 +70,7 @@ def run(args: argparse.Namespace) -> int:
             output.report(str(error))
             return exit_codes.BUSY
         except ValueError as error:
-            raise exit_codes.UsageError(f"--table: {error}") from None
+            raise exit_codes.UsageError(str(error)) from None
         with relay:
             try:
                 relay.run(

@@ -41,7 +41,7 @@ SEGMENT_LABELS = {
     "corrupt": "corrupt",
     "free": "free",
 }
-NOT_LIVE = "no live statistics, because the queue has not been opened since a reboot or copy"
+NOT_LIVE = "no live statistics until a process opens the queue and runs recovery"
 _READ_ERRORS = (mpqueue.MpqueueError, OSError, ValueError)
 
 
