@@ -51,7 +51,7 @@ _FIRST_RUNS = 10
 _VARIABLE = b"_MPQUEUE_COMMAND"
 _SCRIPT = (
     # If a signal without a trap kills a command, Bash prints that command's text, which may contain
-    # secrets. The script therefore traps every signal, except for those in the last list, which
+    # secrets. The script therefore traps every signal, except for those after `trap -`, which
     # need no trap. SIGKILL gets an empty trap, the only kind that a subshell inherits. The other
     # signals cannot have an empty trap, because the command would then ignore them.
     b'[ -z "$BASH_VERSION" ] || { trap "exit 1" {1..64}; trap "" KILL; '
@@ -86,7 +86,7 @@ class Command(BaseSink):
         self._queue = self._decrypted_from = ""
         self._confirmed: Offset | None = None
         self._reaper: ProcessReaper | None = None
-        # The IDs of the killed commands' process sessions, which may still have zombies to reap.
+        # The session IDs (see setsid) of killed commands, whose zombies may still need reaping.
         self._killed: set[int] = set()
         self._identity = self._runs = 0
         self._has_worked = False

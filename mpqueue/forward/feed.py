@@ -54,7 +54,7 @@ class Feed:
         return isinstance(self._prefetched, Batch)
 
     def take(self, linger: float, timeout: float) -> Batch | None:
-        """Return the next batch, or None after `timeout` seconds.
+        """Return the next batch, or None if no item arrives within `timeout` seconds.
 
         The items of the previous batch must be settled or in `unacked`. If `prefetch()` has saved
         an error, raise that error.

@@ -57,7 +57,7 @@ class LinesFile(BaseSink):
             raise ValueError("the URL contains '#', which would end the path; write it as %23")
         given = dict(parse_qsl(parts.query, keep_blank_values=True))
         if given.keys() - {"max_bytes", "backups"} or not all(map(str.isdecimal, given.values())):
-            raise ValueError("the URL's only options are the integers max_bytes and backups")
+            raise ValueError("invalid URL option; use only max_bytes=INTEGER and backups=INTEGER")
         self._max_bytes = int(given["max_bytes"]) if "max_bytes" in given else None
         self._backups = int(given["backups"]) if "backups" in given else None
         if 0 in (self._max_bytes, self._backups):
@@ -73,7 +73,8 @@ class LinesFile(BaseSink):
         self._queue = self._decrypted_from = self._unsaved_omissions = ""
         self._is_backup = False
         self._acked: Callable[[], str | None]
-        # If `forward --check` cannot find the output file, the offset of the last item written.
+        # The offset of the last item written. It is set only if a check (`forward --check`) cannot
+        # find the output file.
         self._vanished_at: Offset | None = None
 
     @property
@@ -99,7 +100,7 @@ class LinesFile(BaseSink):
         self._queue = source.origin_uuid or source.uuid
         self._is_backup, self._unsaved_omissions = self._queue != source.uuid, ""
         self._decrypted_from = source.decrypted_from
-        # The last argument says that a resend starts over.
+        # The lambda returns position 0, because a resend to a file starts from the first record.
         self._acked = partial(source.acked, Doubt.STORAGE, "", lambda *_: 0)
         self.receipt = max(source.receipt, ~source.receipt)
         self._found_every_record = False
@@ -165,7 +166,8 @@ class LinesFile(BaseSink):
             problem = "was emptied, replaced or deleted without being renamed first"
             if gap:
                 problem = "lacks lines at its start or in its middle"
-            # The same choice applies to _verify(), so show what that method would report.
+            # The operator's --acked choice will also apply to the missing items that _verify()
+            # finds, so include those items in this message.
             absent = self._audit.absent(self._audit.highest)
             extent = f"{_describe(absent)}. " if absent else ""
             raise SinkRefused(

@@ -71,7 +71,7 @@ _IDLE_CHECK_S = 5.0
 _BUSY_CHECK_S = 1.0
 _BUSY_CHECK_SHARE = 0.05  # The largest share of the time that checks may take from sending.
 _REPLICA_WAIT_S = 1.5  # A Redis replica reports its progress once a second.
-_STOP_MAX_S = 24.0  # The longest time for the last check of a distant sink during a shutdown.
+_STOP_MAX_S = 24.0  # During a shutdown, the last check of the sink may take at most this long.
 
 _Limit = Callable[[], AbstractContextManager[object]]
 
@@ -156,12 +156,12 @@ class Forwarder:
     _reported_after: tuple[type[BaseException], ...] = ()
     # Called just before run() collects its results and clears the counts that it reports.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
-    # The time limit for the last check of the sink during a shutdown. It grows in proportion if
-    # more than 512 records are unconfirmed.
+    # The time limit for the last check of the sink during a shutdown. The limit is extended if more
+    # than 512 records are unconfirmed, or if connecting to the sink was slow.
     _stop_timeout_s = 3.0
     _connect_s = 0.0  # How long the last successful connection attempt took.
-    # Given a time.monotonic() deadline, returns a context manager that raises SinkUnavailable at
-    # that time. It limits the last check of the sink during a shutdown.
+    # This function takes a time.monotonic() deadline, and returns a context manager that raises
+    # SinkUnavailable at that time. It limits the last check of the sink during a shutdown.
     _interrupt_at: Callable[[float], AbstractContextManager[object]] = nullcontext
     # Returns a context manager that surrounds each connection attempt, except during a shutdown.
     _connecting: _Limit = nullcontext
@@ -222,7 +222,7 @@ class Forwarder:
         if queue._encode is not None:
             self._records = DecryptedRecords(self._offsets, queue)
         self._backoff = Backoff()
-        # Whether a connection has ever succeeded. Until then, a failure is not retried by default.
+        # Whether a connection has ever succeeded. By default, failures are retried only after that.
         self._reached = False
         self._connected = False  # Whether the current run has connected at least once.
         self._check_progress = 0  # The sink's `_check_progress` at the last failure.

@@ -37,8 +37,9 @@ def _first_queued(
 ) -> Position:
     """Return the position of the first queued item that `accept` selects.
 
-    The search ends at the first unfinished put, or at `until` if that is given. If it finds no
-    item, return the position of the unfinished put, or else that of the next put.
+    The search ends at the first unfinished put, or at `until` if that is given. If no item is
+    selected, return the position of the unfinished put. If the search met no unfinished put either,
+    return the position that the next put will get.
     """
     stats, puts = queue._counter_stats(), UnfinishedPuts()
     with reader.inspect(queue.path) as view:

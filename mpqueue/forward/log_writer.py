@@ -19,12 +19,13 @@ I2  If the part of the log that the checkpoint covers has changed, writing resum
 I3  If the checkpoint vanishes or an unknown file replaces the log, the end of the log is compared
     with the records that the queue still stores. The records after the matching one count as
     missing. If none matches, every record counts as missing. The exception is an unknown file that
-    is evidently a new log to which another program has written.
+    is evidently a new log to which another program has written. See `LogWriter._locate`.
 I4  If a restored log has fewer lines than the ledger has records, logd only warns. The backup may
     have omitted rotated files, but they may equally have been deleted on purpose. Lines have no
     IDs, so logd cannot tell which records are absent.
-I5  If a log that should be new ends with earlier records, it is a restored copy, and the later
-    records are written again. Other contents do not imply a loss, because a rotation explains them.
+I5  If a log that should be new ends with records that logd has already written, the log is a
+    restored copy, and logd writes the later records again. Any other contents do not imply a loss,
+    because another program may have written them after a rotation.
 """
 
 from __future__ import annotations
@@ -74,8 +75,8 @@ from mpqueue.forward.sink import BaseSink, RecordRefused, SinkChanged, SinkRefus
 from mpqueue.pipeline import ONCE_ID
 
 _COMPARED_RECORDS = 8  # This many consecutive records are compared with the end of a log.
-# A log that should be new is taken for a restored copy if it ends with this many consecutive
-# records, or has _COMPARED_RECORDS consecutive records anywhere else. Fewer are not enough, because
+# A log that should be new counts as a restored copy if it ends with this many consecutive records,
+# or has _COMPARED_RECORDS consecutive records in its last CHUNK bytes. Fewer do not count, because
 # another program's lines can equal a record by chance.
 _RESTORED_RECORDS = 2
 # The notes in the state file normally hold `LogWriter.style`, the name of the log's line format.
@@ -234,7 +235,7 @@ class LogWriter(Forwarder):
     undecodable = False
     """Whether an item could not be decoded."""
     style = "default"
-    """The name of the line format. Searches of the log find only the records in this format."""
+    """The name of the line format. A search of the log cannot find lines in any other format."""
 
     _state: StateFile
     _needs_bytes = False
@@ -476,7 +477,7 @@ class LogWriter(Forwarder):
         estimate = file.ledger.rewind(end, max(0, delta.lines))
         oldest = file.ledger.rewind(end, delta.expected)
         start, trailing = self._last_remaining(end, delta)
-        # Each case computes `lost`, the number of missing lines that rewriting will not restore.
+        # Each branch computes `lost`, the number of missing lines that rewriting will not restore.
         if not start:  # No record was recognized in the log.
             start = estimate if self._count_suffices(estimate, end, delta) else oldest
             if delta.copytruncate and start > oldest:
@@ -651,7 +652,7 @@ class LogWriter(Forwarder):
         return self._resume_after(found, "the log was replaced by an older copy")
 
     def _resume_after(self, found: Position, why: str) -> Offset:
-        """Durably note that the log lacks the records after `found`. Return that as an offset."""
+        """Durably note that the log lacks the records after `found`. Return `found`'s offset."""
         self._warn(f"{self._file.name}: {why}")
         if found < self._state.ledger.confirmed:
             self._begin_rewriting()

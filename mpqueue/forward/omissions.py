@@ -14,8 +14,8 @@ true:
 
 - When the forwarder connected, no consumer had resolved, held or passed over any item in or after
   the range. This covers every way in which an item can leave the queue between connections.
-- Since then, no item that may be in the range has been rejected, or has left the queue other than
-  by an ordinary ack or a move. The forwarder is the consumer, so the acks are its own.
+- Since then, the sink has rejected no item that may be in the range. In addition, any such item
+  that has left the queue was acked by the forwarder itself, or was moved to the end of the queue.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ class OmissionList:
         # The ranges that the server may lack because it was last written before a reboot of the
         # queue's machine, under all UUIDs and names. Each maps to the epoch of that last write.
         self.diverged: dict[Range, int] = {}
-        # The part of `ranges` that was never merged, and so includes no item that the sink has.
+        # The part of `ranges` that the sink certainly lacks. It excludes any old ranges that were
+        # merged to save space, because a merged range can include items that the sink has.
         self._exact: set[Range] = set()
         self._is_unused = False  # Whether the sink had no record when it was opened.
         self._written = 0  # The last epoch in which the open sink is known to have been written.
@@ -72,7 +73,8 @@ class OmissionList:
     def is_outdated(self) -> bool:
         """Whether the sink's list must be saved again before the next write.
 
-        That is so if its `start` field is out of date, or if it has a range above the sink offset.
+        The list must be saved if `Omissions.start` has changed, or if one of the list's ranges
+        extends above the sink offset.
         """
         ahead = bool(self.saved.ranges) and self.saved.ranges[-1][1] > self._file.ledger.sink
         return ahead or (self.is_kept and self.saved.start != self._start)
@@ -103,8 +105,8 @@ class OmissionList:
         if after < (start := min(self.saved.start, until)):
             self.ranges.add((after, start))
         self._is_unused = not last
-        # `records_reboots` is false for logd, whose list is not exact. If logd cannot identify the
-        # lost records, it lists every record that it has written.
+        # This condition excludes logd, whose list is not exact. If logd cannot identify the lost
+        # records, it lists every record that it has written.
         if self.records_reboots:
             exact = self.saved.ranges[self.is_full :]
             self._exact.update(Omissions(0, exact).between(after, until))
@@ -180,8 +182,8 @@ class OmissionList:
     def note_skipped(self, ranges: list[Range], lookahead: int) -> None:
         """Tell the sink which items the next batch passes over, unless they are all delayed.
 
-        `ranges` has the positions that the batch passes over. No saved state lists an item as sent
-        if it is more than `lookahead` sequence numbers beyond the end of the ledger.
+        `ranges` has the positions that the batch passes over. After a power cut, the forwarder may
+        presume that up to `lookahead` items beyond the end of the ledger were sent.
         """
         ledger = self._file.ledger
         if ranges:

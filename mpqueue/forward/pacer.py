@@ -22,8 +22,8 @@ from mpqueue.forward.record import Record
 from mpqueue.forward.sink import BaseSink, SinkUnavailable
 
 _SLOW_S = 1.0  # A write that fails after this long may have reached another program's timeout.
-_ASSUMED_TIMEOUT_S = 10.0  # Used in place of the duration of a write that failed quickly.
-_STEP = 4  # The factor by which a timeout reduces the size or extends the time.
+_ASSUMED_TIMEOUT_S = 10.0  # If writes keep failing quickly, each counts as having taken this long.
+_STEP = 4  # After a timeout, the write size is divided by this, or the timeout is multiplied by it.
 _MIN_GROWTH = 1.01  # Each successful write raises the size limit by at least this factor.
 # The lowest transfer rate that a working connection is assumed to have. The timeout for a large
 # record is extended to at most its size divided by this rate, so that a stalled write still fails.

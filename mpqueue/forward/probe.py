@@ -125,7 +125,8 @@ class Prober:
         self._opened_at: Position | None = None  # The sink offset when it was opened, if known.
         # The number of records that were removed unread and are not yet counted, by UUID and name.
         self._removed_unread: dict[tuple[str, str], int] = {}
-        # The ranges that are missing under a former UUID or name, but may be partly stored.
+        # The ranges sent under a former UUID or name that count as missing, although the sink may
+        # still have some of their records.
         self._inexact_gaps: set[Range] = set()
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns the context, such as a time limit, in which the sink is opened and first read."""
@@ -405,7 +406,7 @@ class Prober:
         Some of those records may have been sent under other names. The result has a `Watch` for
         each such range, so that later checks notice if the sink loses those earlier copies.
         """
-        # Clear the receipts, so that the sink issues new ones when the ranges are checked. An old
+        # Clear the receipts, so that the sink creates new ones when the ranges are checked. An old
         # receipt may show an earlier sign of a loss. The records would then count as gone, although
         # the sink may still have them.
         sent = tuple(base._replace(receipt=0) for base in sent)
@@ -414,7 +415,7 @@ class Prober:
         return Probe(state, bases, unused=not stored, watched=watched)
 
     def _departures(self) -> Departures:
-        """Return the `Base` ranges of each sink and name used so far, including the last run's."""
+        """Return the earlier ranges (`Base`) of each destination, including the last run's."""
         return depart(self._file.departures, *self._file.state.target, self._file.bases)
 
     def leave(self) -> None:
@@ -430,12 +431,12 @@ class Prober:
             file.leave(LastReceipt(self._key(before.target), receipt, position_of(before.offset)))
 
     def save_doubt(self) -> int:
-        """Return the value to add to `State.in_doubt` after the sink was refused.
+        """Return the value to merge into `State.in_doubt` after the sink was refused.
 
-        The value identifies the names for which the sink has reported a possible loss, or is 0. If
-        this run has opened a different database than the last run did, its report does not concern
-        the last run's sink, so return 0. In that case, erase the receipt that is saved for this
-        run's database, so that the next run that uses it requires --acked again.
+        The value identifies the names for which the sink has reported a possible loss, or is 0.
+        `State.in_doubt` describes the last run's sink, so the result is also 0 if the report comes
+        from a different database. In that case, erase the receipt that is saved for that database,
+        so that the next run that uses the database requires --acked again.
         """
         if not (self._is_elsewhere and self.questions.doubt):
             return self.questions.doubt
@@ -500,8 +501,9 @@ class Prober:
     ) -> str | None:
         """Implement `Source.acked`. The last three arguments come from a built-in sink.
 
-        `extent` describes how far the loss goes. If it changes after an error has reported the
-        loss, --acked skip does not apply. Normal activity of readers should not change it.
+        `extent` describes which items may be lost. --acked skip does not apply if this text differs
+        from the one that an earlier run reported. A sink should therefore choose a text that does
+        not change while programs read from the sink.
 
         A sink passes the function `rewind` if it resets its offset as soon as this method returns
         "resend". `rewind(verify, records)` returns the position up to which the sink's records do

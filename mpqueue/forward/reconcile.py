@@ -288,7 +288,8 @@ class Reconciler:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
         """
         file = self._file
-        # Use the open connection first, because it can reveal changes that a new one cannot.
+        # Check the open connection before reconnecting under other names. It remembers the server's
+        # earlier state, and so can reveal changes that a new connection cannot.
         position = position_of(self._sink.last_offset()) or end_of(file.bases)
         self._omissions.note_lost_lines(position)
         if position != self.ledger.sink:
@@ -350,7 +351,7 @@ class Reconciler:
             self._verify_all_names()
 
     def _verify_all_names(self) -> None:
-        """Reopen the sink under each name and UUID, and save the new receipts and notes."""
+        """Check the sink under each name and UUID, and save its new data for detecting a loss."""
         file, found = self._file, self._decide(self.prober.probe()).found
         lost, watches = found.review_watches(self.ledger)
         if lost or found.forgotten or found.gaps or found.position != self.ledger.sink:

@@ -150,14 +150,14 @@ class Source(NamedTuple):
     """For the built-in sinks only. A function that replaces the saved `notes` with `change(notes)`
     at once, so that evidence survives a check that does not complete."""
     write_off: Callable[[int], bool] = lambda records: False
-    """For the built-in sinks only. A function that reports records that were removed unread.
+    """For the built-in sinks only. A function to call if the sink has deleted unread records.
 
-    Its argument is an upper bound on their number. It returns True if the forwarder will count them
-    as lost. With `strict`, it returns False, and the sink must refuse to continue.
+    The argument is an upper bound on the number of those records. The function returns True if the
+    forwarder will count them as lost. With `strict`, it returns False, and the sink must raise.
     """
     read_body: Callable[[Offset], bytes | None] = lambda offset: None
     """For the built-in sinks only. A function that returns the body of a record that may have been
-    sent, or None if the queue's files no longer have it. It can read a whole segment."""
+    sent, or None if the queue's files no longer have it. A call may have to scan a segment file."""
     sent_until: int = 1 << 64
     """For the built-in sinks only. An upper bound on the sequence numbers sent so far.
 

@@ -211,7 +211,7 @@ class BaseSink(Sink):
     _min_retain_s = 0.0  # While the forwarder runs, it retains acked items for at least this long.
     # Whether a failover can replace the sink with a server that has received different items.
     _can_fail_back = True
-    _found_every_record = False  # Whether the sink has read back all sent records since `open()`.
+    _found_every_record = False  # Whether a check since `open()` found each record that was sent.
     _offset_is_exact = True  # False if records after the reported offset may have been stored.
     # Whether a queue that is restored from a backup writes to the same place as its original,
     # although it has a new UUID.

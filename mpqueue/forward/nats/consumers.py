@@ -96,7 +96,7 @@ class Baseline(NamedTuple):
     reason: str = ""  # Why a later check suspected a loss and stopped the forwarder, or "".
     first_seq: int = 0  # The stream's first sequence number.
     lost: int = 0  # A hash of the leader's id and its list of lost messages.
-    # The stream's size limits. Before NATS 2.15, lowering a limit can remove messages.
+    # The size limits that remove messages if they are lowered, which happens before NATS 2.15.
     limits: Mapping[str, int] = {}
     replicas: Mapping[str, Any] = {}  # The state of `Servers.track_restarts()`, by replica name.
     # A lower bound for the number of messages in the subject. Each send increases it.
@@ -110,7 +110,7 @@ class Baseline(NamedTuple):
     # version of mpqueue saved the baseline.
     anchor: Sequence[Any] = ()
     group: str = ""  # The name of the stream's Raft group, if it is known.
-    missed: int = 0  # The value of `Evidence.missed` when a later check stopped the forwarder.
+    missed: int = 0  # If a later check stopped the forwarder, its count of undelivered messages.
 
     @property
     def findings(self) -> dict[str, Any]:
@@ -423,7 +423,7 @@ def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
     total = ahead + new.skipped - (old.skipped if old else 0)
     # `total` is the number of newly missed messages minus the number of new redeliveries. A
     # negative value is therefore ambiguous: the redeliveries may hide missed messages. Accept it
-    # anyway for a work queue stream. In such a stream, removals are routine and leader elections
+    # anyway if acks remove messages. In such a stream, removals are routine and leader elections
     # cause redeliveries, so a strict check would stop the forwarder after most elections.
     balanced = total <= 0 if workqueue else total == 0
     return ahead <= 0 and balanced and (new.settled or not new.deliveries)
@@ -451,7 +451,8 @@ def _may_have_been_reset(old: Progress, new: Progress) -> bool:
 def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream: Snapshot) -> int:
     """Return a lower bound for the number of messages that a consumer has newly missed."""
     if not old:
-        # Whether an earlier check took place. Its `last_seq` is 0 if the stream was still empty.
+        # Find out whether an earlier check took place. `last_seq` alone does not show that, because
+        # it is also 0 if the stream was empty at that check.
         checked = before.last_seq or before.oldest
         if checked and not before.consumers and new.from_start:
             skipped = 0 if new.filtered else new.own_ahead + new.skipped - before.removed

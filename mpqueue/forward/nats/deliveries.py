@@ -146,7 +146,7 @@ class DeliveryCheck:
     async def _has_same_history(self, before: Baseline, seq: int) -> bool:
         """Return whether the stream can be shown to be the one that confirmed the message `seq`.
 
-        That is so if the stream still has the message, or is empty and last stored that message.
+        The stream must either still have that message, or be empty and report it as its last one.
         """
         state = self.stream.state
         if before.anchor and not state.messages:

@@ -119,7 +119,7 @@ class Evidence:
     earlier_missed: int = 0  # The value of `missed` in that run.
     # Describes how the last confirmed message has moved or vanished, if it has.
     displaced: str = ""
-    replicas_in_doubt: bool = False  # Whether a replica may still apply an unsafe setting.
+    replicas_in_doubt: bool = False  # Whether a replica may still use an old, unsafe setting.
     leader_is_intact: bool = False  # Whether only the other replicas may lack messages.
     read: dict[int, Link] = field(default_factory=dict)  # The newest messages, by sequence number.
 
@@ -133,7 +133,8 @@ class Evidence:
         """A lower bound on the messages that the consumers have missed since the last check.
 
         Redeliveries lower a consumer's count, so the count from an earlier error is used if it is
-        higher. Otherwise, working readers could keep --acked skip from ever applying.
+        higher. --acked skip applies only if the count still equals the reported one, so a count
+        that kept falling would keep the option from ever applying.
         """
         counts = (0 if each.reset else each.missed for each in self.consumers if each.main)
         return max(self.earlier_missed, min(counts, default=0))

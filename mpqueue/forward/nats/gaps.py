@@ -36,12 +36,13 @@ class Missing(NamedTuple):
     """The items that a subject lacks, as phrases for the operator."""
 
     items: str = ""
-    # The items that are missing between stored messages, or "" if acks remove messages. The items
-    # before the oldest message are left out, so that readers can keep purging.
+    # The items that are missing between stored messages, or "" if acks remove messages. --acked
+    # skip applies only while this text is unchanged. It therefore leaves out the items before the
+    # oldest message, whose number grows whenever a reader purges the stream.
     extent: str = ""
 
     def with_missed(self, missed: int) -> Missing:
-        """Add the consumers' count of missed messages, which reveals a purge of unread ones."""
+        """Return a copy that also states how many messages the NATS consumers never received."""
         phrase = f"the consumers have missed at least {count(missed, 'message')}" if missed else ""
         return Missing(*(", and ".join(filter(None, (each, phrase))) for each in self))
 
@@ -49,8 +50,9 @@ class Missing(NamedTuple):
 def ask(source: Source, seen: Evidence, missing: Missing) -> str | None:
     """Report a possible loss, and return the operator's --acked choice if it applies."""
     choice = source.acked(Doubt.UNREAD, missing.extent)
-    # If only other replicas may lack messages, refuse a resend, which the leader could drop as
-    # duplicates. Report another doubt, so that its "skip" cannot dismiss a gap on the leader.
+    # If only other replicas may lack messages, accept only "skip", because the leader could drop
+    # resent messages as duplicates. Report this as a separate kind of loss (`Doubt.REPLICAS`), so
+    # that a "skip" for the replicas cannot also dismiss a gap that appears on the leader.
     if choice != "skip" and seen.leader_is_intact:
         return "skip" if source.acked(Doubt.REPLICAS) == "skip" else None
     return choice
@@ -102,7 +104,7 @@ class _Run(NamedTuple):
 
     first: Link
     end: Gap  # The offset and sequence number of the last message.
-    # Whether the ledger lists a sent item that the chain leaves out just before `first`.
+    # Whether the forwarder sent an item between `first` and the predecessor that `first` names.
     passed_over: bool
 
 

@@ -44,7 +44,7 @@ UNKNOWN_TIME = "unknown"  # The time of a message whose body was skipped. See `n
 
 # The assumed maximum time until a message is on disk. By default, NATS syncs every two minutes.
 _UNSYNCED = timedelta(minutes=5)
-_SALT_MAX = 1 << 32  # Far more than the number of ids that one record can use.
+_SALT_MAX = 1 << 32  # The hashes in two ids for the same record differ only in bits below this.
 # The responses to one group of requests must fit in _PIPELINE_BYTES if the messages are as large as
 # the previous ones, and in _PIPELINE_BYTES_MAX even if each has the maximum size. The server
 # disconnects a client that has 64 MiB of unread responses, or that receives them too slowly.
@@ -186,7 +186,7 @@ class Messages:
 
         Args:
             deleted: The server's list of removed messages, or None to read all messages.
-            whole: Whether it also counts as a gap if the queue's first messages are missing.
+            whole: Whether to report a gap if the queue's first messages are missing.
             reordered: Whether the first messages may have been resent, and must therefore be
                 searched for later in the stream too.
             until: If `deleted` is None, the offset that the messages must reach.

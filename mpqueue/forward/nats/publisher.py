@@ -158,9 +158,10 @@ class Publisher:
     ) -> AsyncIterator[None]:
         """Raise SinkRefused if the block times out because another stream took the messages.
 
-        A retry would only publish more messages into that stream. `check` must raise if this
-        stream is unavailable, because a leaf node's stream can respond in addition to this one. It
-        must also raise if the stream no longer has the subject.
+        A retry would only publish more messages into that stream. However, a leaf node's stream can
+        respond in addition to the expected stream, so a response does not prove a diversion.
+        `check` is therefore called first. It must raise if the expected stream is unavailable or no
+        longer has the subject.
         """
         try:
             yield
@@ -287,7 +288,7 @@ class Publisher:
             self._acks[number] = {"seq": int(stored[1])}
         elif ((ack := json.loads(message.data)).get("stream") or self._stream) == self._stream:
             self._acks[number] = ack
-        else:  # This confirms nothing, because the other stream's settings were not checked.
+        else:  # Another stream's ack is no confirmation, because its settings were not checked.
             self._other_stream = ack["stream"]
         if len(self._acks) == self._wanted:
             self._answered.set()

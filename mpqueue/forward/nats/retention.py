@@ -308,7 +308,7 @@ def size_limit(config: api.StreamConfig, max_payload: int) -> tuple[int, str]:
 def _find_excess(record: Record, limit: tuple[int, str]) -> str | None:
     """Describe why a record is too large, or return None. `limit` is a size and its name."""
     if (size := message_size(record)) > limit[0]:
-        return f"{len(record.body)} bytes and headers exceed {limit[1]}, {limit[0]}"
+        return f"{len(record.body)} bytes plus headers exceed {limit[1]} ({limit[0]} bytes)"
     if size - len(record.body) > _HEADERS_MAX:
         return "the headers exceed 64 KiB as JSON; put large values into the body"
     return None

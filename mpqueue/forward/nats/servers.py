@@ -21,7 +21,7 @@ from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import combine, redacted, servers
 from mpqueue.forward.watchdog import discard_on_close
 
-_PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Any account can use this request to reach any server.
+_PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Any account may ask any server for its id this way.
 _PING_INTERVAL_S = 1.0
 _CONTACT_NS = 10**9  # A replica answers a heartbeat at this interval.
 _LATE_REPLY_S = 0.25
@@ -324,8 +324,8 @@ class Servers:
     def is_remote(self, cluster: Any) -> bool:
         """Return whether a connection can reach the stream through a server that does not store it.
 
-        A single server reports itself as the leader. A single leaf node also uses its own name as
-        the name of its cluster.
+        The result is False if `cluster` names only the connected server. A server that is not in a
+        cluster reports itself as the leader, and a leaf node also uses its name as the cluster's.
         """
         own = self._client._server_info.get("server_name")
         return bool(cluster and {cluster.name, cluster.leader} - {None, "", own})

@@ -90,7 +90,7 @@ class NatsSubject(BaseSink):
         self._failures: list[Exception] = []  # The errors that the client reported by callback.
         self._warned: set[str] = set()
         self._in_doubt = False  # See `Source.in_doubt`.
-        self._scanning = False  # Whether the recent messages are being read, which can take long.
+        self._scanning = False  # Whether a long read is running, during which heartbeats are sent.
         # The scans that read messages back to find corrupt ones. The key is (subject, leader,
         # after_skip), where `after_skip` is true for a scan of messages that a consumer skipped.
         self._read_backs: dict[tuple[str, str, bool], ReadBack] = {}
@@ -261,8 +261,8 @@ class NatsSubject(BaseSink):
         """Read the stream's settings, and raise if it cannot confirm messages or can discard them.
 
         With `allow_weak`, a stream that can discard messages is accepted. The call also saves the
-        stream's state and size limits for other methods. The first call on a connection saves the
-        stream's creation time and leader, and discards a receipt that describes another stream.
+        stream's state, size limits, creation time and leader for other methods. It discards the
+        receipt (the saved data for detecting a loss) if that describes another stream.
         """
         await self._topology.check()
         asked_at = monotonic()
@@ -496,7 +496,7 @@ class NatsSubject(BaseSink):
         return None if offset == NO_OFFSET else offset, self._receipt_for(seq, offset)
 
     async def _read_marker(self) -> str:
-        """Return the creation time of the stream's restore marker, or "" if it cannot have one."""
+        """Return the creation time of the stream's restore marker, or "" if it has none."""
         if not marker.is_needed(self._settings, self._subject):
             return ""
         arguments = self._settings, self._running.version, self._options.allow_weak

@@ -1,8 +1,9 @@
 """Record which item is at the sink offset, in an extra row of mpq_source.
 
-The row has the item's offset and enqueue time, which distinguishes two items with the same offset.
-It is written in the transaction of each batch. The item's own row in mpq_message cannot serve this
-purpose, because readers may update or delete that row.
+Each batch's transaction writes the offset and enqueue time of its last item to that row. A queue
+that was rolled back to a snapshot can reuse an offset, and the time then tells the two items apart.
+The item's own row in mpq_message cannot serve this purpose, because readers may update or delete
+that row.
 """
 
 from __future__ import annotations

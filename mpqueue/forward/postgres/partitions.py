@@ -141,7 +141,7 @@ def has_dropped(summary: int) -> bool:
 
 
 def has_added(before: int, summary: int) -> bool:
-    """Return whether `summary` has a partition that is newer than all of those in `before`."""
+    """Compare two digests of the partitions, and return whether `summary` has a newer partition."""
     old, new = (_SUMMARY.unpack(each.to_bytes(_SUMMARY.size))[0] for each in (before, summary))
     return bool(new > old)
 

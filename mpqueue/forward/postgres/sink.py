@@ -312,7 +312,7 @@ class PostgresTables(BaseSink):
         self._require_replicated()
 
     def _note_notice(self, notice: errors.Diagnostic) -> None:
-        # Keep notices from extending the timeout of a request that is already overdue.
+        # Incoming data restarts the timeout, but a server that sends only notices must time out.
         self._watchdog.limit_request(self._session.requested_at)
         # A commit succeeds with only a warning if its wait for a standby is canceled.
         warning = notice.severity_nonlocalized == "WARNING"
@@ -429,9 +429,9 @@ class PostgresTables(BaseSink):
         if (choice := self._acked(Doubt.STORAGE, extent, self._limit_resend)) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
-                "partitions, or another table shadows it in search_path, or a hash or default "
-                "partition was removed, so unread rows may have been lost. If a column was "
-                "recreated, first delete the rows that lost its value"
+                "partitions, so unread rows may have been lost. This error also occurs if another "
+                "table shadows it in search_path, or if a hash or default partition was removed. "
+                "If a column was recreated, first delete the rows that lost its value"
             )
             raise SinkRefused(
                 f"{problem if replaced else IN_DOUBT}. Pass --acked resend to send the acked "
@@ -471,7 +471,7 @@ class PostgresTables(BaseSink):
             if execute(_CLAIM, [key, source.name, source.host]).rowcount:
                 return key
         raise SinkRefused(
-            f"row {other} of mpq_source is not named {source.name}; use another --name"
+            f"mpq_source has the key {other} under a name other than {source.name}; change --name"
         )
 
     def last_offset(self) -> Offset | None:
@@ -669,8 +669,8 @@ class PostgresTables(BaseSink):
     def _send(self, offset: Offset, batch: _Batch, verify: bytes, whole: _Batch) -> int:
         """In one transaction, update mpq_source and copy the records. Return the inserted count.
 
-        The statement `verify` runs last, and rolls everything back if it fails. `whole` also has
-        the records that already have a row.
+        The statement `verify` runs last, and rolls everything back if it fails. `batch` has the
+        records to copy. `whole` is the full batch, including the records that already have a row.
         """
         template = _MOVE_PLAIN if self._plain else _MOVE_ANY
         numbers = (b"%d" % number for number in (*offset, *self._offset))
@@ -762,7 +762,7 @@ def _parse(url: str) -> dict[str, Any]:
             "characters in the values, for example = as %3D"
         ) from None
     if "@" in str(given.get("host"))[1:] and "/" not in str(given["host"]):
-        raise ValueError("in the password of a URL, write @ as %40")
+        raise ValueError("the URL's host contains @; in the password of a URL, write @ as %40")
     for key, value in given.items():
         numeric = key.startswith(("port", "keepalives", "tcp_user_timeout"))
         if numeric and not re.fullmatch("[0-9,]*", str(value)):

@@ -56,7 +56,7 @@ class Progress(NamedTuple):
     position: int = 0
     counted: bool = False
     read: Sequence[Range] = ()
-    """The entries that the group has read. Each of them is either acked or still pending."""
+    """The entries that the group has read. Each is either acked or pending (awaiting its ack)."""
     acked: Sequence[Range] = ()
 
     @property

@@ -251,7 +251,7 @@ class Primary:
             pool.disconnect()
 
     def _discovery_settings(self) -> dict[str, Any]:
-        """Return the settings that also apply to sentinels and to other nodes of a cluster."""
+        """Return the connection settings that also apply to sentinels and other cluster nodes."""
         shared = ("socket_timeout", "socket_connect_timeout", "ssl_", "protocol", "retry")
         settings = {key: value for key, value in self._settings.items() if key.startswith(shared)}
         settings.pop("retry_on_timeout", None)
@@ -290,7 +290,7 @@ class Primary:
                     "SENTINEL SLAVES, and check that the URL lists only the sentinels of one group"
                 )
             if not {first.primary, *ours} & {second.primary, *theirs}:
-                # A sentinel whose primary is down may only have started with an outdated address.
+                # If a primary is down, its sentinel may just have an outdated address, so retry.
                 raise (SinkRefused if first.is_up and second.is_up else SinkUnavailable)(
                     f"{problem} and monitor unrelated servers, so the items could be split between "
                     "them; list only the sentinels of one group"
@@ -385,7 +385,7 @@ class Primary:
         connected = [(each.primary, each) for each in accepted]
         for (one, first), (other, second) in combinations(connected + listed, 2):
             if not first.is_related(second):
-                # Without the IDs, an outdated report can look like that of another cluster.
+                # Retry if node IDs are unknown, because a report may then just be outdated.
                 raise (SinkRefused if first.ids and second.ids else SinkUnavailable)(
                     f"the nodes {_show(one)} and {_show(other)} are not in one Redis cluster, so "
                     "the items could be split between them; list only the nodes of one cluster"

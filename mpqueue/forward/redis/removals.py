@@ -59,7 +59,8 @@ def describe_loss(key: str, unread: int, ambiguous: bool, undone: bool) -> str:
     Args:
         key: The name of the stream.
         unread: A lower bound on the entries that were removed before a group processed them.
-        ambiguous: Whether a trim has passed a group in a range that the ledger lists as uncertain.
+        ambiguous: Whether the stream was trimmed beyond a consumer group's position, in a range for
+            which the forwarder has no exact record of the items that it sent.
         undone: Whether a restart or failover may have undone a resend.
     """
     if unread:

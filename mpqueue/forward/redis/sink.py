@@ -100,7 +100,7 @@ class RedisStream(BaseSink):
         self._key = ""
         self._last_id = NO_ID
         self._server = 0  # A hash of the server's run ID, which changes at every restart.
-        self._hides_skips = False  # Whether the server counts trimmed entries as read.
+        self._hides_skips = False  # Whether the server counts trimmed entries as read by a group.
         self._term = 0  # A hash that changes at every restart and every promotion.
         # Maps each stream to two results of its last check: the value of `_term`, and an upper
         # bound on the entries that each consumer group had missed. See _deficit().
@@ -585,10 +585,11 @@ class RedisStream(BaseSink):
     def _may_be_unread(
         self, stream: dict[str, Any], groups: Any, history: History, checked: int
     ) -> bool:
-        """Return whether unread entries may have been trimmed from an uncertain ledger range.
+        """Return whether unread entries may have been trimmed from a range with an unknown count.
 
-        In such a range, the ledger does not show how many items were sent. `_count_lost()` returns
-        a lower bound, so it counts nothing there even if entries were lost.
+        For some ranges, such as after a power cut, the forwarder does not know how many items it
+        sent. `_count_lost()` returns a lower bound, so it counts nothing in those ranges even if
+        entries were lost.
         """
         now, history = counters(stream), self._observe(stream, groups, history)
         start = min((each.position for each in history.groups.values()), default=now.trimmed)

@@ -118,9 +118,10 @@ def _problems(tree: Node) -> Iterator[str]:
 
 
 def find_problem(command: str) -> str | None:
-    """Describe a construct in `command` that could hide a failure, and the remedy, if any."""
+    """Describe how `command` could hide a failure and how to fix it. Return None if it cannot."""
     tree = parse(command)
-    # After `set +e`, a script that waits may learn of a failure in another way, as from a file.
+    # If the script calls `wait`, allow background commands after `set +e`. The script may detect
+    # their failures in another way, for example through a file.
     checked = _with_errexit(tree) if _mentions(tree, r"^wait\b") else tree
     if _ignores_background_command(tree) and _ignores_background_command(checked):
         return _BACKGROUND

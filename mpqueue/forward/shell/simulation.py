@@ -35,7 +35,7 @@ _CANNOT_FAIL = re.compile(
     r"(?:exit|return|break|continue|set|true|false|export|local|umask|trap|sleep|:|echo|printf)"
     r"(?![^ ])"
 )
-# A substitution may ignore the exit status of these programs, which send nothing and rarely fail.
+# Failures of these programs are allowed inside `$(...)`, because they send nothing and rarely fail.
 _UTILITY = re.compile(
     rf"{_ASSIGNED}(?:(?:/usr)?/bin/)?"
     r"(?:base64|basename|cat|cut|date|dirname|head|hostname|id|jobs|md5sum|mktemp|nproc"
@@ -63,7 +63,7 @@ class _Shell:
     errexit: bool = True
     pipefail: bool = True
     inherit_errexit: bool = True  # Whether errexit stays in effect inside `$(...)`.
-    last_only: bool = False  # Whether the user has chosen to ignore failures within pipelines.
+    last_only: bool = False  # Whether `set +o pipefail` has excused all but the last command.
     # In a trap, whether a plain `exit` gives the status 0. It is None outside a trap and in a trap
     # for ERR.
     ok_before_trap: bool | None = None

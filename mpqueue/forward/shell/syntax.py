@@ -145,7 +145,7 @@ class _Parser:
             elif part := self._take(r"\$\(" if quoted else r"[$<>]\("):
                 substitution = Node(part, [self.sequence()])
                 self._take(r"\)")
-                if not node.text.endswith(" 2> "):  # A filter for stderr handles no items.
+                if not node.text.endswith(" 2> "):  # Skip `2> >(...)`, which gets no items.
                     node.parts.append(substitution)
             elif part := self._take(r"`[^`]*`"):
                 node.parts.append(Node("$(", [parse(part[1:-1])]))

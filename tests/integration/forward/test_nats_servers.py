@@ -216,7 +216,7 @@ def test_an_item_above_the_payload_limit_of_an_account_is_dead_lettered(
 ) -> None:
     (q := open_queue()).put_many([b"1", bytes(1000), b"3"])
     url = limited.url.replace("//", "//u:p@")
-    assert "max_payload, 999" in forward_once(url, "--create", "--retry-timeout=0s", code=9)
+    assert "max_payload (999" in forward_once(url, "--create", "--retry-timeout=0s", code=9)
     assert (bodies(limited, q), len(q), len(q.dead)) == ([b"1", b"3"], 0, 1)
 
 

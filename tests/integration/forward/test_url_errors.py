@@ -64,7 +64,7 @@ __all__ = ["forward_once"]  # a fixture
         *[(f"{scheme}://me:secret%ff@h", "%25") for scheme in ("redis", "nats", "postgres")],
         ("file://me:secret@h/out", "does not name a local file"),
         ("file:redis://:secret@h/0", "does not name a local file"),
-        ("file:/out?token=secret", "only options"),
+        ("file:/out?token=secret", "invalid URL option"),
         *[(f"{scheme}:/:secret@h", "followed by ://") for scheme in ("redis", "nats", "postgres")],
         ("file:a%00b", "does not name a local file"),
         *[(f"{scheme}://me:secret/1@h", "%2F") for scheme in ("redis", "nats", "postgres")],
