@@ -1,1 +1,1 @@
-"""Plain data: the file layout, options and statistics."""
+"""Data structures and decision logic: the file layout, options, statistics and forwarder state."""

@@ -21,7 +21,7 @@ LOGD_NAME = "logd"
 NAMES = (NAME, LOGD_NAME)
 """The state files, which have the same format. Each is named after the subcommand that owns it."""
 PROGRESS_NAME = "progress"
-"""The file with a copy of the header of `forward`, and the UUID of the queue that wrote it."""
+"""The file that holds a copy of the header of `forward`, followed by the writing queue's UUID."""
 PLACEHOLDER = b"\0"
 """The contents of `logd` if records were written, but the disk had no space for the header."""
 UNSAVED = -1
@@ -58,7 +58,7 @@ class Retraction(NamedTuple):
 
 
 class LastReceipt(NamedTuple):
-    """The last receipt of a destination that the forwarder has switched away from."""
+    """The data for detecting a loss (receipt) that was last saved for a former destination."""
 
     destination: str  # The sink's address, the queue's name and its UUID, separated by spaces.
     receipt: int

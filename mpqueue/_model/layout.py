@@ -322,7 +322,7 @@ def frame_extent(ext_length: int, length: int) -> int:
 
 
 def header_seed(hash_seed: int, generation: int, offset: int) -> int:
-    """Return the seed of a frame's header hash. Add `seq * SEED_SEQ` for the body hash."""
+    """Return the seed of a frame's header hash. The body's seed is this plus `seq * SEED_SEQ`."""
     return (hash_seed + generation * SEED_GENERATION + offset * SEED_OFFSET) & MASK64
 
 
@@ -363,7 +363,7 @@ def control_bytes(max_members: int, window: int, key_window: int) -> int:
 
 
 def cursor_slot_bytes(window: int) -> int:
-    """Return the distance between the cursor slots for an ack window of `window` items."""
+    """Return the size of one slot of the cursor file, for an ack window of `window` items."""
     return page_aligned(CURSOR_HEADER + window // 8 + CURSOR_ATTEMPTS * CURSOR_ATTEMPT.size)
 
 

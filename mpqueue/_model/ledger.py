@@ -523,7 +523,7 @@ class Ledger:
     def explains(self, position: Position) -> bool:
         """Return whether the sink's last record, at `position`, could have come from this queue.
 
-        That is so if the item was sent, or if the sink has confirmed it or a later item.
+        It could if the ledger lists the item, or if the sink has confirmed it or a later item.
         """
         return position <= self.confirmed or self.kind_at(position) is not None
 

@@ -46,8 +46,8 @@ def _check_bits(payload: int) -> int:
 def held(attempts: int) -> int:
     """Return the state word for a held item with the given number of attempts.
 
-    The word's due time field is 0. That value says both that the item has no retry delay, and that
-    another item may have caused this item's last failure.
+    The word's due time field is 0, which means that the item has no retry delay and that another
+    item may have caused its last failure. A nonzero value attributes the failure to this item.
     """
     return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD
 

@@ -21,7 +21,7 @@ counted as lost. "skip" can hide a loss, so its scope is limited:
 
 I1  "skip" answers the questions that earlier runs have reported for this address and name since the
     last successful connection. `StateFile.questions` lists them.
-I2  If the address or name has changed, "skip" also answers whether the new destination needs the
+I2  If the address or name has changed, "skip" also means that the new destination does not need the
     acked items. If neither has changed and no question has been reported, "skip" answers the first
     question that arises.
 I3  In a run that switches to an unused name, "skip" never dismisses a loss that the sink reports.
@@ -173,14 +173,15 @@ class Probe(NamedTuple):
     bases: Bases  # The ranges sent under a former UUID or name, without the lost records.
     last: Offset | None = None  # The offset of the sink's last record under this queue's UUID.
     gaps: Sequence[Range] = ()  # The lost records that were sent under a former UUID or name.
-    # The gaps that begin at the first missing record, so that the sink may have later ones.
+    # The ranges in `gaps` for which the sink reported only the first missing record. The sink may
+    # still have the later records of such a range.
     inexact_gaps: Sequence[Range] = ()
-    gone: Sequence[Problem] = ()  # A problem for each former name that has such a gap.
+    gone: Sequence[Problem] = ()  # A problem for each former name that has a range in `gaps`.
     # Whether the address or name has changed, and the sink has no records from this queue.
     unused: bool = False
     has_sent: bool = False  # Whether a record was confirmed under the current UUID and name.
     next_put: Offset = (0, 0)  # The offset that the queue's next item will get.
-    # The next two fields are needed only if the ledger does not explain `last`.
+    # The next two fields are needed only if the queue has no record of sending the item `last`.
     oldest_queued: Position = 0  # A lower bound on the positions of the queued items.
     last_is_delayed: bool = False  # Whether `last` is a queued item that was put with a delay.
     # Whether `last` is unconfirmed, and the sink's record differs from the queue's at that offset.
@@ -269,7 +270,7 @@ class Action(enum.Enum):
 class Outcome(NamedTuple):
     """The result of `decide()`."""
 
-    found: Probe  # The observations, without the records that --acked resend has written off.
+    found: Probe  # The observations, adjusted for the records that --acked resend treats as gone.
     questions: Questions
     report: Report
     refusal: Problem | None = None
@@ -390,7 +391,7 @@ def unused_sink(before: State, state: State) -> Problem:
 
 
 def gone(base: Base, uuid: str) -> Problem:
-    """Describe the loss of records that the queue `uuid` had sent under a former name."""
+    """Describe the loss of the records in `base`. `uuid` is the queue's current UUID."""
     return Problem(Reason.GONE if base.uuid == uuid else Reason.GONE_BEFORE_RESTORE, (base.name,))
 
 

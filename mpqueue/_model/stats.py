@@ -79,7 +79,8 @@ class Stats:
         lock_takeovers: Counter of takeovers of the header lock from a dead process.
         lock_waits: Counter of sleeps while waiting for the header lock.
         lock_wait_max_seconds: The longest wait for the header lock.
-        waits: Counter of sleeps, excluding `lock_waits`. A long wait consists of several sleeps.
+        waits: Counter of the times that a call slept while waiting, for example for an item or for
+            free space. It excludes `lock_waits`. A long wait consists of several sleeps.
         full: Counter of puts that found the queue or the disk full, even if they then waited.
         depth: The number of unacked items, which equals `len(q)`.
         backlog_bytes: The frame bytes of unacked items.
@@ -273,7 +274,7 @@ class Backup:
         path: The directory of the copy.
         items: The number of unacked items in the copy.
         dead_letters: The number of dead letters in the copy.
-        disk_bytes: The total size of the copied files, without their holes.
+        disk_bytes: The total size of the copied files, excluding the holes in sparse files.
     """
 
     __module__ = "mpqueue"
@@ -372,7 +373,7 @@ def member(entry: Sequence[Any]) -> Member:
 
 
 def require_delays(stats: dict[str, Any], path: str) -> dict[str, Any]:
-    """Return an open handle's statistics, or raise the error that left delayed items uncounted."""
+    """Return `stats`, or raise if an error kept the C extension from counting the delayed items."""
     if not (code := stats["delays_unknown"]):
         return stats
     message = f"{path}: cannot count the delayed items: {os.strerror(code)}"
