@@ -50,7 +50,7 @@ class Offsets:
         self.ancestors = read_meta(self._path)[0].previous_uuids
         """The UUID and last epoch of each queue that this one was copied from, oldest first."""
         self.first_epoch = self.ancestors[-1][1] + 1 if self.ancestors else 0
-        """The first epoch whose items have this queue's uuid in their ids."""
+        """The first epoch whose item IDs have this queue's UUID, or 0 if it is not a copy."""
 
     @cached_property
     def epoch_first_seq(self) -> int:

@@ -42,7 +42,7 @@ class Checkpoint(NamedTuple):
     # not yet chosen whether to write them again, or if the file was deleted while logd had it open.
     inode: int
     size: int
-    tail: int  # A hash of the last 64 committed bytes. It reveals a new file with the same inode.
+    tail: int  # A hash of the last 64 committed bytes, to detect a new file with the same inode.
     synced: bool
     boot: str  # A checksum of the boot ID. Earlier versions stored the whole ID.
     enqueued_at: float = 0.0  # Only earlier versions set this field.

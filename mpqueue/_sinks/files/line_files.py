@@ -62,7 +62,7 @@ def find_inode(path: str, inode: int) -> str | None:
 
 
 def is_backdated(found: os.stat_result, since_ns: int) -> bool:
-    """Return whether a file's inode has changed since `since_ns`, but its contents are older.
+    """Return whether a file's ctime is at or after `since_ns`, but its mtime is before that.
 
     A file that was restored with its original modification time looks like this.
     """
@@ -70,7 +70,7 @@ def is_backdated(found: os.stat_result, since_ns: int) -> bool:
 
 
 def bytes_before(fd: int, size: int, length: int = TAIL) -> bytes:
-    """Return the last `length` of the first `size` bytes of a file."""
+    """Return up to `length` bytes of a file that end at the byte offset `size`."""
     start = max(0, size - length)
     return os.pread(fd, size - start, start)
 
@@ -119,7 +119,7 @@ class Delta(NamedTuple):
     lines: int  # The net number of lines that the file has lost.
     size: int  # The net number of bytes that the file has lost.
     ending: bytes  # The last CHUNK bytes of the file.
-    copytruncate: bool = False  # Whether the file is a copy of one that was then emptied.
+    copytruncate: bool = False  # Whether this is a copy made by logrotate's copytruncate.
     # If the file was emptied, the items up to this epoch and sequence number are not written to it
     # again, because they were already rewritten after an earlier loss.
     repeated: Position = (0, 0)

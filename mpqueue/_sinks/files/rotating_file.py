@@ -113,7 +113,7 @@ class RotatingFile:
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It is called before `rewind`.
             audit: Compares a changed file with the ledger. It requires `on_missing`.
-            on_missing: Receives True if the file has a gap, or False if all its entries are gone.
+            on_missing: Receives True if some of the file's entries are gone, or False if all are.
                 It returns whether to treat all entries as lost, or raises to postpone the decision.
                 It is used only with `position_of`.
             on_warning: Receives warnings for the operator.
@@ -708,7 +708,7 @@ class RotatingFile:
             if not self._resuming:
                 self._open()
         finally:
-            if changed:  # Warn only after _open() has checked the file, which may be stderr.
+            if changed:  # Warn after _open()'s checks, because stderr may be this same file.
                 self._warn(f"{changed}: the file was changed by another program or by a power cut")
         if saved is None and self._position_of is not None:
             last = line_files.last_position(self._fd, self._size, self._position_of)

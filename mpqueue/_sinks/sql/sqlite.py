@@ -255,8 +255,9 @@ class Sqlite:
         """Like `_is_writing()`, but return False at once if another connection has the lock."""
 
         def check() -> bool:
-            # Ask twice, because another connection may release its lock during the first call. That
-            # call then leaves a read lock, which makes the second one exact.
+            # Ask twice, because the first call wrongly returns True if another connection releases
+            # its lock during that call. The first call then leaves this connection with a read
+            # lock, which makes the second result reliable.
             return _is_writing(self._connection, schema) and _is_writing(self._connection, schema)
 
         try:

@@ -192,7 +192,8 @@ class _Mirror:
         current = f"{exists} {live_new} AND {self._equal(table, 'NEW')})"
         # This selects the row to update in place, unless another row has taken its key.
         source = f"{at_old} AND {current} AND ({same_key} OR NOT {exists} {live_old}))"
-        # A replaced row is not stale if the new row is equal to it.
+        # This selects a row that REPLACE has overwritten. `stale` would miss that row if the new
+        # row were equal to it.
         replaced = f"{at_new} AND {current}"
         missing = f"NOT EXISTS (SELECT 1 FROM {mirror} WHERE {at_new})"
         copy = f"{self._copy} WHERE {live_new} AND {missing}"
@@ -231,7 +232,8 @@ class _Mirror:
                 *delete([at_old, at_new], f"({stale} OR {replaced}) AND NOT ({source})"),
                 f"UPDATE {mirror} SET ({self._targets}) = ({self._rows} WHERE {live_new}) "
                 f"WHERE {source}",
-                # If an update changed nothing, leave a missing row to the write that added it.
+                # If the update changed nothing and the mirror lacks the row, do not copy it. The
+                # trigger of the earlier write that added the row will do so.
                 f"{copy} AND NOT ({same_key} AND {self._equal('OLD', 'NEW')})",
             ],
             "delete": [f"DELETE FROM {mirror} WHERE {rows}" for rows in deleted],
