@@ -38,7 +38,7 @@ mpqueue doctor spool --json
 _LEVELS = {"ok": ("ok", "green"), "warning": ("warning", "yellow"), "corrupt": ("error", "red")}
 _UNSUPPORTED = ("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster", "afs", "lustre")
 _LIMITATIONS = {
-    "tmpfs": "tmpfs is stored in memory, so a reboot or power cut loses all items",
+    "tmpfs": "tmpfs is stored in memory, so a reboot or power cut loses all items; use a disk",
     "overlay": (
         "a container's own filesystem is deleted with the container, and it ignores flushes if it "
         "has the mount option volatile; use a mounted volume"
@@ -220,7 +220,7 @@ def _location(view: Inspection) -> Iterator[Advice]:
     if sparse := sum(_is_sparse(view, generation) for generation in list_segments(view.path)):
         text = (
             f"{count(sparse, 'segment', 'are')} not fully allocated, so a put can fail partway "
-            "if the disk fills up"
+            "if the disk fills up; keep some disk space free"
         )
         yield Advice("warning", "allocation", text)
     else:
@@ -336,7 +336,7 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
     if full:
         text += (
             "; the backlog uses at least 80% of the space that the disk and the queue's limits "
-            "allow, so puts may soon block or fail"
+            "allow, so puts may soon block or fail; consume items, free space or raise the limits"
         )
     yield Advice("warning" if full or age > _MAX_AGE_S else "ok", "backlog", text)
     if view.meta.sealed:
