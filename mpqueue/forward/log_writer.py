@@ -742,6 +742,13 @@ class LogWriter(Forwarder):
 
     def _reject(self, feed: Feed, reconciler: Reconciler, item: Item[Any]) -> None:
         self.undecodable, dead = True, self.dead
-        super()._reject(feed, reconciler, item)
+        try:
+            super()._reject(feed, reconciler, item)
+        except SinkRefused:  # run() would mistake this error for a restored queue.
+            raise CodecError(
+                f"item {item.seq} cannot be decoded and is already a dead letter, so it and the "
+                f"later items stay in {self._queue.path}. Remove it with `mpqueue dead drop PATH "
+                f"d{item.seq}`, and then run again"
+            ) from None
         outcome = "was dead-lettered" if self.dead > dead else "stays queued"
         self._warn(f"item {item.id} cannot be decoded and {outcome}")

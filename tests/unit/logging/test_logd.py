@@ -596,3 +596,21 @@ def test_a_mistyped_message_field_is_refused(
         assert _run(spool, tmp_path / "out", "--format", f"%(name)s {field}") == exit_codes.USAGE
     assert _run(spool, tmp_path / "out", "--format", "%(levelname)s") == exit_codes.OK
     assert (tmp_path / "out").read_text() == "INFO\n"
+
+
+def test_an_undecodable_dead_letter_is_not_mistaken_for_a_restore(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path, file = tmp_path / "q", tmp_path / "log"
+    with mpqueue.Queue(path, codec="json+zstd") as q, mpqueue.Queue(path, raw=True) as raw:
+        q.put("one")
+        raw.put(b"garbage")
+        q.put("three")
+        with raw.consumer() as consumer:
+            for item in consumer.drain():
+                item.dead_letter()
+    words = ["logd", str(path / "dead"), "--file", str(file), "--until-empty"]
+    assert main(words) == exit_codes.UNDECODABLE
+    assert "older copy" not in capsys.readouterr().err
+    assert main(["dead", "drop", str(path), "d2"]) == main(words) == exit_codes.OK
+    assert re.findall(r'"(\w+)"$', file.read_text(), re.MULTILINE) == ["one", "three"]
