@@ -532,13 +532,13 @@ class Tasks(FastTasks):
     ) -> tuple[list[Any], dict[Any, str]]:
         """Record a task_done() call, and return the items to ack and the items to dead-letter.
 
-        The second result maps each item to its dead-letter reason. `found` is the exception that
-        ended the work, or None. A call without a value is deferred, which suspends the leases. The
-        call that finishes the last unfinished item also returns the items of all deferred calls.
+        `value` is the argument of task_done(), or `...` if there was none. In that case, the ack is
+        deferred and the leases are suspended until every item is finished. `found` describes the
+        exception that ended the work, or is None. The second result maps items to their reasons.
 
-        An interrupted item is passed to `self.kept` instead. If a deferred call was interrupted,
-        the items of all deferred calls count as interrupted. Raise ValueError if the call is
-        surplus or `value` is not an unfinished item.
+        An interrupted item is not returned, but passed to `self.kept`. If a deferred call was
+        interrupted, the items of all deferred calls count as interrupted. Raise ValueError if the
+        call is surplus or `value` is not an unfinished item.
         """
         if not self._count:
             raise ValueError(TOO_MANY)

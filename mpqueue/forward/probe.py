@@ -277,7 +277,10 @@ class Prober:
         return watch._replace(receipt=self._sink.receipt or 0), position_of(last)
 
     def _require_skip(self, error: SinkError, state: State, problem: str) -> None:
-        """Raise an error about a former name or UUID, unless --acked skip dismisses `problem`."""
+        """Raise `error`, which occurred under a former name or UUID, unless it can be dismissed.
+
+        --acked skip can dismiss `problem`, but not an error that identifies a problem of its own.
+        """
         if error._problem:
             raise error
         # Try the current name too. If that also fails, the whole sink is down, and that error

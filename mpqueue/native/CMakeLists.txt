@@ -43,7 +43,7 @@ add_library(mpqcore STATIC
   recovery/restore_dedup.c recovery/reuse_control.c recovery/scan_frames.c recovery/segment_sweep.c
   recovery/intent.c recovery/upgrade.c recovery/version.c recovery/write_files.c
   queue/admin.c queue/delay_index.c queue/encryption_keys.c queue/open.c queue/settings.c
-  queue/abandoned.c queue/stats.c)
+  queue/count_abandoned.c queue/stats.c)
 set_target_properties(mpqcore PROPERTIES POSITION_INDEPENDENT_CODE ON)
 target_include_directories(mpqcore PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
 target_compile_definitions(mpqcore PUBLIC _GNU_SOURCE)

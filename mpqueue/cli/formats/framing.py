@@ -448,16 +448,17 @@ def options_for(
 def decodable(
     batches: Iterator[list[Entry]], codec: str, descriptor: int | None, skip: int = 0
 ) -> Iterator[list[Entry]]:
-    """Yield the batches, and raise UsageError at the first body that is not valid for `codec`.
+    """Yield the entries up to the first body that is invalid for `codec`, then raise UsageError.
 
-    The entries before that body are yielded first. A body is invalid if another codec is known to
-    have encoded it. That codec may be named in the entry's `body_codec` field, or by the command
-    that writes to the pipe `descriptor` (see `pipe_format`). Unless `body_codec` matches `codec`,
-    the body is also decoded as a test. That test is skipped if `codec` is unsafe, unknown or not
-    installed. The codec "bytes" accepts every body.
+    A body is invalid in these cases:
 
-    The first `skip` entries are not checked. An entry whose own `codec` field names a codec other
-    than "bytes" is not checked either, because the caller checks it with `check_codec`.
+    - The entry's `body_codec` field names another codec.
+    - The command that writes to the pipe `descriptor` names another codec (see `pipe_format`).
+    - `codec` cannot decode the body. This test is skipped if `body_codec` matches `codec`, or if
+      `codec` is unsafe, unknown or not installed.
+
+    The codec "bytes" accepts every body. The first `skip` entries are not checked. An entry whose
+    own `codec` field names a codec other than "bytes" is left for the caller's `check_codec`.
     """
     name, decode = codec.removesuffix("+aes"), registry.validator(codec, finite=True)
     if name == "bytes":

@@ -449,7 +449,11 @@ def _may_have_been_reset(old: Progress, new: Progress) -> bool:
 
 
 def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream: Snapshot) -> int:
-    """Return a lower bound for the number of messages that a consumer has newly missed."""
+    """Return a lower bound on the messages that were removed before a consumer received them.
+
+    Only the subject's messages that were removed since the previous check count. `old` and `new`
+    are the consumer's counters at the previous and current checks. A negative result means 0.
+    """
     if not old:
         # Find out whether an earlier check took place. `last_seq` alone does not show that, because
         # it is also 0 if the stream was empty at that check.

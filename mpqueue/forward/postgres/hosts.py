@@ -56,7 +56,10 @@ class Server(NamedTuple):
 
 
 def find_rollback_risk(session: Any, expects_standby: bool) -> str:
-    """Describe the event in which the server can lose its newest commits, or return ""."""
+    """Return a phrase that says how the server could lose its newest commits, such as a failover.
+
+    Return "" if replication is synchronous, or if no standby exists or is expected.
+    """
     try:
         found = session.execute(
             "SELECT 1 WHERE (current_setting('synchronous_standby_names') = '' "

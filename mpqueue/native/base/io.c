@@ -50,8 +50,9 @@ static int reserve_standard_streams(void)
 }
 
 /* Gives a new file the owner and group of the queue, so that the queue's other users can access the
- * file. The owner and group are copied from the meta file or, if there is none, from the directory.
- * Only root can change the owner, and other users can only choose a group that they belong to. */
+ * file. If `inside_queue` is true and the meta file exists, they are copied from that file.
+ * Otherwise they may be copied from the directory, as explained below. Only root can change the
+ * owner, and other users can only choose a group that they belong to. */
 static void inherit_owner(int fd, int dirfd, bool inside_queue)
 {
     struct stat model;

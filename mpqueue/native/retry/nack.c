@@ -133,7 +133,7 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
     if (delay_ns == 0)
         return false;
     mpq_tree_remove(&consumer->ready, entry);
-    /* Record the attempt as this item's own failure, because the item's header cannot store a due
+    /* Record the attempt as this item's own failure, because the item's mark cannot store a due
      * time otherwise (see mpq_mark_held()). */
     entry->attributed = true;
     mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, delay_ns));

@@ -1,4 +1,4 @@
-/* abandoned.c - Count the unread items that will never be delivered because their put failed.
+/* count_abandoned.c - Count the unread items that will never be delivered because a put failed.
  *
  * An abandoned item is a gap, or part of a put that a dead producer did not finish. It counts
  * toward the depth until the consumer reaches it. Reading the whole backlog would be too slow, so
