@@ -53,6 +53,15 @@ def process(pid: int) -> Process | None:
         return None
 
 
+def is_pending(pid: int, number: int) -> bool:
+    """Return whether a signal is pending for a process, or False if that cannot be read."""
+    try:
+        mask = Path(f"/proc/{pid}/status").read_bytes().split(b"\nShdPnd:")[1].split()[0]
+    except (OSError, IndexError):
+        return False
+    return bool(int(mask, 16) >> (number - 1) & 1)
+
+
 def pid_was_reused(pid: int, start_time: int) -> bool:
     """Return whether `pid` now belongs to a process other than the one started at `start_time`.
 

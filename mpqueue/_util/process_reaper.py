@@ -12,9 +12,12 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import signal
 import subprocess
 import sys
 import weakref
+
+from mpqueue._util import linux
 
 RUN_ID_VARIABLE = b"MPQUEUE_EXEC"
 _COMMAND_ID_VARIABLE = b"_MPQUEUE_COMMAND_ID"
@@ -29,6 +32,7 @@ _COMMAND_ID_VARIABLE = b"_MPQUEUE_COMMAND_ID"
 # is not visible yet.
 _SCRIPT = """
 import _signal as signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # See was_terminated().
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
     signal.signal(number, signal.SIG_IGN)
 sessions, registered = {}, 0
@@ -110,6 +114,16 @@ class ProcessReaper:
         self._send(0)
         self._pipe.close()
         self._process.wait()
+
+    def was_terminated(self) -> bool:
+        """Return whether the reaper has been sent SIGTERM, which it blocks once it has started.
+
+        By default, systemd stops a service by sending SIGTERM to all of its processes. A command
+        can catch that signal and exit with status 0 although its work is unfinished. Such a status
+        cannot be trusted, and the signal to the reaper is the only evidence of that.
+        """
+        killed = self._process.poll() == -signal.SIGTERM
+        return killed or linux.is_pending(self._process.pid, signal.SIGTERM)
 
     def register(self, session: int, start_time: int = 0) -> None:
         """Kill the processes in `session` if this process dies.

@@ -193,6 +193,9 @@ class Command(BaseSink):
         with FileIO(read_fd) as source, FileIO(write_fd, "w") as pipe:
             code, unwritten = self._execute(self._reaper, source, pipe, data)
             os.set_blocking(read_fd, False)
+            if code == 0 and self._reaper.was_terminated():
+                self.close()  # A new reaper can detect the next signal.
+                raise SinkUnavailable("SIGTERM may have interrupted the command")
             if code == 0 and (unread := unwritten + len(source.read() or b"")):
                 raise SinkRefused(
                     f"the command exited with status 0 but left {unread} of {len(data)} bytes "

@@ -29,6 +29,7 @@ from exec_rig import (
     wait_for_group_exit,
     wait_for_stderr,
 )
+from mpqueue._util import linux
 from mpqueue.cli import main
 
 __all__ = ["barrier", "rig"]
@@ -82,6 +83,21 @@ def test_a_signal_that_also_reaches_the_commands_counts_no_attempt(
         item = consumer.reserve(0)
         assert item is not None
         assert item.attempts == 1
+
+
+def test_a_command_that_traps_a_signal_to_the_whole_service_is_not_acked(
+    rig: Rig, barrier: Barrier
+) -> None:
+    rig.q.put(b"x")
+    process = rig.start("--", "sh", "-c", f"trap 'exit 0' TERM; {barrier.command[-1]}")
+    barrier.arrival()
+    children = sorted(each.pid for each in linux.processes() if each.parent == process.pid)
+    for pid in process.pid, *children:
+        os.kill(pid, signal.SIGTERM)
+    wait_for_stderr(process, b"not acked, because SIGTERM")
+    assert process.wait() == 143
+    with rig.q.consumer() as consumer:
+        assert consumer.take(0).attempts == 1
 
 
 @pytest.mark.extended

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import functools
+import os
 import shlex
 import subprocess
 from pathlib import Path
@@ -15,6 +16,9 @@ from hypothesis import strategies as st
 import mpqueue
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
+from mpqueue._util import linux
+from mpqueue._util.process_reaper import ProcessReaper
+from mpqueue.cli import main
 from mpqueue.forward import SinkRefused, Source, open_sink
 from mpqueue.forward.shell.checks import find_problem
 
@@ -349,3 +353,20 @@ def test_a_failed_command_leaves_no_helper_running(
 )
 def test_alternative_syntax_does_not_affect_the_check(command: str, refused: bool) -> None:
     assert (HIDDEN in (find_problem(command) or "")) == refused
+
+
+@pytest.mark.parametrize("started", [False, True], ids=["starting", "running"])
+def test_a_batch_is_sent_again_if_the_whole_service_was_signaled(
+    q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch, started: bool
+) -> None:
+    def register(reaper: ProcessReaper, session: int) -> None:
+        monkeypatch.setattr(ProcessReaper, "register", original)
+        original(reaper, session)
+        while started and linux.unread_bytes(reaper._pipe.fileno()):
+            os.sched_yield()
+        reaper._process.terminate()
+
+    original = ProcessReaper.register
+    monkeypatch.setattr(ProcessReaper, "register", register)
+    assert main(["forward", str(q.path), "exec:cat >>received", "--once"]) == 0
+    assert (len(Path("received").read_text().splitlines()), len(q)) == (2, 0)

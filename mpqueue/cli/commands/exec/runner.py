@@ -350,6 +350,13 @@ class Runner(Supervisor):
         # script continues after a command fails.
         if code == 0 and command.put_refused:
             code, cause = 1, "its put into the full queue was refused"
+        # A script with `trap 'cleanup; exit' TERM` exits with status 0 when it is interrupted.
+        if code == 0 and self.shutdown.requested and self._reaper.was_terminated():
+            command.canceled = True
+            self._relay.report(
+                f"{describe(items)}: not acked, because SIGTERM may have interrupted the command; "
+                "send the signal only to mpqueue, as with KillMode=mixed in a systemd unit"
+            )
         refusals = self._search.record(items, succeeded=code == 0)
         unread = command.skipped_input or (command.ignored_input and self._expects_argument)
         if code == 0 and not (command.canceled or command.timed_out or unread):
