@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import dis
 from collections.abc import Container, Iterable
+from itertools import pairwise
 from types import CodeType
 
 _NO_FALL_THROUGH = (
@@ -89,6 +90,17 @@ class ControlFlow:
             if each.is_jump_target:  # The yielded value comes from a conditional expression.
                 break
         return False
+
+    def failing_exits(self) -> set[int]:
+        """Return an offset in each call of `exit()` whose status is not a constant 0 or None."""
+        code = (each for each in self.instructions.values() if each.opname != "PUSH_NULL")
+        return {
+            function.offset
+            for function, argument in pairwise(code)
+            if function.opname.startswith("LOAD_") and function.argval in ("exit", "_exit")
+            if "CONST" not in function.opname and "FAST" not in function.opname
+            if argument.opname.startswith("LOAD_") and argument.argval not in (0, None)
+        }
 
     def except_clauses(self, names: Container[str]) -> set[int]:
         """Return an offset at the start of each `except` clause that lists one of `names`."""

@@ -289,7 +289,7 @@ def _propagates(code: CodeType, offset: int, level: int) -> bool | None:
     result is None if there is no such handler.
 
     A `finally` block and the exit of a `with` block lead to RERAISE. An `except` block leads to
-    POP_EXCEPT, unless it always raises.
+    POP_EXCEPT, unless it always raises or ends the program with an error, as in `sys.exit(1)`.
     """
     flow = ControlFlow(code)
     exits, starts = flow.named("POP_EXCEPT"), {flow.at(offset)}
@@ -303,7 +303,7 @@ def _propagates(code: CodeType, offset: int, level: int) -> bool | None:
     if level >= sum(target + 2 in exits for target in handlers) - not_entered:
         return None
     for _ in range(level + 1):
-        reached = flow.reachable(starts, exits)
+        reached = flow.reachable(starts, exits | flow.failing_exits())
         starts = reached & exits
     return bool(reached & flow.named("RERAISE")) or not starts
 

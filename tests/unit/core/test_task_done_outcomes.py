@@ -324,3 +324,24 @@ def test_the_cost_of_get_in_a_thread_does_not_grow_with_the_batch(q: Any) -> Non
     for _ in costs:
         q.task_done()
     assert min(costs[-10:]) == min(costs[10:20])
+
+
+@pytest.mark.parametrize(
+    ("statement", "dead"),
+    [
+        ("sys.exit(1)", 1),
+        ("sys.exit(f'failed: {q}')", 1),
+        ("exit(len('x'))", 1),
+        ("sys.exit()", 0),
+        ("sys.exit(0)", 0),
+        ("if not q.path: sys.exit(1)", 0),
+        ("print('exit', 1)", 0),
+    ],
+)
+def test_an_except_clause_that_exits_with_an_error_has_failed(
+    q: Any, statement: str, dead: int
+) -> None:
+    code = f"q.get()\ntry: raise KeyError\nexcept KeyError:\n q.task_done()\n {statement}"
+    with suppress(SystemExit):
+        exec(code, {"q": q, "sys": sys, "exit": sys.exit})
+    assert left(q) == (2, dead)
