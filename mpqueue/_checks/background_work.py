@@ -6,7 +6,7 @@ a crash would then lose every job that was waiting in the executor.
 A block that does anything else may be correct. It may wait for the result, or save the item and
 then start optional work. This module therefore reads the block's source code, and refuses the block
 only if every other statement in it is bookkeeping, such as logging. The same rule applies to the
-statements between get() and task_done().
+statements between get() and task_done(), and to the handler of a worker pool.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from math import inf
 from types import CodeType, FrameType, FunctionType, MethodType
@@ -86,7 +87,7 @@ def _starter_at(frame: FrameType, candidates: dict[int, list[str]]) -> str | Non
     """
     if not (names := candidates and candidates.get(frame.f_lineno)):
         return None
-    if all(_is_starter(frame, name) for name in names):
+    if all(_is_starter(partial(source.look_up, frame), name) for name in names):
         return names[0]
     # Looking up the names is slow, so accept this code from now on without checking it.
     for line in [line for line, each in candidates.copy().items() if each is names]:
@@ -176,6 +177,40 @@ def _flattened(body: list[ast.stmt]) -> Iterator[ast.stmt]:
                 yield from _flattened(orelse + finalbody)
             case _:
                 yield statement
+
+
+def refuse_background_handler(handler: Callable[..., object]) -> None:
+    """Raise TypeError if a pool's handler only starts background work and returns nothing."""
+    function = handler.__func__ if type(handler) is MethodType else handler
+    if type(function) is not FunctionType or not _mentions_starter(code := function.__code__):
+        return
+    variables, parameters = dict(function.__globals__), list(code.co_varnames[: code.co_argcount])
+    variables.update(dict.fromkeys(code.co_varnames + code.co_cellvars + code.co_freevars))
+    if type(handler) is MethodType and parameters:
+        variables[parameters.pop(0)] = handler.__self__
+
+    def look_up(name: str) -> object:
+        first, *attributes = name.split(".")
+        return source.follow(variables.get(first), attributes)
+
+    names = _handler_starters(code, parameters[0]) if parameters else []
+    if names and all(_is_starter(look_up, name) for name in names):
+        raise TypeError(
+            f"it calls {names[0]}() without waiting for the result, so each item would be acked "
+            "before its work is done. Do the work in the handler, or wait for the result"
+        )
+
+
+def _handler_starters(code: CodeType, parameter: str) -> list[str]:
+    """Return the names of the calls that start work, if a function appears to do nothing else."""
+    with suppress(*source.UNREADABLE):
+        for node in ast.walk(source.parse(code)):
+            if not isinstance(node, ast.FunctionDef) or node.lineno != code.co_firstlineno:
+                continue
+            # The pool waits for a future that the handler returns.
+            if not any(isinstance(each, ast.Return) and each.value for each in ast.walk(node)):
+                return _only_starters(ast.With([ast.withitem(ast.Name(parameter))], node.body))
+    return []
 
 
 def _mentions_starter(code: CodeType) -> bool:
@@ -341,18 +376,18 @@ def _is_variable(target: ast.expr) -> bool:
     return not any(isinstance(node, ast.Attribute | ast.Subscript) for node in ast.walk(target))
 
 
-def _is_starter(frame: FrameType, name: str) -> bool:
-    """Return whether calling the dotted `name` in `frame` would leave its work unfinished.
+def _is_starter(look_up: Callable[[str], object], name: str) -> bool:
+    """Return whether calling the dotted `name` would leave its work unfinished.
 
     A name such as "pool.submit", whose last part is in _STARTERS or _MAPS, must refer to a method
     of an event loop or to code in _PACKAGES. Any other name must refer to a coroutine function or a
-    generator function, because calling one does none of its work. The lookup runs no application
-    code.
+    generator function, because calling one does none of its work. `look_up` returns the value of a
+    dotted name.
     """
     prefix, _, last = name.rpartition(".")
     if last in _STARTERS and prefix.endswith(_LOOP_GETTERS):
         return True
-    owner, value = prefix and source.look_up(frame, prefix), source.look_up(frame, name)
+    owner, value = prefix and look_up(prefix), look_up(name)
     if last not in _STARTERS | _MAPS:
         return type(value) is FunctionType and bool(value.__code__.co_flags & _LAZY)
     if issubclass(type(owner), getattr(sys.modules.get("asyncio"), "AbstractEventLoop", ())):

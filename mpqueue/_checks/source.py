@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
+from collections.abc import Iterable
 from types import CodeType, FrameType
 
 # The source file may have changed since its import, and some versions of ast.parse() raise
@@ -39,6 +40,11 @@ def look_up(frame: FrameType, name: str) -> object:
         # does not keep an object such as a file alive after the application has dropped it.
         for variable in code.co_varnames + code.co_cellvars + code.co_freevars:
             variables.pop(variable, None)
+    return follow(value, attributes)
+
+
+def follow(value: object, attributes: Iterable[str]) -> object:
+    """Return the value at the end of a chain of attributes, or None if one is missing."""
     for attribute in attributes:
         value = inspect.getattr_static(value, attribute, None)
     return value

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from subprocess import CalledProcessError
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._checks import uncommitted
+from mpqueue._checks import background_work, uncommitted
 from mpqueue._core import retries, stdlib_compat
 from mpqueue._pool import (
     completion,
@@ -312,6 +312,7 @@ def _check_handler(handler: Callable[..., Any]) -> None:
         raise TypeError("calling a generator function does not run it; use an ordinary function")
     if inspect.isclass(handler) and any("__call__" in vars(base) for base in handler.__mro__):
         raise TypeError("calling a class does not run its __call__() method; use an instance")
+    background_work.refuse_background_handler(handler)
     try:
         signature = signature_of(handler)
     except ValueError:  # Some built-in functions have no signature.

@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -204,6 +205,24 @@ def killed_once_initializer(marker: Path) -> None:
 
 def generator(value: object) -> Any:
     yield value
+
+
+def only_starts_a_thread(value: list[Any]) -> None:
+    threading.Thread(target=handle, args=[value]).start()
+
+
+class Uploader:
+    instance: Uploader
+
+    def __init__(self) -> None:
+        self.executor = ThreadPoolExecutor()
+
+    def handle(self, value: list[Any]) -> None:
+        """Discard the future."""
+        self.executor.submit(handle, value)
+
+
+Uploader.instance = Uploader()
 
 
 def two_arguments(first: object, second: object) -> None:

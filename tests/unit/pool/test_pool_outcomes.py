@@ -229,6 +229,8 @@ def test_a_returned_generator_is_a_failure(rig: Rig) -> None:
         ({"handler": "pool_jobs:absent"}, "no attribute 'absent'"),
         ({"handler": "pool_jobs"}, "MODULE:FUNCTION"),
         ({"handler": "pool_jobs:generator"}, "generator function"),
+        ({"handler": "pool_jobs:only_starts_a_thread"}, "without waiting for the result"),
+        ({"handler": "pool_jobs:Uploader.instance.handle"}, "without waiting for the result"),
         ({"handler": "pool_jobs:two_arguments"}, "only argument"),
         ({"handler": lambda value: None, "start_method": "spawn"}, "top level of a module"),
         ({"initializer": "pool_jobs:broken_initializer"}, "RuntimeError: no database"),
