@@ -216,8 +216,9 @@ def is_locked(error: Exception) -> bool:
 def ended_inside() -> TransactionError:
     """Return the error for a block that committed or rolled back the adapter's transaction."""
     return TransactionError(
-        "the transaction was ended inside the block (by commit(), rollback(), executescript() or "
-        "`with connection:`); remove that call, because the block commits on exit"
+        "the transaction was ended inside the block (by commit(), rollback(), executescript(), "
+        "`with connection:` or a caught error that rolled it back); remove that call or let the "
+        "error propagate, because the block commits on exit"
     )
 
 
