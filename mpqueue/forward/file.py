@@ -72,7 +72,7 @@ class LinesFile(BaseSink):
         self._file: RotatingFile | None = None
         self._queue = self._decrypted_from = self._unsaved_omissions = ""
         self._is_backup = False
-        self._acked: Callable[[], str | None]
+        self._acked: Callable[..., str | None]
         # If `forward --check` cannot find the output file, the offset of the last item written.
         self._vanished_at: Offset | None = None
 
@@ -99,8 +99,7 @@ class LinesFile(BaseSink):
         self._queue = source.origin_uuid or source.uuid
         self._is_backup, self._unsaved_omissions = self._queue != source.uuid, ""
         self._decrypted_from = source.decrypted_from
-        # The last argument says that a resend starts over.
-        self._acked = partial(source.acked, Doubt.STORAGE, "", lambda *_: 0)
+        self._acked = source.acked
         self.receipt = max(source.receipt, ~source.receipt)
         self._found_every_record = False
         self._has_history = bool(source.receipt and source.confirmed)
@@ -160,17 +159,25 @@ class LinesFile(BaseSink):
         self._identity_at_open = self._audit.identity
         return self._file
 
+    def _ask(self) -> tuple[str | None, str]:
+        """Report a possible loss. Return the --acked choice if it applies, and the loss's extent.
+
+        The extent covers all files, so that one choice applies to every check of the same files.
+        """
+        extent = _describe(self._audit.absent(self._audit.highest))
+        # The last argument says that a resend starts over.
+        return self._acked(Doubt.STORAGE, extent, lambda *_: 0), extent
+
     def _must_resend(self, gap: bool) -> bool:
-        if (choice := self._acked()) is None:
+        choice, extent = self._ask()
+        if choice is None:
             problem = "was emptied, replaced or deleted without being renamed first"
             if gap:
                 problem = "lacks lines at its start or in its middle"
-            # The same choice applies to _verify(), so show what that method would report.
-            absent = self._audit.absent(self._audit.highest)
-            extent = f"{_describe(absent)}. " if absent else ""
+            total = extent and f"In total, {extent}. "
             raise SinkRefused(
                 f"the file {problem}. Its directory has no readable copy of the missing lines, so "
-                f"they may have been lost before another program read them. {extent}Pass --acked "
+                f"they may have been lost before another program read them. {total}Pass --acked "
                 "resend to send the acked items again, or --acked skip if the lines were saved "
                 "elsewhere"
             )
@@ -192,9 +199,9 @@ class LinesFile(BaseSink):
         absent = self._audit.absent(position[1]) if changed and position else []
         self._found_every_record = bool(changed and position and not absent)
         if absent and checksum(absent) != skipped:
-            if (choice := self._acked()) is None:
+            if (choice := self._ask()[0]) is None:
                 raise SinkRefused(
-                    f"the file or its .mark file was restored or replaced. {_describe(absent)}. "
+                    f"the file or its .mark file was restored or replaced: {_describe(absent)}. "
                     "Restore the missing files, pass --acked resend to send the acked items again, "
                     "or pass --acked skip if a reader has saved those items"
                 )
@@ -262,7 +269,7 @@ class LinesFile(BaseSink):
             # If the file has been deleted, record now whether it was rotated (renamed) first. That
             # cannot be determined once the descriptor is closed. A file that still exists is
             # checked by the next connection instead.
-            self._acked = lambda: None
+            self._acked = lambda *_: None
             with suppress(OSError, SinkRefused):
                 if not (self._file._lost or os.fstat(self._file._fd).st_nlink):
                     self._file.refresh(create=True)
@@ -271,9 +278,11 @@ class LinesFile(BaseSink):
 
 
 def _describe(absent: Runs) -> str:
+    if not absent:
+        return ""
     items = count(sum(last - first + 1 for first, last in absent), "item")
     return (
-        f"The current and rotated files lack up to {items} with sequence numbers from "
+        f"the current and rotated files lack up to {items} with sequence numbers from "
         f"{absent[0][0]} to {absent[-1][1]}"
     )
 

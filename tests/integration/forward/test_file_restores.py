@@ -294,3 +294,20 @@ def test_the_error_for_an_emptied_file_also_shows_what_the_rotated_files_lack(ou
     assert "lack up to 3 items with sequence numbers from 1 to 4" in text
     out.send("5", "--acked=skip")
     out.send()
+
+
+@pytest.mark.parametrize("damage", ["mv o b; cp -a b o; rm o/F.2", ": >o/F", "sed -i 1d o/F"])
+def test_a_skip_does_not_dismiss_a_file_that_was_deleted_after_the_error(
+    out: Output, damage: str
+) -> None:
+    out.send("01")
+    out.shell("mv o/F o/F.2")
+    out.send("23")
+    out.shell("mv o/F o/F.1")
+    out.send("45")
+    out.shell(damage)
+    out.send(code=7)
+    out.shell("rm o/F.1")
+    assert "did not apply --acked skip" in out.send("", "--acked=skip", code=7)
+    out.send("6", "--acked=skip")
+    out.send()
