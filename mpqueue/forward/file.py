@@ -32,7 +32,14 @@ from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 from mpqueue.forward.jsonl import line, offset_in
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import BaseSink, SinkChanged, SinkOptions, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import (
+    BaseSink,
+    SinkChanged,
+    SinkOptions,
+    SinkRefused,
+    SinkUnavailable,
+    WriteConflict,
+)
 
 _NOT_LOCAL = "the URL does not name a local file; use file:/PATH"
 _IDENTITIES = 1 << 31
@@ -230,9 +237,8 @@ class LinesFile(BaseSink):
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
+        self._require_unchanged()
         try:
-            if self._file is None and self._has_checkpoint():
-                raise SinkUnavailable("a copy of this queue has started writing to the file")
             if (file := self._file) is None:
                 file = self._open_file()
                 self._verify(file.position)
@@ -246,6 +252,21 @@ class LinesFile(BaseSink):
             raise kind(str(error)) from error
         self._unsaved_omissions = ""
         return len(batch)
+
+    def _require_unchanged(self) -> None:
+        """Raise WriteConflict unless the checkpoint file is as this sink last saw it.
+
+        The forwarder then knows that the batch was not written. Otherwise, it could mistake other
+        lines with the same offsets for that batch. Such lines exist if the queue's machine was
+        reverted to a snapshot that includes its memory, and the file is on another machine.
+        """
+        try:
+            if self._file is not None:
+                self._file._require_checkpoint()
+            elif self._has_checkpoint():
+                raise WriteConflict("a copy of this queue has started writing to the file")
+        except OSError as error:
+            raise WriteConflict(str(error)) from error
 
     def _load_omissions(self) -> str:
         try:

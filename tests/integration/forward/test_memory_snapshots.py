@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -11,7 +15,7 @@ import mpqueue
 from brokers import Broker
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once
-from mpqueue.forward import Forwarder, Record, SinkUnavailable, open_sink
+from mpqueue.forward import Forwarder, Record, SinkRefused, SinkUnavailable, open_sink
 
 pytestmark = pytest.mark.exhaustive
 
@@ -114,3 +118,40 @@ def test_the_last_item_before_a_nats_gap_is_compared(
     broker.call(remove)
     assert "but this queue never sent that item" in forward_once(broker.url, code=7)
     assert len(q) == 4
+
+
+@pytest.mark.parametrize("event", ["none", "first batch", "file removed", "I/O error"])
+def test_a_file_that_was_not_reverted_does_not_confirm_new_items(
+    tmp_path: Path, open_queue: OpenQueue, forward_once: ForwardOnce, event: str
+) -> None:
+    """The output is on another machine's disk. A child process stands in for the lost history."""
+
+    def revert_and_write(batch: Sequence[Record]) -> int:
+        sink.write = write
+        if not (child := os.fork()):
+            try:
+                for record in batch[:2]:
+                    write([before_the_revert(record)])
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+        if event == "file removed":
+            output.rename(tmp_path / "shipped")
+        if event != "I/O error":
+            return write(batch)
+        with mock.patch("os.pread", side_effect=OSError(errno.EIO, "the lock was lost")):
+            return write(batch)
+
+    q, output = open_queue(), tmp_path / "output"
+    if event != "first batch":
+        q.put(b"1")
+        forward_once(f"file:{output}")
+    q.put_many([b"2", b"3", b"4"])
+    sink: Any = open_sink(f"file:{output}")
+    write: Callable[[Sequence[Record]], int] = sink.write
+    sink.write = revert_and_write
+    with pytest.raises(SinkRefused, match="never sent that item"):
+        Forwarder(q, sink, on_warning=print).run(once=True)
+    assert "never sent that item" in forward_once(f"file:{output}", code=7)
+    assert len(q) == 3
+    assert "3 sent" in forward_once(f"file:{tmp_path}/new", "--acked=resend")
