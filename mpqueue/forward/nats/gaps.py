@@ -48,7 +48,9 @@ class Missing(NamedTuple):
 
 def ask(source: Source, seen: Evidence, missing: Missing) -> str | None:
     """Report a possible loss, and return the operator's --acked choice if it applies."""
-    choice = source.acked(Doubt.UNREAD, missing.extent)
+    # Corruption may leave the listed gaps unchanged, so it is a separate part of the extent.
+    corruption = "the server cannot read or has lost some messages" * (seen.corrupt or seen.lost)
+    choice = source.acked(Doubt.UNREAD, ", and ".join(filter(None, (missing.extent, corruption))))
     # If only other replicas may lack messages, refuse a resend, which the leader could drop as
     # duplicates. Report another doubt, so that its "skip" cannot dismiss a gap on the leader.
     if choice != "skip" and seen.leader_is_intact:

@@ -163,3 +163,23 @@ def test_a_skip_does_not_dismiss_a_purge_of_unread_nats_messages_after_the_error
         assert f"missed at least {10 - kept} messages" in text
     forward_once(nats.url, "--acked=skip")
     forward_once(nats.url)
+
+
+@pytest.mark.parametrize("damaged", [2, 7], ids=["oldest message", "later message"])
+@pytest.mark.parametrize("shutdown", ["terminate", "kill"])
+def test_a_skip_does_not_dismiss_nats_corruption_after_the_error(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, damaged: int, shutdown: str
+) -> None:
+    create_stream(nats)
+    open_queue().put_many([b"item %d" % number for number in range(1, 10)])
+    forward_once(nats.url)
+    restart_without(nats, 1)
+    forward_once(nats.url, code=7)
+    getattr(nats.process, shutdown)()
+    nats.process.wait()
+    (block,) = nats.directory.glob("data/**/mpq/msgs/*.blk")
+    block.write_bytes(block.read_bytes().replace(b"item %d" % damaged, b"item ?"))
+    nats.start()
+    assert NOT_APPLIED in forward_once(nats.url, "--acked=skip", code=7)
+    forward_once(nats.url, "--acked=skip")
+    forward_once(nats.url)
