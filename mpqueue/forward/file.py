@@ -32,7 +32,14 @@ from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 from mpqueue.forward.jsonl import line, offset_in
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import BaseSink, SinkChanged, SinkOptions, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import (
+    BaseSink,
+    SinkChanged,
+    SinkOptions,
+    SinkRefused,
+    SinkUnavailable,
+    WriteConflict,
+)
 
 _NOT_LOCAL = "the URL does not name a local file; use file:/PATH"
 _IDENTITIES = 1 << 31
@@ -72,7 +79,7 @@ class LinesFile(BaseSink):
         self._file: RotatingFile | None = None
         self._queue = self._decrypted_from = self._unsaved_omissions = ""
         self._is_backup = False
-        self._acked: Callable[[], str | None]
+        self._acked: Callable[..., str | None]
         # The offset of the last item written. It is set only if a check (`forward --check`) cannot
         # find the output file.
         self._vanished_at: Offset | None = None
@@ -100,8 +107,7 @@ class LinesFile(BaseSink):
         self._queue = source.origin_uuid or source.uuid
         self._is_backup, self._unsaved_omissions = self._queue != source.uuid, ""
         self._decrypted_from = source.decrypted_from
-        # The lambda returns position 0, because a resend to a file starts from the first record.
-        self._acked = partial(source.acked, Doubt.STORAGE, "", lambda *_: 0)
+        self._acked = source.acked
         self.receipt = max(source.receipt, ~source.receipt)
         self._found_every_record = False
         self._has_history = bool(source.receipt and source.confirmed)
@@ -161,18 +167,27 @@ class LinesFile(BaseSink):
         self._identity_at_open = self._audit.identity
         return self._file
 
+    def _ask(self) -> tuple[str | None, str]:
+        """Report a possible loss. Return the --acked choice if it applies, and the loss's extent.
+
+        The extent covers all files, so that one choice applies to every check of the same files.
+        """
+        extent = _describe(self._audit.absent(self._audit.highest))
+        # The lambda returns position 0, because a resend to a file starts from the first record.
+        return self._acked(Doubt.STORAGE, extent, lambda *_: 0), extent
+
     def _must_resend(self, gap: bool) -> bool:
-        if (choice := self._acked()) is None:
+        choice, extent = self._ask()
+        if choice is None:
             problem = "was emptied, replaced or deleted without being renamed first"
             if gap:
                 problem = "lacks lines at its start or in its middle"
             # The operator's --acked choice will also apply to the missing items that _verify()
             # finds, so include those items in this message.
-            absent = self._audit.absent(self._audit.highest)
-            extent = f"{_describe(absent)}. " if absent else ""
+            total = extent and f"In total, {extent}. "
             raise SinkRefused(
                 f"the file {problem}. Its directory has no readable copy of the missing lines, so "
-                f"they may have been lost before another program read them. {extent}Pass --acked "
+                f"they may have been lost before another program read them. {total}Pass --acked "
                 "resend to send the acked items again, or --acked skip if the lines were saved "
                 "elsewhere"
             )
@@ -194,9 +209,9 @@ class LinesFile(BaseSink):
         absent = self._audit.absent(position[1]) if changed and position else []
         self._found_every_record = bool(changed and position and not absent)
         if absent and checksum(absent) != skipped:
-            if (choice := self._acked()) is None:
+            if (choice := self._ask()[0]) is None:
                 raise SinkRefused(
-                    f"the file or its .mark file was restored or replaced. {_describe(absent)}. "
+                    f"the file or its .mark file was restored or replaced: {_describe(absent)}. "
                     "Restore the missing files, pass --acked resend to send the acked items again, "
                     "or pass --acked skip if a reader has saved those items"
                 )
@@ -225,9 +240,8 @@ class LinesFile(BaseSink):
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
+        self._require_unchanged()
         try:
-            if self._file is None and self._has_checkpoint():
-                raise SinkUnavailable("a copy of this queue has started writing to the file")
             if (file := self._file) is None:
                 file = self._open_file()
                 self._verify(file.position)
@@ -241,6 +255,21 @@ class LinesFile(BaseSink):
             raise kind(str(error)) from error
         self._unsaved_omissions = ""
         return len(batch)
+
+    def _require_unchanged(self) -> None:
+        """Raise WriteConflict unless the checkpoint file is as this sink last saw it.
+
+        The forwarder then knows that the batch was not written. Otherwise, it could mistake other
+        lines with the same offsets for that batch. Such lines exist if the queue's machine was
+        reverted to a snapshot that includes its memory, and the file is on another machine.
+        """
+        try:
+            if self._file is not None:
+                self._file._require_checkpoint()
+            elif self._has_checkpoint():
+                raise WriteConflict("a copy of this queue has started writing to the file")
+        except OSError as error:
+            raise WriteConflict(str(error)) from error
 
     def _load_omissions(self) -> str:
         try:
@@ -264,7 +293,7 @@ class LinesFile(BaseSink):
             # If the file has been deleted, record now whether it was rotated (renamed) first. That
             # cannot be determined once the descriptor is closed. A file that still exists is
             # checked by the next connection instead.
-            self._acked = lambda: None
+            self._acked = lambda *_: None
             with suppress(OSError, SinkRefused):
                 if not (self._file._lost or os.fstat(self._file._fd).st_nlink):
                     self._file.refresh(create=True)
@@ -273,9 +302,11 @@ class LinesFile(BaseSink):
 
 
 def _describe(absent: Runs) -> str:
+    if not absent:
+        return ""
     items = count(sum(last - first + 1 for first, last in absent), "item")
     return (
-        f"The current and rotated files lack up to {items} with sequence numbers from "
+        f"the current and rotated files lack up to {items} with sequence numbers from "
         f"{absent[0][0]} to {absent[-1][1]}"
     )
 

@@ -49,7 +49,9 @@ class Missing(NamedTuple):
 
 def ask(source: Source, seen: Evidence, missing: Missing) -> str | None:
     """Report a possible loss, and return the operator's --acked choice if it applies."""
-    choice = source.acked(Doubt.UNREAD, missing.extent)
+    # Corruption may leave the listed gaps unchanged, so it is a separate part of the extent.
+    corruption = "the server cannot read or has lost some messages" * (seen.corrupt or seen.lost)
+    choice = source.acked(Doubt.UNREAD, ", and ".join(filter(None, (missing.extent, corruption))))
     # If only other replicas may lack messages, accept only "skip", because the leader could drop
     # resent messages as duplicates. Report this as a separate kind of loss (`Doubt.REPLICAS`), so
     # that a "skip" for the replicas cannot also dismiss a gap that appears on the leader.
