@@ -80,7 +80,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             n: The maximum number of items.
             max_bytes: The maximum total size of the bodies. The first item may exceed it.
             linger: Seconds to wait for more items after the first one.
-            timeout: Seconds to wait for the first item, or None to wait indefinitely.
+            timeout: Seconds to wait in total, including `linger`. None waits indefinitely for the
+                first item.
 
         Returns:
             The items, or an empty list if the timeout expired.

@@ -527,7 +527,7 @@ class Role(SettleMixin[T], Generic[T]):
                         break
                 if item is not None:
                     if not items:
-                        deadline = deadline_after(linger)
+                        deadline = min(deadline, deadline_after(linger))
                     items.append(item)
                     size += len(item._entry.body)
                 elif remaining <= 0 or not self._wait_for_more(deadline, lingering=bool(items)):

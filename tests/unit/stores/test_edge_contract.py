@@ -55,3 +55,14 @@ def test_stats_include_expired_leases(open_one: Open) -> None:
         while (stats := q.stats()).reserved_items:
             time.sleep(0.005)
         assert (stats.ready_items, stats.leases_expired) == (1, 1)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("timeout", [0, 0.01])
+def test_the_timeout_of_a_batch_covers_the_linger(open_one: Open, timeout: float) -> None:
+    q = open_one()
+    put(q, 2)
+    with q.consumer() as consumer:
+        q.put(b"late", delay=5)
+        items = consumer.reserve_many(3, linger=math.inf, timeout=timeout)
+        assert len(items) == 2
