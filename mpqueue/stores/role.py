@@ -638,12 +638,20 @@ class Role(SettleMixin[T], Generic[T]):
         """Implement `StoreConsumer.close`."""
         queue, error = self.queue, sys.exception()
         stopping = is_shutdown(error)
+
+        def is_refunded(delivery: Delivery) -> bool:
+            signaled = error is not None and blame.is_shutdown_since(error, delivery.signals)
+            return stopping or signaled or not delivery.started
+
         with self._lock:
             if self.closed:
                 return
             self.closed = True
             if self._process != process_key():
                 return
+            for seq, delivery in list(self._expired.items()):
+                if delivery.received and is_refunded(delivery):
+                    self._resume(seq, delivery, wait=False)
             unread = min(self._read_seq, self._lowest_skipped)
             queue._oldest = min([*self._in_flight, *self._returned, *queue._delays, unread])
             queue._items.notify_all()
@@ -654,8 +662,7 @@ class Role(SettleMixin[T], Generic[T]):
                     self._unstored_due.pop(seq, None)
                 if not delivery.attempts or delivery.committing:
                     continue
-                signaled = error is not None and blame.is_shutdown_since(error, delivery.signals)
-                if stopping or signaled or not delivery.started:
+                if is_refunded(delivery):
                     self._refund(seq)
                 # On a normal close, record that the attempt has failed. If an exception is closing
                 # the consumer, record nothing, so that the next consumer treats it like a crash.

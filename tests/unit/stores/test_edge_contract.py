@@ -1,5 +1,6 @@
 """Contract tests for edge cases, which run against Queue and every store."""
 
+import contextlib
 import math
 import time
 
@@ -66,3 +67,19 @@ def test_the_timeout_of_a_batch_covers_the_linger(open_one: Open, timeout: float
         q.put(b"late", delay=5)
         items = consumer.reserve_many(3, linger=math.inf, timeout=timeout)
         assert len(items) == 2
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("ending", ["unread", "interrupted", "read"])
+def test_closing_refunds_an_attempt_whose_lease_has_expired(open_one: Open, ending: str) -> None:
+    q = open_one(lease_timeout=0.01)
+    put(q, 1)
+    with contextlib.suppress(KeyboardInterrupt), q.consumer() as consumer:
+        item = consumer.reserve()
+        if ending != "unread":
+            assert item.body == b"0"
+        assert consumer.wait()  # The item is ready again when its lease expires.
+        if ending == "interrupted":
+            raise KeyboardInterrupt
+    with open_one(lease_timeout=0.01).consumer() as consumer, consumer.reserve() as item:
+        assert item.attempts == (2 if ending == "read" else 1)
