@@ -164,6 +164,7 @@ class InFlight(Generic[T]):
         while self._dropped:
             seq, delivery = self._dropped.popleft()
             if delivery is not None and self._resume(seq, delivery, wait=False):
+                self.queue._counters["nacked_items"] += 1
                 if not delivery.started:
                     self._refund(seq)
                     self._return(seq)
@@ -214,7 +215,8 @@ class InFlight(Generic[T]):
         else:
             self._rank_retry(seq)
             self._return(seq)
-        self.queue._counters["expired_leases"] += 1
+        # Without `lease_timeout`, extend_lease(0) is a nack.
+        self.queue._counters["expired_leases" if self.queue.lease_timeout else "nacked_items"] += 1
         self._expired[seq] = delivery
         # Skip this if the application ended the lease on purpose with extend_lease(0), which clears
         # `received`.

@@ -663,6 +663,7 @@ class Role(SettleMixin[T], Generic[T]):
                 if not delivery.attempts or delivery.committing:
                     continue
                 if is_refunded(delivery):
+                    queue._counters["nacked_items"] += 1
                     self._refund(seq)
                 # On a normal close, record that the attempt has failed. If an exception is closing
                 # the consumer, record nothing, so that the next consumer treats it like a crash.

@@ -332,6 +332,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             ]
             self._expired.clear()
             size = sum(self._in_flight[seq].size for seq in seqs)
+            self.queue._counters["nacked_items"] += len(seqs)
             looping = False
             for seq in seqs:
                 self._fail(seq, cause_known=False)

@@ -83,3 +83,22 @@ def test_closing_refunds_an_attempt_whose_lease_has_expired(open_one: Open, endi
             raise KeyboardInterrupt
     with open_one(lease_timeout=0.01).consumer() as consumer, consumer.reserve() as item:
         assert item.attempts == (2 if ending == "read" else 1)
+
+
+@pytest.mark.each_value
+@pytest.mark.filterwarnings("ignore:.*dropped without ack")
+@pytest.mark.parametrize("ending", ["rewind", "extend_lease", "drop", "drop_unread", "close"])
+def test_every_returned_item_counts_as_nacked(open_one: Open, ending: str) -> None:
+    q = open_one()
+    put(q, 1)
+    with q.consumer() as consumer:
+        item = consumer.reserve()
+        if ending == "rewind":
+            consumer.rewind()
+        elif ending == "extend_lease":
+            item.extend_lease(0)
+        elif ending != "close":
+            assert ending == "drop_unread" or item.body == b"0"
+            del item
+        assert consumer.wait(0) == (ending != "close")
+    assert (q.stats().items_nacked, q.stats().leases_expired) == (1, 0)
