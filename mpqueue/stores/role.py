@@ -39,6 +39,9 @@ from mpqueue.stores.settle import SettleMixin
 T = TypeVar("T", default=bytes)
 
 _ISOLATION_POLL_S = 0.1
+# A call may dead-letter items for this long after its timeout has expired. A few such items then
+# cannot hide a ready item from a call that has a short timeout.
+_OVERTIME_S = 0.25
 # purge() deletes this many items per commit, so that each commit fits on a nearly full disk.
 _DISCARD_BATCH = 256
 
@@ -56,10 +59,10 @@ class Role(SettleMixin[T], Generic[T]):
     @defer_signals(lambda item, _: item._unreserve())
     def reserve(self, timeout: float | None = None) -> StoreItem[T] | None:
         """Implement `StoreConsumer.reserve`."""
-        deadline = _deadline(timeout)
+        deadline, cutoff = _deadlines(timeout)
         while True:
-            item = self._next(deliver=True)
-            if item is not None or not self._wait_for_more(deadline):
+            item = self._next(deliver=True, cutoff=cutoff)
+            if item is not None or not (time_left(cutoff) and self._wait_for_more(deadline)):
                 return self._deliver_one(item)
 
     @defer_signals(lambda found, _: found[0] and found[0]._unreserve())
@@ -176,6 +179,7 @@ class Role(SettleMixin[T], Generic[T]):
         seqs: range | None = None,
         max_bytes: float = math.inf,
         previous: StoreItem[T] | None = None,
+        cutoff: float = math.inf,
     ) -> StoreItem[T] | None:
         """Put the next ready item in flight and return it, or return None.
 
@@ -184,6 +188,7 @@ class Role(SettleMixin[T], Generic[T]):
         with `previous`, the batch's last item so far. In these cases, the returned item's
         `_delivery` is None.
         During drain(), `seqs` is the range of sequence numbers that drain() has yet to visit.
+        The search gives up at the monotonic time `cutoff`.
         """
         with self._reserve_lock:
             while True:
@@ -214,6 +219,8 @@ class Role(SettleMixin[T], Generic[T]):
                         with self._lock:
                             self._returned.note_pass_delivery(seq, was_unread=seq >= unread)
                     return item
+                if not time_left(cutoff):
+                    return None
 
     def _ends_batch(self, previous: StoreItem[T], seq: int) -> bool:
         """Return whether reserve_many() should end its batch after `previous`, without item `seq`.
@@ -515,13 +522,13 @@ class Role(SettleMixin[T], Generic[T]):
             )
         check_timeout(linger)
         items: list[StoreItem[T]] = []
-        size, deadline = 0, _deadline(timeout)
+        size, (deadline, cutoff) = 0, _deadlines(timeout)
         try:
             while len(items) < n:
                 remaining = max_bytes - size if items and max_bytes is not None else math.inf
                 with self._reserve_lock:
                     previous = items[-1] if items else None
-                    item = self._next(deliver=True, max_bytes=remaining, previous=previous)
+                    item = self._next(True, max_bytes=remaining, previous=previous, cutoff=cutoff)
                     if item is not None and item._delivery is None:
                         self._return_all([item.seq])
                         break
@@ -530,7 +537,9 @@ class Role(SettleMixin[T], Generic[T]):
                         deadline = min(deadline, deadline_after(linger))
                     items.append(item)
                     size += len(item._entry.body)
-                elif remaining <= 0 or not self._wait_for_more(deadline, lingering=bool(items)):
+                elif remaining <= 0 or not time_left(cutoff):
+                    break
+                elif not self._wait_for_more(deadline, lingering=bool(items)):
                     break
         except Sealed:
             if not items:
@@ -547,23 +556,23 @@ class Role(SettleMixin[T], Generic[T]):
         return items
 
     @defer_signals()
-    def peek(self) -> StoreItem[T] | None:
+    def peek(self, cutoff: float = math.inf) -> StoreItem[T] | None:
         """Implement `StoreConsumer.peek`."""
-        items = [] if self._isolation.blocks() else self.peek_many(1)
+        items = [] if self._isolation.blocks() else self.peek_many(1, cutoff)
         with self._lock:
             self._check()
             self._check_sealed()
         return items[0] if items else None
 
     @defer_signals()
-    def peek_many(self, n: int, /) -> list[StoreItem[T]]:
+    def peek_many(self, n: int, /, cutoff: float = math.inf) -> list[StoreItem[T]]:
         """Implement `StoreConsumer.peek_many`."""
         if n < 1:
             raise ValueError(f"peek_many() requires n >= 1, got {n}")
         items: list[StoreItem[T]] = []
         with self._reserve_lock:
             try:
-                while len(items) < n and (item := self._next(deliver=False)) is not None:
+                while len(items) < n and (item := self._next(False, cutoff=cutoff)) is not None:
                     items.append(item)
                     if (rest := peek_after_retry(self, item.seq)) is not None:
                         return items + list(islice(rest, min(n, sys.maxsize) - len(items)))
@@ -618,9 +627,9 @@ class Role(SettleMixin[T], Generic[T]):
 
     def wait(self, timeout: float | None = None) -> bool:
         """Implement `StoreConsumer.wait`."""
-        deadline = _deadline(timeout)
-        while self.peek() is None:
-            if not self._wait_for_more(deadline):
+        deadline, cutoff = _deadlines(timeout)
+        while self.peek(cutoff) is None:
+            if not (time_left(cutoff) and self._wait_for_more(deadline)):
                 return False
         return True
 
@@ -694,7 +703,11 @@ class Role(SettleMixin[T], Generic[T]):
         return ops
 
 
-def _deadline(timeout: float | None) -> float:
-    """Validate `timeout`, and return the monotonic time at which it expires."""
+def _deadlines(timeout: float | None) -> tuple[float, float]:
+    """Validate `timeout`, and return the monotonic times at which to stop waiting and searching.
+
+    As on a `Queue`, a call with a timeout of 0 searches until it finds an item or none is left.
+    """
     check_timeout(timeout)
-    return deadline_after(timeout)
+    deadline = deadline_after(timeout)
+    return deadline, deadline + _OVERTIME_S if timeout else math.inf

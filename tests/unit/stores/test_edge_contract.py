@@ -102,3 +102,26 @@ def test_every_returned_item_counts_as_nacked(open_one: Open, ending: str) -> No
             del item
         assert consumer.wait(0) == (ending != "close")
     assert (q.stats().items_nacked, q.stats().leases_expired) == (1, 0)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("call", ["reserve", "reserve_many", "wait"])
+def test_dead_lettering_stops_when_the_timeout_expires(
+    open_one: Open, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    monkeypatch.setattr("mpqueue.stores.role._OVERTIME_S", 0, raising=False)
+    q = open_one(max_attempts=2)
+    put(q, 20)
+    with q.consumer() as consumer:
+        for item in consumer.reserve_many(20):
+            item.nack()
+    if isinstance(q, mpqueue.Queue):
+        q.set_options(max_attempts=1)
+    else:
+        q = open_one(max_attempts=1)
+    with q.consumer() as consumer:
+        arguments = [5] if call == "reserve_many" else []
+        assert not getattr(consumer, call)(*arguments, timeout=1e-6)
+        assert len(q.dead) < 20
+        assert consumer.reserve(0) is None
+        assert len(q.dead) == 20
