@@ -187,7 +187,7 @@ class AsyncConsumer(Generic[T]):
             Corrupt: Items were lost and `on_loss` is not set. Each loss is reported to one task.
             Closed: The consumer is not open.
         """
-        return await self._take(partial(self.consumer.reserve, 0), timeout)
+        return await self._take(partial(self.consumer.reserve, _try_timeout(timeout)), timeout)
 
     async def reserve_many(
         self, n: int, *, max_bytes: int | None = None, timeout: float | None = None
@@ -204,7 +204,8 @@ class AsyncConsumer(Generic[T]):
         Returns:
             The items, or an empty list if the timeout expired.
         """
-        take = partial(self.consumer.reserve_many, n, max_bytes=max_bytes, timeout=0)
+        brief = _try_timeout(timeout)
+        take = partial(self.consumer.reserve_many, n, max_bytes=max_bytes, timeout=brief)
         return await self._take(take, timeout) or []
 
     def __aiter__(self) -> _Items[T]:
@@ -503,6 +504,15 @@ def _close(consumer: Consumer[Any], shutdown: threading.Event) -> None:
                 raise SystemExit
         finally:
             consumer.close()
+
+
+def _try_timeout(timeout: float | None) -> float:
+    """Return the timeout for each synchronous reserve that a call with this `timeout` makes.
+
+    With a timeout of 0, a reserve first dead-letters every item that has no attempts left, which
+    can block the loop for seconds. If its timeout has expired, it leaves that work to later calls.
+    """
+    return 0 if timeout == 0 else 1e-9
 
 
 def _as_list(found: Any) -> list[Item[Any]]:

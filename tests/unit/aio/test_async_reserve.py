@@ -536,3 +536,27 @@ def test_a_consumer_can_wait_again_after_descriptors_ran_out(open_queue: OpenQue
                 assert item.seq == seq
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("batch", [False, True])
+def test_dead_lettering_does_not_hold_up_a_reserve(open_queue: OpenQueue, batch: bool) -> None:
+    queue = open_queue(max_attempts=2)
+    queue.put_many([b"failed"] * 20)
+    with queue.consumer() as consumer:
+        for item in consumer.reserve_many(20):
+            item.nack()
+    queue.set_options(max_attempts=1)
+    queue.put(b"ready")
+    queue.seal()
+
+    async def main() -> None:
+        async with AsyncQueue(queue) as q, q.consumer() as c:
+            [item] = await c.reserve_many(5, timeout=1e-6) if batch else [await c.reserve(1e-6)]
+            with item:
+                assert item.body == b"ready"
+            assert len(queue.dead) < 20
+            with pytest.raises(mpqueue.Sealed):
+                await c.reserve()
+            assert len(queue.dead) == 20
+
+    asyncio.run(main())
