@@ -520,6 +520,8 @@ class Role(SettleMixin[T], Generic[T]):
             raise ValueError(
                 f"reserve_many() requires n >= 1 and max_bytes >= 1, got {n} and {max_bytes}"
             )
+        if linger is None:
+            raise TypeError("linger must be a number of seconds, not None; pass 0 for no wait")
         check_timeout(linger)
         items: list[StoreItem[T]] = []
         size, (deadline, cutoff) = 0, _deadlines(timeout)

@@ -125,3 +125,8 @@ def test_dead_lettering_stops_when_the_timeout_expires(
         assert len(q.dead) < 20
         assert consumer.reserve(0) is None
         assert len(q.dead) == 20
+
+
+def test_a_linger_of_none_is_refused(open_one: Open) -> None:
+    with open_one().consumer() as consumer, pytest.raises(TypeError, match="linger"):
+        consumer.reserve_many(2, linger=None, timeout=0)
