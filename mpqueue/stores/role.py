@@ -539,9 +539,9 @@ class Role(SettleMixin[T], Generic[T]):
                         deadline = min(deadline, deadline_after(linger))
                     items.append(item)
                     size += len(item._entry.body)
-                elif remaining <= 0 or not time_left(cutoff):
-                    break
-                elif not self._wait_for_more(deadline, lingering=bool(items)):
+                elif remaining <= 0 or not (
+                    time_left(cutoff) and self._wait_for_more(deadline, lingering=bool(items))
+                ):
                     break
         except Sealed:
             if not items:
