@@ -142,7 +142,10 @@ def read_tail(directory: Path) -> tuple[int, int, int]:
 
 
 def ring_entry(control: Control, generation: int, code: int) -> dict[str, Any] | None:
-    """Return the control file's entry for a segment, or None unless its state is `code`."""
+    """Return the ring entry of a segment if its state is `code`, and otherwise None.
+
+    `code` is one of the `layout.RING_*` constants, such as RING_KEPT.
+    """
     place = control.values["ring_offset"] + generation % layout.RING * layout.RING_ENTRY.size
     entry = layout.RING_ENTRY.unpack(control.raw, place)
     return entry if entry["state"] & 0xFF == code and entry["generation"] == generation else None
@@ -160,7 +163,9 @@ def _consumer(descriptor: int) -> dict[str, Any]:
 def _active(descriptor: int, select: str, name: str, table: layout.Layout) -> dict[str, Any]:
     """Return the active one of the two copies that the control file keeps of a record.
 
-    If that copy is corrupt, raise ValueError with the record's name.
+    `name` is the header field that contains both copies, and `select` is the field that says which
+    one is active. `table` is the layout of one copy. If the active copy is corrupt, raise
+    ValueError with the record's name.
     """
     select_at = layout.CONTROL.offset(select)
     base = layout.CONTROL.offset(name)
@@ -235,8 +240,8 @@ def _files_changed(directory: Path, descriptor: int, recorded: int) -> bool:
 def _beyond_tail(values: Mapping[str, Any], tail: Mapping[str, int]) -> str:
     """Return a message if the flushed position or oldest segment is past the tail, or else "".
 
-    These positions have no checksum, so this is how their corruption is detected. `values` must
-    have been read before `tail`.
+    These header fields have no checksum, so this is how their corruption is detected. `values`, the
+    header, must have been read before `tail`, or a queue that grew in between would seem corrupt.
     """
     if values["durable_position"] > tail["position"]:
         return "its flushed position is beyond the end of the queue"

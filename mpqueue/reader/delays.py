@@ -17,9 +17,10 @@ from mpqueue.reader.segment import SegmentFile, list_segments, open_segments
 
 
 class Delays(NamedTuple):
-    """The number of delayed items, and the time at which the first undelayed item became ready.
+    """The number of delayed items, and how long the other unresolved items have been waiting.
 
-    `ready_since` is Unix time in nanoseconds, or 0 if no item is ready or in flight.
+    `ready_since` is the time at which the first item that is ready or in flight became ready, as
+    Unix time in nanoseconds. It is 0 if there is no such item.
     """
 
     delayed: int

@@ -61,7 +61,11 @@ def due_times(
 
 
 def _find_headers(words: Array, seed: int, limit: int) -> Array:
-    """Return the index in `words` of each valid header that starts before byte `limit`."""
+    """Return the index in `words` of each valid header that starts before byte `limit`.
+
+    `words` is a chunk of a segment as 64-bit integers. `seed` is the checksum seed for a header at
+    the start of the chunk.
+    """
     count = max(0, min((len(words) - 2) // 4, (limit + 31) // 32))
     at = numpy.flatnonzero(_IS_STATE[words.view(numpy.uint8)[: count * 32 : 32]]) * 4
     digest = (at * 8).astype(uint64) * _P2 + uint64(seed) + _P5 + uint64(24)
@@ -78,9 +82,10 @@ def _rotate(values: Array, bits: int) -> Array:
 
 
 def _payloads(states: Array, code: int) -> Array:
-    """Return the data bits of each frame state word that is a valid mark of the type `code`.
+    """Extract the data bits from each state word in `states` that is a valid mark of type `code`.
 
-    The result is 0 for all other state words. See `_model.mark` for the encoding.
+    `code` is one of the `layout.MARK_*` constants. The result is an array like `states`, with 0 for
+    every other state word. See `_model.mark` for the encoding.
     """
     parity = states >> 8
     for shift in (32, 16, 8, 4):

@@ -183,7 +183,10 @@ def check_version(path: Path, version: int) -> None:
 
 
 def check_header_versions(path: Path, data: bytes, second: int, magic: int) -> None:
-    """Raise FormatError if the headers at offsets 0 and `second` state the same newer version.
+    """Raise FormatError if both headers of a file state the same format version, and it is too new.
+
+    The headers are at the offsets 0 and `second` in `data`, and are ignored unless they start with
+    `magic`.
 
     The checksums are not verified, because a newer format may compute them differently. Requiring
     both headers to agree keeps one flipped bit from being mistaken for a newer version.
@@ -324,9 +327,10 @@ def _corrupt_keys(data: bytes, meta: Meta) -> Iterator[int]:
 
 
 def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Finding]]:
-    """Return the newest valid cursor slot, or None, and warnings for corrupt slots or no file.
+    """Return the newest valid cursor slot (None if there is none) and a list of warnings.
 
-    A slot that contains only zeros was never written and is not corrupt.
+    There is a warning for a missing file and for each corrupt slot. A slot that contains only zeros
+    was never written and is not corrupt.
     """
     try:
         data = read_file(directory / "cursor")

@@ -73,7 +73,7 @@ class Frame(NamedTuple):
         return acks.unresolved(self.seq, self.span)
 
     def still_unresolved(self, source: Source, after: Acks) -> int:
-        """Count the unreadable items in this range that are still unresolved after the scan.
+        """Return how many of this frame's corrupt or missing items are unresolved after the scan.
 
         A running consumer may have resolved some of the items during the scan. `source` is the
         queue's state before the scan, and `after` has the acks after it.

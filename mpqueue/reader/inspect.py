@@ -120,7 +120,7 @@ class Counts(NamedTuple):
 
 @dataclass
 class UnfinishedPuts:
-    """How long a scan waits for puts that are in progress, and the first one that it skipped."""
+    """A scan's timeout for puts in progress, and the first item skipped because of such a put."""
 
     timeout: float = 0.0  # How many seconds the scan waits for such puts to finish.
     first_seq: int = layout.SEQ_MAX  # The lowest skipped sequence number, or SEQ_MAX if none.
@@ -309,7 +309,10 @@ class Inspection:
     def _later_items(
         self, from_seq: int, seen: array[int], puts: UnfinishedPuts
     ) -> Iterator[QueueRecord]:
-        """Yield the items that were moved to the end of the queue during the scan.
+        """Yield the items that a running consumer moved to the end of the queue during the scan.
+
+        Items below `from_seq` are left out. So are the items that the scan has already yielded,
+        whose ID hashes are in `seen`.
 
         Items that were put during the scan are yielded too if they precede a moved item. Otherwise,
         a caller that later resumes after the moved item would never see them.
@@ -346,7 +349,10 @@ class Inspection:
         """Yield the items that a running consumer moved to the end of the queue during the scan.
 
         `seen` has the hashes of the IDs that were already yielded, and those items are left out.
-        Those hashes, and the hashes of the moved items, are added to `known`.
+        The caller passes an empty set as `known`. It receives the hashes in `seen` and those of the
+        moved items.
+
+        Raise QueueInUse if items are still being moved after _MOVE_PASSES passes over the queue.
         """
         before, generation = self, 0
         for number in range(_MOVE_PASSES):
@@ -387,7 +393,10 @@ class Inspection:
     def _records(
         self, scan: Scan, from_seq: int, unacked_only: bool, puts: UnfinishedPuts
     ) -> Iterator[QueueRecord]:
-        """Yield the intact items that `scan` finds, and remember the corrupt and missing ones."""
+        """Yield the intact items that `scan` finds.
+
+        Unresolved items that are corrupt or missing are saved in `_uncounted`, for `unreadable`.
+        """
         # This loop runs for every item of an export, so it avoids calls in the common case.
         self._unreadable, self._uncounted = 0, []
         acks, new, mask = self.acks, tuple.__new__, layout.MASK64

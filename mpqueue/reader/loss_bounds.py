@@ -39,13 +39,16 @@ class LossBounds(NamedTuple):
     skipped: range = range(0)
 
     def items_from(self, seq: int, window: int) -> int:
-        """Count the items that were put with a sequence number of `seq` or higher.
+        """Return a lower bound on the number of items with a sequence number of `seq` or higher.
 
-        Every rebuild of the control file skips many sequence numbers, which must not be counted.
-        Only the range that the last rebuild skipped is known. If more than `window` numbers (the
-        size of the ack window) lie between `seq` and that range, an older rebuild may have skipped
-        some of them. All the numbers in between then count as just one item.
-        mpq_loss_bounds_items_from() applies the same rule.
+        The result counts the numbers in `seqs` from `seq` on, with these adjustments:
+
+        - The numbers in `skipped` do not count, because no item ever had them.
+        - If more than `window` numbers (the size of the ack window) precede `skipped`, they count
+          as one item in total. An older rebuild may have skipped an unknown part of them.
+        - The result is at most the number of unresolved items, `accepted - resolved`.
+
+        mpq_loss_bounds_items_from() applies the same rules.
         """
         seq = max(seq, self.seqs.start)
         earlier = max(0, min(self.skipped.start, self.seqs.stop) - seq)

@@ -176,7 +176,11 @@ class Scan:
             yield Frame(LOST_HELD, -1, missing, *place, 0, epoch=self._epoch)
 
     def _shorten(self, frame: Frame) -> Frame:
-        """Shorten a range of lost items by the numbers in it that no item ever had (W12)."""
+        """Return a LOST frame with its `span` reduced so that it counts only real items.
+
+        A range of missing sequence numbers can include numbers that a rebuild skipped, which no
+        item ever had. See W12 in the module docstring.
+        """
         acks = self._source.acks
         if (lost := frame.unresolved(acks)) <= self._source.meta.window_items:
             return frame
@@ -189,11 +193,11 @@ class Scan:
         return frame._replace(span=end - frame.seq, unnumbered=True)
 
     def _count_unissued(self) -> int:
-        """Return how many of the unresolved sequence numbers never belonged to an item.
+        """Return how many sequence numbers a scan counts as unresolved although no item had them.
 
         A rebuild of the control file skips sequence numbers, and a scan can mistake those for lost
-        items. To count them, subtract the number of unresolved items that the queue has recorded
-        from the number that a scan finds.
+        items. The result is the number of unresolved items that a second scan finds, minus the
+        number that the control or cursor file records. It is 0 if neither file records one.
         """
         source = self._source
         scan = Scan(source, deep=False, resolved=False)
@@ -383,9 +387,8 @@ class Scan:
     def _lost(self, first: int, until: int, start: int, stop: int, epoch: int) -> Iterator[Frame]:
         """Yield placeholders for the lost items with sequence numbers in `range(first, until)`.
 
-        The items were stored between the positions `start` and `stop`.
-
-        Sequence numbers that the current epoch skipped were never assigned and are excluded.
+        The items were stored between the positions `start` and `stop`. If the control file is
+        current, the sequence numbers that its rebuild skipped are left out, as no item had them.
         """
         generation, offset = layout.position_parts(start)
         stop_generation, stop_offset = layout.position_parts(stop)
@@ -444,11 +447,10 @@ class Scan:
             yield from self._lost(expected, end_seq, self._end, until, self._epoch)
 
     def _newest_segment_missing(self) -> bool:
-        """Return whether the log continues in a segment that is missing or invalid.
+        """Return whether the last scanned frame is followed by a missing or invalid segment.
 
-        If the outdated control file still has valid item totals, the caller computes the loss from
-        those instead, and the result is False. This method mirrors newest_segment_missing() in
-        count_end.c.
+        Always return False if `loss_bounds` has the number of resolved items, because the caller
+        can then count the lost items. This method mirrors newest_segment_missing() in count_end.c.
         """
         source = self._source
         newest, offset = layout.position_parts(self._end)
@@ -473,10 +475,10 @@ class Scan:
         return any(each.generation == generation and each.intact for each in self.segments)
 
     def _all_segments_missing(self) -> bool:
-        """Return whether no segment is left, although the queue may have had unacked items.
+        """Return whether no usable segment is left, although one may have had unacked items.
 
-        The file `meta` shows whether a segment was created after the last write of the cursor file.
-        If so, it is unknown how many items that segment had, so the caller reports one lost item.
+        Such a segment existed if `meta` shows that a segment was created after the cursor file was
+        last written. Its number of items is unknown, so the caller reports one lost item.
         """
         used = self._source.meta.generation_high_water - layout.GENERATION_BLOCK
         position = max(self._source.durable_position(), self._window_position)
@@ -484,9 +486,10 @@ class Scan:
 
 
 def _own_segments(source: Source) -> dict[int, str]:
-    """List the segments, except for those left over from a queue that a restore has replaced.
+    """Return the file names of this queue's segments by generation.
 
-    Recovery quarantines the same segments, in mpq_quarantine_abandoned().
+    If a backup was restored over an existing queue, segments of the replaced queue can remain in
+    the directory. They are left out. Recovery quarantines them, in mpq_quarantine_abandoned().
     """
     names, meta = list_segments(source.directory), source.meta
     backup = meta.is_unopened_backup

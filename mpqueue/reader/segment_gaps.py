@@ -50,7 +50,9 @@ def missing_before(
     end: int,
     found_frame: bool,
 ) -> tuple[list[Frame], int]:
-    """Return the missing ranges before a segment, and the sequence number that follows them.
+    """Find the items that are missing between the last frame scanned and the segment `into`.
+
+    Return a LOST or TORN frame for each range of missing items, and the new value of `expected`.
 
     Args:
         source: The queue state.
@@ -117,9 +119,10 @@ def missing_before(
 def _first_torn_seq(source: Source, segment: ScannedSegment, expected: int) -> int:
     """Return the sequence number at which the missing items of a segment start.
 
-    That is normally `expected`. However, the last rebuild may have skipped sequence numbers just
-    before this segment, which the segment's roll record would show. If a power cut destroyed that
-    record, use the cursor file to exclude those numbers.
+    The result is normally `expected`, the sequence number after the last frame scanned. It can be
+    higher if a power cut destroyed the segment's roll record, which would have shown whether a
+    rebuild skipped sequence numbers before the segment. In that case, the result is at least the
+    number of the first unflushed item according to the cursor file.
     """
     cursor = source.cursor
     if cursor is None or not _has_torn_roll(source, segment):

@@ -300,10 +300,11 @@ class SegmentScan:
         return reached
 
     def _classify_after_reboot(self, kind: str, code: int, seq: int, offset: int) -> str:
-        """Return a frame's kind, changed from CORRUPT to TORN or GAP if a power cut explains it.
+        """Return `kind`, but change CORRUPT to TORN or GAP if a power cut explains the corruption.
 
-        If this is the first frame to prove that producers have written to the segment, also save
-        its sequence number in `first_valid_seq`.
+        `code` is the state in the frame's header. A published frame becomes TORN, and any other
+        becomes GAP. Also set `first_valid_seq` if this is the first frame that proves that
+        producers have written to the segment.
         """
         torn = self._source.torn(layout.position(self._segment.generation, offset))
         shows_use = kind == ITEM or code == layout.GAP
@@ -315,9 +316,9 @@ class SegmentScan:
         return kind
 
     def _missing(self, until: int, hole: int, end: int) -> Iterator[Frame]:
-        """Yield a placeholder for any unseen items below `until`, and advance the scan past them.
+        """Advance the scan to the sequence number `until`, yielding a placeholder for any it skips.
 
-        The items were stored in the unreadable bytes between the offsets `hole` and `end`.
+        The skipped items were stored in the unreadable bytes between the offsets `hole` and `end`.
         """
         expected, roll = self.expected, self._segment.roll
         if expected < 0:
@@ -338,7 +339,10 @@ class SegmentScan:
 
     @staticmethod
     def _correct_bit_flip(covered: bytes, header: _Header, seed: int) -> _Header | None:
-        """Return a header's fields with one flipped bit corrected, or None if that fails."""
+        """Return `header` with one flipped bit corrected, or None if one bit does not explain it.
+
+        `header` has failed its checksum. `covered` holds the bytes that the checksum covers.
+        """
         if not any(covered):
             return None
         if (xxh64(covered, seed) ^ header.header_hash).bit_count() == 1:
@@ -370,7 +374,11 @@ class SegmentScan:
         return GAP if code == layout.CLAIMED else CORRUPT
 
     def _await_put(self, offset: int, header: _Header) -> bool:
-        """Wait until `put_deadline` for a put. Return True if it ended or its producer died."""
+        """Wait for the put of the frame at `offset` to end or for its producer to die.
+
+        Return True if either happens before `put_deadline`. A frame below `skip_below` is checked
+        once, without waiting.
+        """
         while self._source.liveness.alive(header.state >> 8):
             if self._segment.state_code(offset) != layout.CLAIMED:
                 break
@@ -385,7 +393,7 @@ class SegmentScan:
         return xxh64(body, seed & layout.MASK64) == header.body_hash
 
     def _finish_batch(self, batch: list[Frame]) -> list[Frame]:
-        """Return the frames of one atomic put. If the put is incomplete, none has the kind ITEM.
+        """Return the frames of one atomic put, with no frame of kind ITEM if the put is incomplete.
 
         The first frame is published last, so it normally determines the state of the batch. After a
         reboot, any frame of an unflushed batch may be missing, so all of them are checked.

@@ -127,17 +127,19 @@ def read_floor(view: Inspection) -> int:
 
 
 def _skip_unused(control: Control | None, seq: int) -> int:
-    """Return `seq`, unless recovery skipped that number. Then return the next one in use."""
+    """Return `seq`, or the next sequence number in use if the last rebuild skipped `seq`."""
     if control is None or seq < control.values["epoch_previous_seq"]:
         return seq
     return max(seq, int(control.values["epoch_first_seq"]))
 
 
 def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str, int]:
-    """Return the free bytes under each limit, by option name, without regard to disk space.
+    """Return how many more bytes each limit allows, by option name, regardless of disk space.
 
-    `capacity` and `max_bytes` are included only if they are set. The number of items that
-    `capacity` allows is converted to bytes with an estimated frame size.
+    `backlog` and `depth` are the size in bytes and the number of the unresolved items.
+
+    The result always has `max_segments`, and has `capacity` and `max_bytes` if they are set. The
+    number of items that `capacity` allows is converted to bytes with an estimated frame size.
     """
     values = control.values
     # Estimate the frame size from the backlog. For an empty queue, use the lifetime average, so
@@ -267,7 +269,7 @@ def _member_stats(view: Inspection, control: Control) -> dict[str, Any]:
 
 
 def _keys(control: Control, window: int | None) -> dict[str, int]:
-    """Return the numbers of stored and corrupt deduplication keys."""
+    """Return the numbers of stored and corrupt deduplication keys. `window` is `key_window`."""
     if not window:
         return {"keys_remembered": 0, "keys_corrupt": 0}
     values = control.values
@@ -316,7 +318,10 @@ def _files(control: Control) -> tuple[Files, Files]:
 
 
 def _ring(control: Control, generations: range, code: int) -> Files:
-    """Return the generation and size of each segment in `generations` whose state is `code`."""
+    """Return the generation and size of each segment in `generations` whose state is `code`.
+
+    `code` is a `layout.RING_*` constant. The size of a corrupt segment has the bit _CORRUPT set.
+    """
     entries = (ring_entry(control, generation, code) for generation in generations)
     return [(entry["generation"], entry["bytes"]) for entry in entries if entry]
 

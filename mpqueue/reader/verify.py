@@ -283,7 +283,8 @@ def _missing_segments(scan: Scan) -> dict[int, int]:
 def _missing_segment_for(frame: Frame, absent: Mapping[int, int]) -> int:
     """Return the generation of the missing segment that explains a LOST frame, or 0.
 
-    A LOST frame starts after the last readable frame, which is often in the previous segment.
+    `absent` is the result of `_missing_segments`. A LOST frame starts where the last readable frame
+    ends, so its own generation is often that of the segment before the missing one.
     """
     if frame.generation in absent:
         return frame.generation
@@ -400,11 +401,11 @@ def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
 
 
 def _is_resolved(finding: Finding, later: Acks, needed: Container[int]) -> bool:
-    """Return whether a problem can be ignored because its segment has no unresolved items.
+    """Return whether `finding` concerns a segment without unresolved items, so it can be ignored.
 
-    `later` has the acks after the scan, and `needed` lists the segments in which the scan found
-    unresolved items. The result is true if the consumer has moved past the segment and it is not in
-    `needed`.
+    That is the case if the ack window starts after the segment, and the segment is not in `needed`.
+    `later` has the acks after the scan. `needed` has the generations of the segments in which the
+    scan found unresolved items.
     """
     match = SEGMENT_NAME.fullmatch(finding.file)
     if match is None or int(match[1]) in needed:
