@@ -99,8 +99,9 @@ class _StoreOnce(argparse._StoreAction):
 class Parser(argparse.ArgumentParser):
     """An argument parser whose help includes examples and groups the subcommands.
 
-    The parser also keeps a misplaced secret out of all messages. It refuses a URL in place of
-    another argument, and does not show the value of an unknown or abbreviated option.
+    The parser also keeps a misplaced secret out of all messages. It refuses a URL, which may
+    contain a password, as the value of an argument that does not take one. It never shows the value
+    of an unknown or abbreviated option.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -113,7 +114,7 @@ class Parser(argparse.ArgumentParser):
         self.register("action", None, _StoreOnce)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Parse `args`. If `runs_command` is set, the words after "--" become `command`."""
+        """Parse `args`. For `exec`, store the words after "--" in the result's `command`."""
         self.given.clear()
         words = list(sys.argv[1:] if args is None else args)
         self._hidden.clear()

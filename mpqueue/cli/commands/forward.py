@@ -144,7 +144,11 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _check(forwarder: Forwarder, sink: Sink, queue: mpqueue.Queue, allow_weak: bool) -> int:
-    """Report the state of the sink without sending anything, and return the exit code."""
+    """Report the state of the sink without sending anything, and return the exit code.
+
+    `allow_weak` is the value of --allow-weak. The code is 5 if the sink lacks acked items or an
+    earlier run lost items, and otherwise 0.
+    """
     last = forwarder.check()
     offset = f"last item sent is {last[0]}:{last[1]}" if last else "nothing sent yet"
     if forwarder._has_sent and not last:
@@ -233,7 +237,10 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
 
 @contextmanager
 def _notifying(notifier: Notifier) -> Iterator[None]:
-    """Notify systemd's watchdog from a thread, because connecting can take one timeout per host."""
+    """Ping systemd's watchdog from a background thread while the block runs.
+
+    The block connects to the sink, which can outlast the watchdog if several hosts each time out.
+    """
     done = threading.Event()
 
     def notify() -> None:

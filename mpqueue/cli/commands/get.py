@@ -175,7 +175,10 @@ def run(args: argparse.Namespace) -> int:
 
 @contextlib.contextmanager
 def _only_reporting_errors(condition: Callable[[], bool]) -> Iterator[None]:
-    """Print an error from the block instead of raising it, if `condition()` is then true."""
+    """Print an MpqueueError or OSError from the block and suppress it, if `condition()` is true.
+
+    The error is still raised if a signal or a closed stdout stopped the command.
+    """
     try:
         yield
     except (MpqueueError, OSError) as error:
@@ -234,9 +237,12 @@ class _ItemWriter:
     def supervise(self) -> None:
         """Make the consumer deliver without leases and without counting attempts.
 
-        An item is acked as soon as it has been read, so an unacked item cannot have failed. If its
-        delivery counted, killing `get` would delay it and eventually dead-letter it. Call this
-        before each reserve, because max_attempts can change at any time.
+        `get` acks an item as soon as it has been read, so an item that is left unacked has not
+        failed. If its delivery counted as an attempt, killing `get` would delay the item and
+        eventually dead-letter it.
+
+        Call this before each reserve, because it passes the queue's max_attempts to the consumer,
+        and that option can change at any time.
         """
         self._consumer._supervise(self._consumer.queue.options.max_attempts or 0)
 
@@ -253,11 +259,15 @@ class _ItemWriter:
             queues.report_dead_letters(self._consumer.queue.path, self._dead_lettered())
 
     def write(self, items: list[mpqueue.Item]) -> bool:
-        """Write and ack the items. Return False if a bad item must stop the command.
+        """Write and ack the items, and return whether the command can continue.
 
-        Raise an error at an item that contains the format's separator, needs a missing key or
-        cannot be removed, unless this is a counted get that has already written an item. If writing
-        stops early, the remaining items return to the queue without counting an attempt.
+        Writing can stop at an item. The unacked items then return to the queue without counting an
+        attempt, and the outcome depends on the cause:
+
+        - If the item is undecodable and --undecodable is "stop", return False.
+        - If the item contains the format's separator, needs a missing encryption key or cannot be
+          removed from the queue, raise that error. However, a counted get that has already acked an
+          item prints the error and returns False.
         """
         try:
             error = self._write_and_ack(items)
@@ -392,7 +402,7 @@ class _ItemWriter:
             self._kept.append(item)
 
     def stop_if_sealed(self) -> None:
-        """Raise Sealed if only the undecodable items that were kept remain in a sealed queue."""
+        """Raise Sealed if the queue is sealed and holds only the undecodable items in `_kept`."""
         queue = self._consumer.queue
         if self._kept and queue._counter_stats().sealed and len(queue) <= len(self._kept):
             raise Sealed(f"{queue.path}: the queue is sealed, and has only undecodable items")
@@ -437,7 +447,10 @@ def _next_is_corrupt(consumer: mpqueue.Consumer) -> bool:
 def _extend_until_corruption(
     consumer: mpqueue.Consumer, items: list[mpqueue.Item], wanted: int
 ) -> None:
-    """Append ready items to `items` until it has `wanted` items or the next one is corrupt."""
+    """Reserve ready items and append them to `items`, stopping before a corrupt item.
+
+    Also stop if no item is ready, or once `items` has `wanted` items or BATCH_BYTES of bodies.
+    """
     size = 0
     with contextlib.suppress(Sealed):
         while len(items) < wanted:
@@ -452,7 +465,8 @@ def _extend_until_corruption(
 def _wait(attempt: Callable[..., T], timeout: float | None, writer: _ItemWriter) -> T:
     """Call `attempt` until its result is true or `timeout` seconds pass, and return the result.
 
-    Raise BrokenPipeError if the reader closes stdout during the wait.
+    Raise BrokenPipeError if the reader closes stdout during the wait. Raise Sealed if the queue is
+    sealed and holds only the undecodable items that `writer` has kept.
     """
     end = math.inf if timeout is None else time.monotonic() + timeout
     while True:

@@ -193,18 +193,18 @@ def _may_be_last_copy(entry: framing.Entry) -> bool:
 
 
 class _Importer:
-    """Puts batches of imported items, skipping items imported earlier.
+    """Puts batches of items, skipping those that were imported before.
 
-    An exported item is skipped if an item with the same ID, body, headers, enqueue time and
-    location (see `framing.locator`) was imported before. The item's deduplication key is not
-    used for this test, because unrelated items may share a key. The exception is an item without an
-    ID, which is skipped if its key was seen before. Repeats are detected only within the queue's
-    `key_window`.
+    The test for a repeat depends on the item, and covers only the queue's `key_window`:
 
-    Commands such as `get` remove the items that they write, so the input may be an item's last
-    copy. Such an item is skipped only if the copy from the earlier import is still in this queue.
-    It is not enough that the item was imported once. That copy may since have been moved to another
-    queue, and lost when that queue was restored from a backup.
+    - An item with an ID is skipped if an item with the same ID, body, headers, enqueue time and
+      location (see `framing.locator`) was imported before. Its deduplication key is not compared,
+      because unrelated items may share a key.
+    - An item without an ID is skipped if the queue has seen its deduplication key.
+
+    An item from a command that removes items, such as `get`, may be the last copy. It is skipped
+    only if the copy from the earlier import is also still in this queue. Otherwise, that copy may
+    have been moved to another queue, and lost when that queue was restored from a backup.
     """
 
     def __init__(
@@ -249,14 +249,15 @@ class _Importer:
         self._seen: dict[int, tuple[float | None, int]] = {}
 
     def _identity(self, id: str, enqueued_at: float, content: str, location: str = "") -> bytes:
-        """Return a deduplication key made of an item's ID, location, enqueue time and checksum.
+        """Return the deduplication key by which a repeated import of an item is recognized.
 
-        The location is the "UUID:SEQ" from which a moved item was read; see `framing.locator`.
+        The key consists of:
 
-        The ID alone is not enough, because a queue that was restored to an earlier state reuses
-        IDs. The key also includes the number of items that this queue has discarded, so that the
-        same export can be imported again after `mpqueue purge`. `content` is the checksum of the
-        item's body and headers.
+        - `id`, `enqueued_at`, and `content`, the checksum of the body and headers. The ID alone is
+          not enough, because a queue that was restored to an earlier state reuses IDs.
+        - `location`, the "UUID:SEQ" from which a moved item was read. See `framing.locator`.
+        - The number of items that this queue has discarded, so that the same export can be imported
+          again after `mpqueue purge`.
         """
         return f"{id}@{location}/{int(enqueued_at * 1000)}/{content}{self._key_suffix}".encode()
 
@@ -352,9 +353,11 @@ class _Importer:
 
         Most entries of an export are simple: they come from another queue with the same codec, were
         not edited or moved, and have no deduplication key. Their `_identity()` serves as the key.
-        A simple entry is yielded if its put would block or is refused, so that the caller can flush
-        and wait, or report the error. An entry that the queue drops as a duplicate is also yielded
-        if the input may be the item's last copy. The order of the entries is preserved.
+        The order of the entries is preserved. A simple entry is also yielded in these cases:
+
+        - Its put would block or is refused. The caller then flushes and waits, or reports an error.
+        - The queue drops it as a duplicate, but it may be the item's last copy.
+        - The queue is encrypted or has no `key_window`, or `_has_copy` has loaded `_queued`.
         """
         if not self._window or self._queue._encode is not None:
             yield from entries
@@ -447,9 +450,10 @@ class _Importer:
         return key
 
     def _put_once(self, entry: framing.Entry, identity: bytes, returning: bool) -> bytes | None:
-        """Put the item unless `identity` was imported before. Return the deduplication key used.
+        """Put the item unless it was imported before. Return the deduplication key used, or None.
 
-        `returning` is true if the item originated in this queue or has been imported into it.
+        `identity` is the item's `_identity()`. `returning` is true if the item originated in this
+        queue or is known to have been imported into it before.
         """
         if entry.key is None:
             return self._claim_first(entry, [identity] if self._window else [])
@@ -565,9 +569,9 @@ class _Importer:
     def _claim(self, entry: framing.Entry, key: bytes | None) -> bool:
         """Put the item without flushing it. Return False if it was dropped as a duplicate.
 
-        If the queue is full or its header lock times out, flush the earlier items and try again
-        until the consumer has freed no space for --stall-timeout. If the disk is full, raise
-        NoSpace at once.
+        If the queue is full or its header lock times out, flush the earlier items and keep
+        retrying. Give up and raise that error once no space has been freed for the time given by
+        --stall-timeout. If the disk is full, raise NoSpace at once.
         """
         claim, metadata = self._queue._claim, entry.metadata or framing.Metadata()
         derived = key not in (None, entry.key)
@@ -605,10 +609,10 @@ class _Importer:
             self._ticket = ticket
 
     def how_to_resume(self) -> str | None:
-        """Return the safest way to continue, or None if the import finished or made no progress.
+        """Return advice on how to resume the import, or None if it finished or made no progress.
 
-        --skip N is suggested only if deduplication cannot be relied on. It needs identical input,
-        whereas a new export omits the items that were acked in the meantime.
+        The advice is to use --skip only if deduplication cannot be relied on. --skip needs
+        identical input, and a new export would omit the items that were acked in the meantime.
         """
         last = self._last
         if self._finished or last is None or self.done == self._skipped:

@@ -151,7 +151,11 @@ def _finalize_status() -> None:
 
 
 class _Text(Bytes):
-    """Replaces a custom codec, which logd never loads. It accepts only bodies that are text."""
+    """A codec that passes text through unchanged and rejects other bodies.
+
+    logd never loads a custom codec. In an encrypted queue that has one, it applies this codec to
+    the decrypted bodies.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -163,9 +167,10 @@ class _Text(Bytes):
 
 
 def _open(path: str, keys: str | None) -> mpqueue.Queue:
-    """Open the queue so that its items are decrypted.
+    """Open the queue, decrypting its items with the key file `keys` if that is given.
 
-    The items are also decoded, unless the codec stores them as uncompressed bytes or JSON.
+    Item values are bytes if the codec is uncompressed "bytes" or "json". With any other codec, they
+    are decoded.
     """
     codec = key_file.stored_codec(path).removesuffix("+aes")
     base = codec.partition(":")[0]  # A schema or dtype does not change the format.

@@ -76,7 +76,7 @@ def _serve(
     """Print the server's URL and serve requests until SIGINT or SIGTERM."""
 
     class Collector(metrics.Collector):
-        """Clears a queue's last error once the queue is readable, so that a repeat is logged."""
+        """Removes readable queues from `last_errors`, so that a recurring error is logged again."""
 
         def collect(self) -> Iterator[Any]:
             for metric in super().collect():

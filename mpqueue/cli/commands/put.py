@@ -294,10 +294,11 @@ def run(args: argparse.Namespace) -> int:
 def _is_deadlocked(queue: mpqueue.Queue, progress: int) -> bool:
     """Return whether the queue's consumer is waiting for this process to read stdin or to exit.
 
-    `progress` is a counter that increases whenever an item enters or leaves the queue.
+    A put that waits for space in the full queue would then wait forever. `progress` is a counter
+    that increases whenever an item enters or leaves the queue.
 
-    If that consumer is `mpqueue get`, raise Full here. Returning True would also make the put fail,
-    but with a message that blames a worker pool.
+    If the consumer is the `mpqueue get` that writes to stdin, raise Full. Returning True would also
+    make the put fail, but with a message that blames a worker pool.
     """
     if pipe_format.comes_from(0, queue.uuid):
         raise queue._deadlock_error("`mpqueue get` acks an item only after its copy has been put")
@@ -330,7 +331,10 @@ def _headers(texts: Sequence[str]) -> dict[str, str]:
 
 
 def _require_deduplication(path: str) -> None:
-    """Refuse to create a queue that would reject keys, because key_window cannot be added later."""
+    """Raise UsageError if the queue does not exist and would be created without a `key_window`.
+
+    Such a queue rejects deduplication keys, and the option cannot be added later.
+    """
     if not has_queue(path) and not arguments.environment_options().get("key_window"):
         raise exit_codes.UsageError(
             f"{path}: the queue does not exist, and a default queue does not accept deduplication "

@@ -83,7 +83,11 @@ _decode_ordinary = msgspec.json.Decoder(_OrdinaryLine).decode
 
 
 def encoder(form: str, locate: framing.Locator, codec: str) -> framing.Encoder:
-    """Like `framing.encoder`, for the decrypted records of a queue with this codec."""
+    """Return a function that formats a QueueRecord and its decrypted body for an export.
+
+    `form` is "jsonl", "full" or "u32". `locate` comes from `framing.locator`, and `codec` is the
+    name of the queue's codec.
+    """
     if form == "full":
         return functools.partial(_full_frame, locate, codec)
     encode, numbers = framing.encoder(form, locate, codec=codec), itertools.count(1)
@@ -408,11 +412,11 @@ def _attempts(value: Mapping[str, Any]) -> int:
 def _used_attempts(attempts: int, export_codec: object, checksum: object) -> int:
     """Return the number of attempts to store for an imported line.
 
-    `get` and `exec` count their own delivery in `attempts`. Subtract 1 for their lines, so that
-    moving an item to another queue does not use up an attempt.
+    The lines of `get` and `exec` count that command's own delivery in `attempts`. Subtract 1 for
+    those lines, so that moving an item to another queue does not use up an attempt. They are
+    recognized by having a `checksum` and no `export_codec`.
 
-    A line is treated as output of `get` or `exec` if it has a checksum and `export_codec` is None.
-    For a line from `export`, `export_codec` is the value of the line's `codec` field.
+    `export_codec` is the line's `codec` field if `export` wrote the line, and otherwise None.
     """
     return attempts - 1 if attempts and checksum and export_codec is None else attempts
 

@@ -245,9 +245,8 @@ def parse_batches(
 def put_before(number: int, unit: str = "item") -> str:
     """Return a clause for an error message, saying that the items before `number` were processed.
 
-    Return "" if there are no such items.
-
-    Some of them may have been skipped or dropped, so the clause does not say that they were put.
+    Return "" if `number` is 1. The clause avoids the word "put", because some of those items may
+    have been skipped or dropped.
     """
     return f"; the {unit}s before it were processed" if number > 1 else ""
 
@@ -300,7 +299,8 @@ def _read_split(
 def read_whole(descriptor: int, max_size: int, encrypted: bool) -> bytes:
     """Return the whole input, or only its first `max_size` + 1 bytes if it is too large.
 
-    Raise UsageError if the input is decrypted output, unless the destination is `encrypted`.
+    `encrypted` says whether the destination queue is encrypted. If it is not, raise UsageError if
+    the input is a pipe that carries decrypted items.
     """
     body = bytearray()
     for chunk in stdin_pipe.chunks(descriptor, "file"):
@@ -369,7 +369,11 @@ def _field(value: Mapping[str, Any], path: str) -> bytes:
 
 
 def _fields_beside(value: Mapping[str, Any], path: str | None) -> Iterator[str]:
-    """Yield the dotted names of the fields in `value` that do not lead to the field `path`."""
+    """Yield the names of all fields in `value` except the field `path` and its parents.
+
+    Nested fields have dotted names. For {"a": {"b": 1, "c": 2}, "d": 3} and the path "a.b", the
+    names are "a.c" and "d".
+    """
     first, dot, rest = (path or "").partition(".")
     for name, field in value.items():
         if path is None or name != first:
@@ -448,17 +452,19 @@ def options_for(
 def decodable(
     batches: Iterator[list[Entry]], codec: str, descriptor: int | None, skip: int = 0
 ) -> Iterator[list[Entry]]:
-    """Yield the entries up to the first body that is invalid for `codec`, then raise UsageError.
+    """Yield `batches`, but raise UsageError at the first entry that is invalid for `codec`.
 
-    A body is invalid in these cases:
+    If `codec` is "bytes", everything is valid. Otherwise, the whole input is invalid if the command
+    that writes to the pipe `descriptor` has announced another codec (see `pipe_format`). For each
+    entry, the first of these rules that applies decides:
 
-    - The entry's `body_codec` field names another codec.
-    - The command that writes to the pipe `descriptor` names another codec (see `pipe_format`).
-    - `codec` cannot decode the body. This test is skipped if `body_codec` matches `codec`, or if
-      `codec` is unsafe, unknown or not installed.
-
-    The codec "bytes" accepts every body. The first `skip` entries are not checked. An entry whose
-    own `codec` field names a codec other than "bytes" is left for the caller's `check_codec`.
+    1. The first `skip` entries are valid.
+    2. An entry whose `codec` field names a codec other than "bytes" is valid here. The caller must
+       test it with `check_codec`.
+    3. An entry whose `body_codec` field matches `codec` is valid.
+    4. An entry whose `body_codec` field names another codec, other than "bytes", is invalid.
+    5. If `codec` is unsafe, unknown or not installed, the entry is valid.
+    6. The entry is valid if `codec` can decode its body.
     """
     name, decode = codec.removesuffix("+aes"), registry.validator(codec, finite=True)
     if name == "bytes":
@@ -629,8 +635,8 @@ def _json_encoder(locate: Locator, fields: Mapping[str, str]) -> Encoder:
 def put_time(item: Any) -> float:
     """Return the Unix time of the original put of an Item or a QueueRecord.
 
-    In a dead-letter queue, `enqueued_at` is the time of dead-lettering. An inbox would treat an
-    item that was imported with that later time as new, and would repeat its effect.
+    For a dead letter, this differs from `enqueued_at`, which is the time of dead-lettering. If the
+    item were imported with that later time, an inbox would treat it as new and process it again.
     """
     entries = item.extension if hasattr(item, "extension") else extension.unpack(item._extension)
     return extension.integer(entries, layout.EXT_ENQUEUED) / 1e9 or float(item.enqueued_at)

@@ -230,12 +230,13 @@ def _rows(connection: sqlite3.Connection, path: Path, table: _Table) -> Iterator
 
 
 def _serializer(path: Path, samples: Iterator[bytes]) -> Callable[[bytes], Any]:
-    """Return the function that loads all items of a persist-queue table, or raise UsageError.
+    """Return the function that loads the items of a persist-queue table that uses pickle or JSON.
 
-    `samples` yields the table's serialized items. The table does not record whether it uses pickle,
-    JSON, MessagePack or CBOR, so the format is taken from the first unambiguous item. An item of
-    one byte is ambiguous: b"1" is 1 in JSON, 49 in MessagePack and -18 in CBOR. So is b"80", which
-    is both JSON and a negative CBOR integer.
+    Raise UsageError for another format, such as MessagePack or CBOR, or if it cannot be determined.
+
+    The table does not record its format, so the format is taken from the first unambiguous item in
+    `samples`, which yields the serialized items. Very short items are ambiguous. For example, b"1"
+    is 1 in JSON, 49 in MessagePack and -18 in CBOR, and b"80" is valid as both JSON and CBOR.
     """
     for data in samples:
         if re.fullmatch(rb".|8.|9..", data, re.DOTALL):

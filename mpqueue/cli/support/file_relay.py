@@ -105,7 +105,11 @@ class FileRelay(OutputRelay):
 
 
 def copy_in_background(pipe: int, descriptor: int, report: Callable[[str], None]) -> None:
-    """Copy a pipe to `descriptor` in a new process, as the pipe's writer can outlive mpqueue."""
+    """Start a process that copies the data from `pipe` to `descriptor` until the pipe is closed.
+
+    A separate process is needed because the pipe's writer can outlive mpqueue. A failure to start
+    that process is passed to `report` as a message.
+    """
     try:
         subprocess.run(
             [sys.executable, "-I", "-S", "-c", _COPY],

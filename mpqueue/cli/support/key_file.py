@@ -72,7 +72,10 @@ def protect_jobs(args: argparse.Namespace) -> Iterator[None]:
 
 
 def require_key_in_job(args: argparse.Namespace) -> None:
-    """Raise UsageError if a job of an encrypted queue runs this command without a key file."""
+    """Raise UsageError if this command has no key file but runs in a job with decrypted input.
+
+    Such a job is recognized by the environment variable that `protect_jobs` sets.
+    """
     if args.key_file is None and os.environ.get(_DECRYPTED):
         raise exit_codes.UsageError(
             f"{args.path}: this command was started to process decrypted items, but it has no key, "
@@ -107,7 +110,10 @@ def is_encrypted(name: str) -> bool:
 
 
 def codec(name: str, key_file: str, inner: Codec[Any] | None = None) -> Aes[Any]:
-    """Return a codec that applies the encryption layer of the codec `name`, and `inner` if given.
+    """Return a codec that encrypts and decrypts with the keys in `key_file`.
+
+    `name` is the queue's codec name. The codec `inner` converts between values and plaintext. By
+    default, values are the plaintext bytes.
 
     Raises UsageError if the key file is invalid or the cryptography package is missing.
     """
@@ -141,10 +147,10 @@ def refuse_dead_letters(path: str) -> None:
 def open_queue(
     path: str, key_file: str | None, *, decoded: bool = False, inner: Codec[Any] | None = None
 ) -> mpqueue.Queue[Any]:
-    """Open an existing queue whose items are read and written as plaintext bytes.
+    """Open an existing queue, with the encryption keys in `key_file` if that is given.
 
-    If `decoded` is true, the items are instead the values that the queue's codec produces.
-    In an encrypted queue, `inner` replaces the codec that decodes the plaintext.
+    By default, item values are plaintext bytes. If `decoded` is true, the queue's codec decodes
+    them. If `inner` is given and the queue is encrypted, `inner` decodes them in either case.
 
     Raises KeyMismatch as `check` does, and UsageError for an encrypted dead-letter queue.
     """

@@ -89,7 +89,11 @@ _stdout_name_synced = False
 
 
 def prepare_stdout() -> None:
-    """Record whether stdout is a named file, and keep stderr from overwriting that file."""
+    """Prepare for the case that stdout is redirected to a file. Call this at startup.
+
+    Record whether `sync_stdout_name` must sync the file's directory. If stderr goes to the same
+    file, make both streams share one offset, so that they do not overwrite each other.
+    """
     global _stdout_needs_name, _stdout_name_synced
     _stdout_name_synced = False
     with contextlib.suppress(OSError):
@@ -176,7 +180,10 @@ def would_extend_partial_item(form: str) -> bool:
 
 
 def stdout_is_writable() -> bool:
-    """Return whether stdout is open for writing. A closed stdout is made read-only at startup."""
+    """Return whether stdout is open for writing.
+
+    The result is False if stdout was closed at startup, because it is then reopened read-only.
+    """
     return fcntl.fcntl(1, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY
 
 

@@ -215,7 +215,7 @@ def announce_rejection(descriptor: int) -> None:
 
 
 def receive_rejection(descriptor: int) -> bool:
-    """Return whether the reader is waiting in announce_rejection(), and let it continue."""
+    """Return whether the reader has called announce_rejection(). If so, let that call return."""
     if rejected := _locked(descriptor, _REJECTED, 1):
         _lock(descriptor, _REJECTION_SEEN)
     return rejected
@@ -240,7 +240,7 @@ def _is_readable(written: str, form: str) -> bool:
 
 
 def _announced(descriptor: int, first: int, count: int) -> bool:
-    """Return whether one of `count` formats, starting at index `first`, has been announced."""
+    """Return whether any format in `_FORMATS[first : first + count]` has been announced."""
     return _locked(descriptor, _FIRST + first * _PIDS, count * _PIDS)
 
 

@@ -44,10 +44,11 @@ class WriteLock:
         self._held = self._incomplete = False
 
     def acquire(self, separator: bytes | None, *, wait: bool) -> bool:
-        """Take the lock, or return False if `wait` is false and another command holds it.
+        """Take the lock and return True. Return False if it is held elsewhere and `wait` is false.
 
-        If an earlier writer left an incomplete item, end it with `separator`. Raise UsageError
-        instead if the format has no separator, or if the reader would store the incomplete item.
+        If an earlier writer left an incomplete item in the pipe, write `separator` to end that
+        item. Raise UsageError instead if `separator` is None, or if the reader is `put` or
+        `import`, which would store the incomplete item.
         """
         if self._held:
             return True

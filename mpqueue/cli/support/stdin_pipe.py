@@ -216,7 +216,7 @@ class _Socket:
         return self._connection.recv(size)
 
     def peek_beyond(self, size: int) -> bytes | None:
-        """Return None, which makes the caller consume the buffered data before it waits for more.
+        """Return None, which makes `chunks` consume the peeked bytes before it waits for more.
 
         Waiting first could deadlock. The sender may be blocked by a full buffer, and a socket does
         not reveal whether its buffer is full.
@@ -260,10 +260,13 @@ class _Pipe:
                 self._readable.poll()
 
     def peek_beyond(self, size: int) -> bytes | None:
-        """Wait until the pipe no longer holds exactly `size` bytes, and return a copy of its data.
+        """Wait until the pipe's contents change, and return a copy of all of them.
 
-        The wait also ends if the last writer closes the pipe. A full pipe is enlarged to CHUNK
-        bytes. Return None if that makes no room, or if `size` has already reached CHUNK.
+        `size` is the number of bytes that the caller has already peeked at. The wait also ends if
+        the last writer closes the pipe.
+
+        A full pipe is enlarged to CHUNK bytes, so that more data can arrive. Return None if no more
+        can arrive or `size` has reached CHUNK. The caller must then consume the bytes it has seen.
         """
         with contextlib.suppress(OSError):  # The system limits the size of pipes.
             while size < CHUNK:

@@ -74,7 +74,8 @@ class Reader:
     def wait(self, reason: str = "unread items cannot be acked") -> None:
         """Wait until all flushed output is read.
 
-        Raise BrokenPipeError if the reader closes its end before it has read all of that output.
+        Raise BrokenPipeError if the reader closes its end before it has read all of that output. A
+        long wait is reported on stderr, with `reason` as the explanation.
         """
         start = time.monotonic()
         remaining = buffered = self.unread()

@@ -217,7 +217,12 @@ class StdoutRelay(OutputRelay):
             self._form = _ORDINARY
 
     def _write(self, data: bytes, separator: bytes | None) -> int:
-        """Return the number of bytes written. Only a socket can accept part of `data`."""
+        """Write `data` without blocking, and return the number of bytes written.
+
+        Return 0 if stdout is full or another command holds its write lock. Only a socket can accept
+        part of `data`. Unless `data` ends with `separator`, record that the pipe ends inside an
+        item.
+        """
         if not (self._writable() and self._lock.acquire(separator, wait=False)):
             return 0
         if not self._writable():  # The previous holder of the lock may have filled the pipe.

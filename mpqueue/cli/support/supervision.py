@@ -19,7 +19,11 @@ _DEV_FULL = os.makedev(1, 7)
 
 
 def add_options(parser: argparse.ArgumentParser, *, on_timeout: str, grace: str | None) -> None:
-    """Add the shared options. `grace` is the default for --grace."""
+    """Add the shared options.
+
+    `on_timeout` is the phrase that starts the help for --timeout. `grace` is the default for
+    --grace, or None for no limit.
+    """
     arguments.add_count(
         parser,
         "--max-attempts",

@@ -183,9 +183,11 @@ def _free_after_recovery(view: Inspection, depth: int, backlog: int) -> dict[str
 def valid_assignments(changes: dict[str, int], options: Mapping[str, Any]) -> list[str]:
     """Format `changes` as NAME=VALUE arguments that `mpqueue set` would accept.
 
-    `max_segments` is capped at its highest allowed value. If the other changes are valid only with
-    more segments, the result also raises `max_segments` to that value. Return an empty list if no
-    valid combination is found.
+    `options` are the queue's current options. `max_segments` is capped at _SEGMENTS_MAX, and is
+    raised to that value if the other changes need more segments.
+
+    Return an empty list if no valid combination is found, or if `changes` includes `max_segments`
+    and the current value is already _SEGMENTS_MAX.
     """
     if "max_segments" in changes:
         if options["max_segments"] == _SEGMENTS_MAX:
@@ -372,18 +374,18 @@ def _stalled_processes(view: Inspection) -> Iterator[str]:
 
 
 def describe_process(member: Member) -> str:
-    """Identify a live member's process, without implying that its ID is valid here if it is not."""
+    """Describe a live member's process, noting if its PID may belong to another PID namespace."""
     if (state := _state(member.pid, member.start_time)) == "unknown":
         return f"process {member.pid} ({member.command}, possibly in another PID namespace)"
     return f"process {member.pid} ({member.command}, state {state})"
 
 
 def _holders(view: Inspection) -> set[tuple[str, int, int]]:
-    """Return a tuple for each live process that others may be waiting for.
+    """Return (field, incarnation, progress) for each live member that may be blocking others.
 
-    The tuple holds the key in `_HOLDERS`, the unique number of the process's queue handle and the
-    current value of the progress field. A tuple that stays the same over time indicates a stalled
-    process.
+    `field` is a key of `_HOLDERS`: a control file field that identifies a member, such as the
+    holder of the header lock. `progress` is the value of a counter that changes when that member's
+    work advances. A tuple that stays the same over time indicates a stalled process.
     """
     if (control := view.source.control) is None:
         return set()

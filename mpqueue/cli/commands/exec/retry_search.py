@@ -32,19 +32,20 @@ class RetrySearch:
         """The items to postpone when the search ends."""
 
     def record(self, items: Items, succeeded: bool) -> int:
-        """Return how many times this batch was refused before, and reset that count.
+        """Record that a command on `items` has ended, and return their number of earlier refusals.
 
-        Call this when a command ends. Each success restores two splits to the budget, up to its
-        initial size.
+        The stored number is reset, and `begin` stores it again after another refusal. If the
+        command succeeded, two splits are restored to the budget, up to its initial size.
         """
         self._budget = min(self._depth, self._budget + 2 * succeeded)
         return max(self._refusals.pop(item.id, 0) for item in items) if self._refusals else 0
 
     def begin(self, items: Items, refusals: int) -> bool:
-        """Decide whether to start bisecting a batch whose command has exited with status 75.
+        """Start bisecting a refused batch if it qualifies, and return whether it does.
 
-        `refusals` counts how often the batch has been refused. If the result is False, the caller
-        must retry the whole batch later.
+        `refusals` is the number of its refusals, including this one. A batch of several items
+        qualifies after _SEARCH_AFTER refusals, if the budget has a split left and no other search
+        is running. If the result is False, the caller must retry the whole batch later.
         """
         if len(items) > 1 and not self.batch:
             if refusals >= _REFILL_AFTER:

@@ -438,7 +438,10 @@ class Runner(Supervisor):
         self._retry_in_order(items, cause)
 
     def _retry_in_order(self, items: Items, cause: str) -> None:
-        """Run the items again before any others: a batch in halves, or one item after a pause."""
+        """Run the items again before any others: a batch in halves, or one item after a pause.
+
+        If the runner is stopping, release the items instead.
+        """
         if self.stopping:
             self.deliveries.release(items)
         elif middle := len(items) // 2:
@@ -454,9 +457,12 @@ def _is_unrunnable(program: str, command: Command) -> bool:
     """Return whether a command that exited with status 126 or 127 would do so for every item.
 
     The status alone does not prove that, because an item can name the program to run. Return True
-    if the script's interpreter is missing, or if the item cannot have affected the command. A batch
-    cannot have affected it if no part was read. A single item cannot have affected it if its body
-    was not read and it has no headers or key, which the command receives in its environment.
+    in these cases:
+
+    - The command read no part of its batch.
+    - The command did not read its single item, and the item has no headers or deduplication key,
+      which the command would have received in its environment.
+    - `program` is a script whose `#!/usr/bin/env` line names a missing interpreter.
     """
     if command.ignored_batch:
         return True
