@@ -45,7 +45,10 @@ class Link(NamedTuple):
     time: str = ""  # When the server stored the message. A republished copy has another time.
 
     def corrected(self, sent: Sent) -> Link:
-        """Return this link, with `after` raised to the preceding item that the ledger lists.
+        """Return this link with `after` set to the last item that was sent before this message.
+
+        `sent` is `Source.sent`. The link changes only if the ledger lists a sent item between
+        `after` and `offset`.
 
         For example, after item 5 is counted as lost, item 6 names item 4 as its predecessor, so the
         chain has no gap. If the queue's disk is then rolled back, the record of the loss is gone.
@@ -99,11 +102,12 @@ async def find_break(
 async def list_breaks(
     next_link: NextLink, holes: Sequence[int] | None, end: int, until: Offset
 ) -> list[tuple[Offset, Offset]]:
-    """Return every range (after, last] of offsets up to `until` that the messages do not cover.
+    """Return the ranges of offsets up to `until` for which the subject has no messages.
 
-    `end` is the stream sequence number of the newest message. If `holes` is None, all messages are
-    read. Otherwise, only the neighbors of each hole are read (see `find_break()`), so the messages
-    must be stored in order.
+    A range (after, last) excludes `after` and includes `last`. `end` is the stream sequence number
+    of the newest message. `holes` lists the start of each range of removed messages. Only the
+    messages next to those ranges are read, which requires that the messages are stored in order. If
+    `holes` is None, all messages are read.
     """
     covered: list[tuple[Offset, Offset]] = []
     seq = 0
@@ -127,8 +131,8 @@ async def list_breaks(
 async def locate_removal(next_link: NextLink, deleted: Sequence[int], known: int) -> int:
     """Return a lower bound for the sequence number of the subject's newest removed message.
 
-    `deleted` has the sorted sequence numbers of the removed messages of all subjects, and `known`
-    is the result of an earlier search.
+    `deleted` has the sorted sequence numbers of the removed messages of all subjects. `known` is
+    the result of an earlier call, or 0. It is returned if no newer removal is found.
 
     NATS does not report the subject of a removed message. The search therefore reads the subject's
     next message after each of the newest removed ranges, and checks whether its predecessor is
@@ -160,10 +164,15 @@ async def last_between(next_link: NextLink, after: int, before: int) -> Link | N
 def end_of_chain(
     links: Mapping[Offset, Offset], contiguous: Offset, confirmed: Offset, intact: bool
 ) -> Offset:
-    """Return the offset of the last recent message before a gap, or else of the newest one.
+    """Follow the subject's recent messages up to their first gap, and return the offset reached.
 
-    `links` and `contiguous` come from `Messages.recent_links()`. `intact` is true if the confirmed
-    message still exists or was removed by normal retention.
+    The result is (0, 0) if no message is known to have all of its predecessors stored.
+
+    Args:
+        links: A map from each offset to that of its successor. See `Messages.recent_links()`.
+        contiguous: The highest offset whose message has the `Mpq-Whole` header, or (0, 0).
+        confirmed: The offset of the last confirmed message.
+        intact: Whether that message still exists or was removed by normal retention.
     """
     # The oldest message in `links` names a predecessor that was not read. Assume that the
     # predecessor was stored only if the server confirmed it, or if it is too old to belong to the

@@ -17,6 +17,10 @@ The counters can prove two things, which `nats.evidence` uses to decide whether 
 
 In this module, sequence numbers are those of the stream, not those of the queue. "The subject" is
 the subject to which the queue publishes. A stream is *shared* if it also has other subjects.
+
+The argument `before` is the `Baseline` of the previous check, and `now` has the current counters of
+all consumers. `old` and `new` are one consumer's counters at the previous and current checks. `old`
+is None if the previous check did not list that consumer.
 """
 
 from __future__ import annotations
@@ -114,7 +118,7 @@ class Baseline(NamedTuple):
 
     @property
     def findings(self) -> dict[str, Any]:
-        """The fields that must be saved even if the current check fails, or {} if none is set."""
+        """The signs of corruption, by field name, or {}. They are saved even if a check fails."""
         fields = {"unreadable": self.unreadable, "corrupt": self.corrupt}
         return fields if any(fields.values()) else {}
 
@@ -210,7 +214,10 @@ def filters_for(consumer: Any, subject: str) -> list[str]:
 
 
 def read_progress(listed: Any, stream: Snapshot, before: Baseline) -> Consumers:
-    """Summarize the listed consumers that receive the queue's subject."""
+    """Return the counters of the consumers that receive the queue's subject.
+
+    `listed` has the server's descriptions of all consumers of the stream.
+    """
     state, settings, subject = stream.state, stream.settings, stream.subject
     removed, start = state.last_seq - state.messages, max(0, state.first_seq - 1)
     exclusive, found = settings["subjects"] == [subject], {}
@@ -332,7 +339,11 @@ def remember_skips(before: Baseline, now: Consumers, stream: Snapshot) -> Consum
 
 
 def locate_skips(before: Baseline, now: Consumers, stream: Snapshot) -> range:
-    """Return a range that covers the newly skipped messages that removals cannot explain."""
+    """Return the sequence numbers of messages that consumers may have skipped since the last check.
+
+    Only a durable consumer that has skipped more messages than were removed counts. The range spans
+    all messages that such consumers have passed since that check, and is empty if there are none.
+    """
     bounds: list[int] = []
     for key, new in now.items():
         old = _find_earlier(before, key, new)
@@ -345,7 +356,7 @@ def locate_skips(before: Baseline, now: Consumers, stream: Snapshot) -> range:
 
 
 def without_resent(now: Consumers, seq: int) -> Consumers:
-    """Return `now` without any `Skip` that lies after `seq`, because its items will be resent."""
+    """Return `now` without the `Skip` ranges that will be resent: those after the message `seq`."""
     return {
         key: each._replace(skip=()) if each.skip and Skip(*each.skip).after >= seq else each
         for key, each in now.items()
@@ -353,9 +364,10 @@ def without_resent(now: Consumers, seq: int) -> Consumers:
 
 
 def _earlier_skip(old: Progress | None, new: Progress) -> Skip | None:
-    """Return the range in which the consumer had skipped messages at the last check, if any.
+    """Return the `Skip` that the last check saved for a consumer, or None if it saved none.
 
-    The result's `missed` excludes the messages that may have been delivered since that check.
+    The result's `missed` is reduced by the skipped messages that the consumer may have received
+    since that check.
     """
     if not old or not old.skip:
         return None
@@ -385,7 +397,7 @@ def _include_new_consumers(
     A new consumer has no earlier counters to compare. Its count is therefore derived from the older
     consumers on which the application relies (`Finding.main`). For example, if each of them missed
     at least 10 removed messages, and the new consumer can have received only 3 removed messages,
-    then it missed at least 7.
+    then it missed at least 7. `pairs` has the counters (old, new) for each finding.
     """
     both = list(zip(findings, pairs, strict=True))
     earlier = (0 if each.reset else each.missed for each, (old, _) in both if old and each.main)
@@ -418,7 +430,10 @@ def _had_acked(old: Progress, stream: Snapshot) -> bool:
 
 
 def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
-    """Return whether the consumer's deliveries and acks can explain the new removals."""
+    """Return whether a consumer seems to have processed the messages removed since the last check.
+
+    `workqueue` is true if acks remove messages, as with `workqueue` or `interest` retention.
+    """
     ahead = new.ahead - (old.ahead if old else 0)
     total = ahead + new.skipped - (old.skipped if old else 0)
     # `total` is the number of newly missed messages minus the number of new redeliveries. A
@@ -432,8 +447,8 @@ def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
 def _has_restarted(old: Progress, new: Progress) -> bool:
     """Return whether a consumer's count of deliveries seems to have been reset to zero.
 
-    Either the count has decreased, or the consumer is stored in memory and now appears to have
-    begun at the stream's oldest message.
+    That is so if the count has decreased. It is also so if the consumer is stored in memory, and
+    its counters now suggest that it has started again at the stream's oldest message.
     """
     erased = new.in_memory and new.skipped == old.start
     return new.deliveries < old.deliveries or (new.skipped != old.skipped and erased)

@@ -25,7 +25,11 @@ _POLL_S = 0.2
 
 
 async def create_stream(js: Any, replicas: int, version: tuple[int, ...], subject: str) -> str:
-    """Create the shared stream and return its name. Only `subject` may receive atomic batches."""
+    """Create the stream that all queues share, and return its name.
+
+    If the server's `version` supports atomic batches, they are enabled, and the stream's metadata
+    reserves them for the queue that publishes to `subject`.
+    """
     config = api.StreamConfig(
         name=STREAM, subjects=["mpq.>"], discard=api.DiscardPolicy.NEW, num_replicas=replicas
     )

@@ -158,7 +158,10 @@ class DeliveryCheck:
         return bool(await self.messages.get(seq=seq))
 
     def _effective_settings(self, before: Baseline) -> dict[str, Any]:
-        """Return the settings without the limits that cannot have been reached since `before`."""
+        """Return the stream's settings, with each limit turned off that cannot have been reached.
+
+        Only the time since the last check, whose baseline is `before`, is considered.
+        """
         stream, last_seq = self.stream, self.stream.state.last_seq
         age_s = stream.times[1] - before.oldest
         # Count each new message as twice the largest payload, to allow for its metadata.
@@ -166,10 +169,11 @@ class DeliveryCheck:
         return retention.without_unreached(stream.settings, age_s, last_seq - before.removed, size)
 
     async def _count_subject(self, before: Baseline) -> tuple[Baseline, _SubjectCounts]:
-        """Count the subject's removed messages, and locate its newest removed one.
+        """Count the subject's messages removed since the last check, and locate the newest of them.
 
-        Return a copy of `before` that includes any messages that another copy of the queue has
-        sent, and the counts.
+        Return the last check's baseline, `before`, and those two results. If this queue was
+        restored from a backup, the returned baseline also counts the messages that the original
+        queue may have sent after the backup was made.
         """
         stream, state, stored = self.stream, self.stream.state, self.stream.stored
         later = await self.read_state() if stored < before.stored else state
@@ -211,7 +215,11 @@ class DeliveryCheck:
         listed: Any,
         end: int,
     ) -> Snapshot:
-        """Complete the observations of the stream after its consumers have been listed."""
+        """Return the stream's `Snapshot`. Call this method after listing the consumers.
+
+        `listed` has the consumers' descriptions. `counts` comes from `_count_subject()`, and `end`
+        from `_subject_end()`.
+        """
         stream = self.stream
         after = await self.read_state() if listed else stream.state
         snapshot = Snapshot(
@@ -239,9 +247,10 @@ class DeliveryCheck:
     ) -> bool:
         """Return whether messages of an interrupted batch may have been removed before delivery.
 
-        `before` does not include the messages of that batch, so this method adds them and compares
-        the consumers' counters again. After a reboot, the batch's size is unknown and the result is
-        False. The forwarder then looks for the batch's messages in the stream instead.
+        The baseline `before` does not count the messages of that batch, so this method adds them
+        and compares the consumers' counters again. After a reboot of the queue's machine, the
+        batch's size is unknown, so the result is False. The forwarder detects a loss in that case
+        by looking for the batch's messages in the stream.
         """
         if not (last := await self.messages.last()):
             return False

@@ -130,11 +130,11 @@ class Evidence:
 
     @property
     def missed(self) -> int:
-        """A lower bound on the messages that the consumers have missed since the last check.
+        """A lower bound on the messages that each main consumer has missed since the last check.
 
-        Redeliveries lower a consumer's count, so the count from an earlier error is used if it is
-        higher. --acked skip applies only if the count still equals the reported one, so a count
-        that kept falling would keep the option from ever applying.
+        See `Finding.main`. The value is never below the count that an earlier error reported
+        (`earlier_missed`), although redeliveries lower a consumer's count. It must not fall,
+        because --acked skip applies only while it equals the reported count.
         """
         counts = (0 if each.reset else each.missed for each in self.consumers if each.main)
         return max(self.earlier_missed, min(counts, default=0))
@@ -248,6 +248,9 @@ def _find_fault(seen: Evidence) -> str:
 
 def _describe_doubt(unproven: Sequence[Finding], elected: bool) -> str:
     """Explain why it is unknown whether the removed messages were processed.
+
+    `unproven` has the findings for the consumers that are not known to have acked those messages.
+    `elected` is true if the stream has a new leader.
 
     The text omits names and counts, so that the sink can recognize and suppress repeated warnings.
     """

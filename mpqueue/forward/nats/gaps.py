@@ -48,7 +48,10 @@ class Missing(NamedTuple):
 
 
 def ask(source: Source, seen: Evidence, missing: Missing) -> str | None:
-    """Report a possible loss, and return the operator's --acked choice if it applies."""
+    """Report a possible loss to the forwarder, and return the operator's --acked choice for it.
+
+    The result is "skip", "resend", or None if the operator has made no choice that applies.
+    """
     # Corruption may leave the listed gaps unchanged, so it is a separate part of the extent.
     corruption = "the server cannot read or has lost some messages" * (seen.corrupt or seen.lost)
     choice = source.acked(Doubt.UNREAD, ", and ".join(filter(None, (missing.extent, corruption))))
@@ -85,10 +88,14 @@ class Anchor(NamedTuple):
 async def read_anchor(
     messages: Messages, last: Any, found: Offset | None, saved: Sequence[Any], verified: bool
 ) -> Anchor:
-    """Return the anchor for a check that found the newest message `last` and the offset `found`.
+    """Return the anchor to save for the next check.
 
-    `saved` has the fields of the previous anchor. `verified` is true if an earlier check on this
-    connection has read that anchor's message.
+    Args:
+        messages: The subject's messages.
+        last: The subject's newest message, or None.
+        found: The sink offset that this check has found, or None.
+        saved: The fields of the previous anchor, or an empty sequence.
+        verified: Whether an earlier check on this connection has read that anchor's message.
     """
     seq = last.seq if last else 0
     item = max(found or NO_OFFSET, messages.own_offset(last) or NO_OFFSET)[1]
@@ -134,10 +141,11 @@ class GapSearch:
 
     @property
     def _has_too_few(self) -> bool:
-        """Whether the stream sequence number of `last` is too low to match the saved receipt.
+        """Whether messages seem to be missing before `last`, the subject's newest message.
 
-        That is so if the number would stay below `saved.seq` even after adding every confirmed item
-        that may have been sent after `last`.
+        Suppose that every confirmed item after `last` were appended to the stream. The stream
+        should then reach `saved.seq`, the sequence number in the receipt. The result is True if it
+        would not. It is always False without a receipt, or after a known loss.
         """
         later = self.source.count_possible(
             self.messages.offset(self.last)[1], self.seen.confirmed[1]
@@ -146,9 +154,9 @@ class GapSearch:
 
     @property
     def _is_unlisted(self) -> bool:
-        """Whether the stream was rolled back, copied or renumbered.
+        """Whether messages may be missing although the server does not list them as removed.
 
-        The server then does not list the missing messages as removed.
+        That happens if the stream was rolled back, copied or renumbered.
         """
         displaced = self.seen.suspect and bool(self.seen.displaced)
         return self.repair_was_undone or self.receipt == NO_EVIDENCE or displaced
@@ -172,7 +180,11 @@ class GapSearch:
         return Missing(_describe([*listed.values()]), _describe(inner))
 
     async def locate_repair(self, confirmed_is_intact: bool) -> Gap:
-        """Return the message after which an interrupted resend of missing items must continue."""
+        """Return the message after which an interrupted resend of missing items must continue.
+
+        `confirmed_is_intact` is true if the last confirmed message still exists or was removed by
+        normal retention. The result is AT_START if no message is known to precede the gap.
+        """
         seq = self.saved.seq
         if confirmed_is_intact:
             return self.seen.confirmed, seq
@@ -194,19 +206,24 @@ class GapSearch:
         rolled_back: bool,
         readers_remove: bool,
     ) -> Gap | None:
-        """After a possible rollback, return the first gap that a removed message does not explain.
+        """Return the first gap that a rollback has caused and that other searches miss, or None.
 
-        A republished copy of a message can hide such a gap. If a rollback makes the server lose
-        several messages, a reader can republish one of them with its headers. The copy's
-        `Mpq-Whole` header then wrongly states that all earlier messages are stored. If the copy
-        also receives the original's stream sequence number, the rollback itself goes unnoticed.
-        After every restart, this method therefore reads the messages that follow `saved_anchor`,
-        the newest message of the last check. If that message was replaced, it reads the whole
-        subject.
+        There are two kinds of such gaps:
 
-        The ledger can also list a sent item that no message names as its predecessor (see
-        `Link.corrected()`). Such a gap can be anywhere, so the whole subject is read if the queue
-        may have been rolled back.
+        - The server was rolled back and lost several messages, and a reader then republished one of
+          them with its headers. The copy's `Mpq-Whole` header wrongly states that all earlier
+          messages are stored. If the copy also gets the original's stream sequence number, the
+          rollback itself goes unnoticed. After a restart, this method therefore reads the messages
+          after `saved_anchor`, or the whole subject if the anchor's message was replaced.
+        - The queue was rolled back, and its ledger lists a sent item that no message names as its
+          predecessor (see `Link.corrected()`). Such a gap can be anywhere, so the whole subject is
+          read if the queue may have been rolled back.
+
+        Args:
+            list_deleted: Calls `Removals.deleted()`.
+            saved_anchor: The fields of the last check's `Anchor`, or an empty sequence.
+            rolled_back: Whether the subject has been found to end before the confirmed item.
+            readers_remove: Whether the stream removes messages when they are acked.
         """
         # If acks remove messages, breaks in the chain are normal. Only an item that the ledger
         # lists and the chain leaves out then counts as a gap.

@@ -32,10 +32,10 @@ class Removals:
         return self.update(await self._details(state), state)
 
     def update(self, details: Any, state: Any) -> bool:
-        """Store the lists of removed and lost messages. Return whether the latter has changed.
+        """Store the lists of removed and lost messages. Return whether the lost ones have changed.
 
-        `details` is the state from a STREAM.INFO response. It is empty if the lists were too long
-        to request.
+        `details` is the stream's state from a STREAM.INFO response that includes both lists. It is
+        empty if the lists were too long to request.
         """
         self._listed = _deleted(details, state)[1]
         if not details or (lost := sorted(_lost(details))) == self._lost:

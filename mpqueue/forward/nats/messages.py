@@ -134,7 +134,7 @@ class Messages:
         return link.time if link and link.seq == seq else ""
 
     def scan(self, known: Mapping[int, Link] = {}) -> NextLink:
-        """Return a function that reads the next message, and prefetches the ones that follow.
+        """Return a function like `next_link()` that also prefetches the messages that follow.
 
         The messages in `known`, whose keys are sequence numbers, are not read again.
         """
@@ -216,12 +216,14 @@ class Messages:
         return await list_breaks(read, _holes(deleted), end, until)
 
     def read_back(self, first: Offset, last: Offset, run: Callable[[Any], Any]) -> Iterator[Offset]:
-        """Yield the offsets of the newest messages.
+        """Yield the offsets of the subject's messages, to show which of `first` to `last` it has.
 
-        Each message names its predecessor. Reading proceeds backward until those links lead from
-        the offset `last` to an offset below `first`. If a link is missing, reading stops at the
-        start of the stream, or after about `GAP_SEARCH_LIMIT` messages below `first`. `run`
-        executes a coroutine in the event loop.
+        The messages are read in groups, newest group first, so the offsets are not sorted and can
+        lie outside that range. `run` executes a coroutine in the event loop. Reading stops when:
+
+        - the messages form an unbroken chain from `last` back to an offset below `first`,
+        - about `GAP_SEARCH_LIMIT` messages below `first` have been read, or
+        - the start of the stream is reached.
         """
         newest, next_link = run(self.last()), self.scan()
         until, older = newest.seq + 1 if newest else 0, 0
@@ -244,12 +246,18 @@ class Messages:
         note: Callable[[range], object],
         recent: bool = True,
     ) -> None:
-        """Read the stream sequence numbers `first` to `last`, and report the missing messages.
+        """Read the stream's messages `first` to `last`, and report those that are missing.
 
-        If `recent` is true, read only those that were stored shortly before `last`. The server
-        verifies a message's checksum only when that message is requested, so a sample would not be
-        enough. Each range of missing sequence numbers is passed to `note` at once, because the next
-        request may fail. Reading ends early if `stop_at` returns true for the next sequence number.
+        Every message is read, because the server verifies a checksum only when it is asked for the
+        message.
+
+        Args:
+            first: The first stream sequence number to read.
+            last: The last stream sequence number to read.
+            stop_at: Called with each sequence number before it is read. A true result ends reading.
+            note: Called with each range of missing sequence numbers as soon as it is found, because
+                the next request may fail.
+            recent: Whether to read only the messages that were stored shortly before `last`.
         """
         seq = await self._first_unsynced(first, last) if recent else first
         reader = self._reader(">")
@@ -306,9 +314,10 @@ class Messages:
         return bool(seq) and self.own_offset(await self.get(seq=seq)) == record.offset
 
     async def ends_with_other_item(self, record: Record, seq: int) -> bool:
-        """Return whether the message at the sink offset has the record's offset but another hash.
+        """Return whether the stream has a different item under the record's offset.
 
-        That message has the sequence number `seq`, or else is the newest one.
+        Only two messages are examined: the one with the stream sequence number `seq`, and the
+        subject's newest one. Items are compared by the hash in their message ids.
         """
         message: Any = await self.get(seq=seq) if seq else None
         if self.own_offset(message) != record.offset:

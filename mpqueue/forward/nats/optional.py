@@ -33,7 +33,10 @@ class OptionalChecks:
         self._unlimited = False
 
     def note_denial(self, error: Exception) -> bool:
-        """If `error` denies permission for an optional request, end its wait and return True."""
+        """Return whether `error` denies permission for an optional request.
+
+        If it does, `_unless_denied()` stops waiting for the response to that request.
+        """
         text = str(error).lower()
         for name, denial in self._denials.items():
             if FORBIDDEN in text and name.lower() in text:

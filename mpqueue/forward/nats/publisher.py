@@ -61,7 +61,8 @@ def predecessors(
     """Return the `Mpq-After` header of each record. See `nats.chain`.
 
     `last` is the offset of the record that precedes the batch, and `end` is the stream's last
-    sequence number.
+    sequence number. `receipt` is the current packed `Receipt`. `resent` is true if the stream may
+    already have some of the records.
     """
     offsets, saved = [last, *(record.offset for record in batch[:-1])], Receipt.unpack(receipt)
     is_current = any(last) and saved.offset == hash_offset(last)
@@ -76,10 +77,11 @@ def predecessors(
 def limit_resend(batch: Sequence[Record], until: Offset, is_first: bool) -> Sequence[Record]:
     """Return the leading records that can be sent together in a resend up to the offset `until`.
 
-    The server may store only part of a batch. During a resend, a later check could not detect that
-    a message is missing just before the subject's first stored message, or just before the record
-    `until`. The first message (`is_first`) is therefore sent alone, and every batch ends before the
-    record `until`.
+    The server may store only part of a batch, and a later check could not detect a missing message
+    just before the subject's first stored message, or just before the record `until`. Therefore:
+
+    - The result includes only records below `until`.
+    - If no message precedes the batch (`is_first`), the result includes only the first record.
     """
     below = [record for record in batch if record.offset < until]
     return below[:1] if is_first else below
@@ -125,7 +127,8 @@ class Publisher:
     def limit(self, batch: Sequence[Record], offered: Offset) -> Sequence[Record]:
         """Return the leading records that can be sent together.
 
-        An earlier connection may have sent the records up to the offset `offered`.
+        An earlier connection may have sent the records up to the offset `offered`. On a new
+        connection to a cluster, the first record is sent alone if it is one of those.
         """
         # Send the first record alone if an earlier connection may have sent it. The cluster may
         # drop it as a duplicate although it never stored the original. The rest of the batch would
@@ -156,12 +159,12 @@ class Publisher:
     async def explaining_timeout(
         self, check: Callable[[], Awaitable[object]]
     ) -> AsyncIterator[None]:
-        """Raise SinkRefused if the block times out because another stream took the messages.
+        """Turn a timeout in the `with` block into SinkRefused if only another stream has responded.
 
-        A retry would only publish more messages into that stream. However, a leaf node's stream can
-        respond in addition to the expected stream, so a response does not prove a diversion.
-        `check` is therefore called first. It must raise if the expected stream is unavailable or no
-        longer has the subject.
+        That stream has then taken the messages, and a retry would publish more messages into it.
+        However, a leaf node's stream can respond in addition to the expected stream, which may just
+        be down. `check` is therefore called first. It must raise if the expected stream is
+        unavailable or no longer has the subject.
         """
         try:
             yield
@@ -246,7 +249,10 @@ class Publisher:
     async def _exchange(
         self, batch: Sequence[Record], numbers: Sequence[int], after: list[str], salt: int
     ) -> dict[int, Any]:
-        """Publish the records at the given indexes, and return the response to each."""
+        """Publish the records whose indexes in `batch` are `numbers`. Return responses by index.
+
+        `after` has the `Mpq-After` header of each record. `salt` is passed to `Messages.id_of()`.
+        """
         inbox = self._expect(len(numbers))
         for number in numbers:
             body, fields = batch[number].body, self._headers(batch, number, after, salt)

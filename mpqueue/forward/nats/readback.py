@@ -24,11 +24,12 @@ _REPORT_AFTER_S, _REPORT_INTERVAL_S = 5.0, 60.0
 class ReadBack:
     """The progress of a check that reads messages back to find corrupt ones.
 
-    `ends` is a sorted list of sequence numbers. For each, the check reads the messages that were
-    stored in the preceding few minutes.
+    `ends` is a sorted list of stream sequence numbers. `start` selects the messages to read:
 
-    `owner` identifies the server process and the stream to which the progress applies. If `start`
-    is not 0, every message from that number on is read, whatever its age.
+    - If it is 0, the messages that were stored in the few minutes before each of `ends` are read.
+    - Otherwise, every message from `start` to the last of `ends` is read.
+
+    `owner` identifies the server process and the stream to which the progress applies.
     """
 
     def __init__(

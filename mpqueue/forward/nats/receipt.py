@@ -193,11 +193,11 @@ def without_settings(created: int, receipt: int) -> int:
 
 
 def hash_settings(created: int, text: str) -> int:
-    """Return a hash of the stream's creation time and settings.
+    """Return a hash of the stream's settings (`text`) and its creation time hash (`created`).
 
-    The result occupies the low bits of the three id hashes in `Receipt.servers`. At least one bit
-    is set in the second or third of them. A single server uses only the first, so that bit marks
-    the receipt as describing a cluster.
+    `Receipt.servers` has three slots for server id hashes, and the result uses only the low bits of
+    each slot. It always has a bit set in the second or third slot. The receipt of a single server
+    leaves those slots empty, so such a bit identifies the receipt of a cluster.
     """
     value = _hash(f"{created} {text}", 64) & _SHARED
     return value if value > _UNKNOWN_SETTINGS else _SHARED

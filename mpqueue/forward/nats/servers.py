@@ -284,12 +284,12 @@ class Servers:
         """Detect restarted replicas, and return where to check the leader for lost messages.
 
         A replica can lose the messages that it stored just before it went down. For each restart,
-        this method therefore saves the value that `seq` had at that time. `seq` is the stream
-        sequence number of the last confirmed message. Messages can be read only from the leader, so
-        the numbers that were saved for a replica are kept until it becomes the leader.
+        this method therefore saves the sequence number that the stream had reached when the replica
+        went down. Messages can be read only from the leader, so the numbers for a replica are kept
+        until it becomes the leader.
 
-        Return the numbers that were saved for the current leader, and the state to pass as `before`
-        in the next call.
+        `seq` is the stream sequence number of the last confirmed message. Return the numbers that
+        were saved for the current leader, and the state to pass as `before` in the next call.
         """
         due, after = [], {}
         for name in sorted(self._names):
@@ -303,10 +303,11 @@ class Servers:
         return due, after
 
     def has_too_few_survivors(self, before: Mapping[str, Any]) -> bool:
-        """Return whether a majority of five replicas may have restarted since an earlier check.
+        """Return whether a stream has five replicas, of which three or more may have restarted.
 
-        Such a majority can confirm a message that the others never received. A receipt has room for
-        only three ids, so this method uses `before`, the state from `track_restarts()`.
+        Three replicas can confirm a message that the others never received. A receipt has room for
+        only three ids, so the current ids are compared with `before`, the state that
+        `track_restarts()` returned at the last check.
         """
         survivors = {known for known, down_at, _ in before.values() if not down_at} & {*self.ids}
         return min(len(before), len(self._names)) >= 5 and len(survivors) < 3
@@ -322,21 +323,25 @@ class Servers:
         return self.ids[0] if not self._names or self._leader in self._replies else None
 
     def is_remote(self, cluster: Any) -> bool:
-        """Return whether a connection can reach the stream through a server that does not store it.
+        """Return whether the stream is in a cluster, or on a server other than the connected one.
 
-        The result is False if `cluster` names only the connected server. A server that is not in a
-        cluster reports itself as the leader, and a leaf node also uses its name as the cluster's.
+        `cluster` is the cluster field of the stream's description. The result is False if that
+        field is absent, or names only the connected server as the cluster and its leader. A server
+        that is not in a cluster reports itself as the leader, and a leaf node also uses its own
+        name as the cluster's.
         """
         own = self._client._server_info.get("server_name")
         return bool(cluster and {cluster.name, cluster.leader} - {None, "", own})
 
     async def refresh(self, cluster: Any) -> None:
-        """Ask the servers for their ids. `cluster` describes the replicas, if there are any.
+        """Ask the stream's replicas, which `cluster` describes, for their ids. Do nothing if None.
 
-        A call that finds new replicas, as the first one does, waits until a majority has answered.
-        It then waits briefly for the others, because after a failover, the sink rules out a loss
-        only if it knows two ids that have not changed. Other calls do not wait. They only repeat
-        the request, so that the ids stay current while the replicas are restarted one by one.
+        If there are new replicas, as in the first call, wait for a majority to answer, and then
+        briefly for the others. Their answers matter because after a failover, the sink rules out a
+        loss only if it knows two ids that have not changed.
+
+        Otherwise, repeat the request at most once a second, without waiting. This keeps the ids
+        current while the replicas are restarted one by one.
         """
         if cluster is None:
             return

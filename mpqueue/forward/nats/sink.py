@@ -323,7 +323,7 @@ class NatsSubject(BaseSink):
     def _refusal(self, message: str, kind: type[SinkError] = SinkRefused) -> SinkError:
         """Return an error that makes later connections treat missing messages as possibly lost.
 
-        Otherwise, the operator could hide a loss by correcting the setting that has caused it.
+        Without that effect, correcting an unsafe setting could hide a loss that it has caused.
         """
         self._rollout.reset()
         refusal = kind(message)
@@ -387,10 +387,10 @@ class NatsSubject(BaseSink):
         return Evidence(self.receipt, end, ids, lowered, self._trusts_removals, new_group, few)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
-        """Return the receipt for a confirmed item `offset` with the stream sequence number `seq`.
+        """Return the receipt for the item at `offset`, confirmed as the stream's message `seq`.
 
-        `earlier` has the sequence numbers of the messages with lower offsets. A message that was
-        resent to fill a gap has a number above `seq`. The receipt stores the highest number.
+        `earlier` has the stream sequence numbers of items with lower offsets. One of them exceeds
+        `seq` if that item was resent to fill a gap. The receipt stores the highest of all numbers.
         """
         if (highest := max(earlier, default=0)) > seq:
             self._reordered = seq = highest
@@ -444,7 +444,7 @@ class NatsSubject(BaseSink):
             await self._optional.check_consumers(self._running.version, self._options.allow_weak)
 
     async def _examine_storage(self, saved: Receipt, seen: Evidence, ends: list[int]) -> Baseline:
-        """Add corrupt and removed messages to `seen`. Return the state for the next check."""
+        """Add corrupt and removed messages to `seen`. For `ends`, see `_find_corruption()`."""
         if not saved.created or self.receipt == NO_EVIDENCE:
             self._amend(unreadable=(), corrupt=False)  # These findings describe another stream.
         await self._judge_unreadable()
@@ -460,7 +460,7 @@ class NatsSubject(BaseSink):
     async def _find_end(
         self, last: Any, saved: Receipt, seen: Evidence
     ) -> tuple[Offset | None, int]:
-        """Return the offset and receipt to resume from, unless there is a gap in older messages."""
+        """Return the offset and receipt to resume from, judging only by the newest messages."""
         # Check that the confirmed message has kept its sequence number. Skip this on a single
         # server if the subject ends before that message, because it is then resent anyway.
         end = seen.confirmed
@@ -481,7 +481,7 @@ class NatsSubject(BaseSink):
         return found, receipt
 
     def _end_check(self, baseline: Baseline, gaps: list[Gap]) -> None:
-        """Keep `baseline` for the next check, and reset this check's search for corruption."""
+        """Keep `baseline` for the next check, and clear the state of the search for corruption."""
         for after_skip in False, True:
             self._read_backs.pop((self._subject, self._running.leader, after_skip), None)
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
