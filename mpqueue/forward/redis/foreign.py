@@ -55,11 +55,16 @@ class LastWrite:
                 raise
 
     def check(self, found: Offset | None, newest: Any, known: int, changed: bool) -> Offset | None:
-        """Return the sink offset, or raise SinkRefused if another client has moved it.
+        """Return the sink offset, or raise SinkRefused if another client may have moved it.
 
-        `found` is the offset of the stream's last id, and `newest` is the stream's newest remaining
-        entry. `known` is the sequence number of the last id at the forwarder's previous write or
-        check. `changed` is true if the stream's end may have changed since then.
+        The result is normally `found`. For the stream of a former UUID or name, the entries that
+        another client has appended are ignored, and the result is the offset of the last write.
+
+        Args:
+            found: The offset of the stream's last id, or None if it has never had an entry.
+            newest: The id and fields of the stream's newest remaining entry, or None.
+            known: The sequence number of the last id at the forwarder's previous write or check.
+            changed: Whether the stream's end may have changed since then.
         """
         exists = self._client.exists(self._key)
         entry = exists and self._client.xinfo_stream(self._key)["last-entry"]
@@ -97,7 +102,11 @@ class LastWrite:
         return same_offset and abs(float(when) - record.enqueued_at) > 1e-5
 
     def _is_unconfirmed(self, seq: int, known: int) -> bool:
-        """Return whether the item `seq` was sent, but has not yet been confirmed as stored."""
+        """Return whether the item `seq` was sent, but has not yet been confirmed as stored.
+
+        The items up to the sequence number `known` count as confirmed. The result is always False
+        for the stream of a former UUID or name.
+        """
         source = self._source
         confirmed = max(known, source.confirmed[1] if source.confirmed else 0)
         return not source.inherited and seq > confirmed and bool(source.sent(seq - 1, seq))

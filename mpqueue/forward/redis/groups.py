@@ -61,7 +61,7 @@ class Progress(NamedTuple):
 
     @property
     def start(self) -> int:
-        """The position after which the group has read every entry, up to its current position."""
+        """The position from which the group has read without a break up to its current position."""
         starts = (after for after, until in self.read if after < self.position <= until)
         return next(starts, self.position)
 
@@ -126,7 +126,8 @@ class History(NamedTuple):
     def pending_checked(self, checked: int) -> int:
         """Return the sequence number up to which removed entries were checked for missing acks.
 
-        The result is `checked`, unless an earlier check was not permitted to run XPENDING.
+        `checked` is the number up to which removed entries were checked for missing reads. The
+        result is the same, or lower if an earlier check was not permitted to run XPENDING.
         """
         return checked if self.unlisted is None else min(checked, self.unlisted)
 
@@ -140,7 +141,11 @@ class History(NamedTuple):
         return self._replace(term=_ROLLED_BACK, groups=groups, former=former, uncertain=uncertain)
 
     def observe(self, groups: Mapping[str, Group], term: int, last: int) -> History:
-        """Return the history with the current groups of a stream that ends at `last`."""
+        """Return the history, updated with `groups`, the current state of each consumer group.
+
+        `term` is the server's current `History.term`, and `last` is the sequence number of the
+        stream's last id.
+        """
         now = {
             name: self.groups.get(name, Progress()).advance(group, last, 0 != term == self.term)
             for name, group in groups.items()
@@ -175,11 +180,11 @@ class History(NamedTuple):
     def record(
         self, acked: Mapping[str, Sequence[Range]], uncertain: Iterable[Range], trimmed: int
     ) -> History:
-        """Return the history with the findings of a check added.
+        """Return the history, updated with the acks that a check has found.
 
-        `acked` replaces the acks of the groups that it lists. The entries up to `trimmed` have been
-        removed from the stream, so the history saves space by keeping only the newest
-        `_REMOVED_MAX` ranges of such entries in each list.
+        `acked` maps a group's name to all of its acked ranges, and replaces the saved ones.
+        `uncertain` is added to the saved uncertain ranges. To save space, each list keeps only the
+        newest `_REMOVED_MAX` ranges of trimmed entries, which are those up to `trimmed`.
         """
 
         def compact(*ranges: Range) -> list[Range]:

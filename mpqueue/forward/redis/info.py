@@ -11,7 +11,7 @@ NO_ID = b"0-0"
 
 
 def may_have_read(group: dict[str, Any]) -> bool:
-    """Return False for an unused group, whose position does not show that anything was read."""
+    """Return whether a group may have read an entry. If not, its position proves no reads."""
     return bool(group["consumers"] or group.get("entries-read", True))  # Redis 7 added the field.
 
 
@@ -28,10 +28,10 @@ def has_every_entry(stream: dict[str, Any]) -> bool:
 
 
 def removed_until(stream: dict[str, Any]) -> tuple[int, int]:
-    """Return two sequence numbers: the one before the first entry, and the highest deleted one.
+    """Return (trimmed, deleted), two sequence numbers that show how far entries were removed.
 
-    If the stream is empty, the first number is that of the last entry that was added. The second
-    number covers only the entries that XDEL has removed, and is 0 if there are none.
+    `trimmed` is the number just before the first entry. In an empty stream, it is the number of the
+    last entry that was added. `deleted` is the highest number that XDEL has removed, or 0.
     """
     trimmed = (
         seq_of(stream["first-entry"][0]) - 1 if stream["length"] else seq_of(last_id_of(stream))

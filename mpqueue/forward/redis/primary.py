@@ -189,7 +189,10 @@ class Primary:
     @staticmethod
     @contextmanager
     def writing(connection: Any, seconds: float) -> Iterator[None]:
-        """Change an open connection's timeout, and discard its unsent data if the block fails."""
+        """Give a connection the timeout `seconds` for the duration of a `with` block.
+
+        If the block raises, closing the connection discards any data that has not been sent yet.
+        """
         # Use the private attribute `_sock`, because the client offers no way to set socket options.
         if (sock := connection._sock) is None:
             yield
@@ -204,12 +207,13 @@ class Primary:
                 sock.settimeout(connection.socket_timeout)
 
     def check_elected(self) -> None:
-        """Raise unless the sentinels still report the connected server as the primary.
+        """Raise if the connected server may be the wrong one to write to.
 
-        A primary that is cut off from the sentinels keeps accepting writes after they have promoted
-        another server. Those writes are discarded when it rejoins as a replica. A Redis Cluster
-        node rejects such writes by itself, so for a cluster, this method only checks that the
-        listed nodes that have not answered before belong to the same cluster.
+        - With Sentinel, the sentinels must still report it as the primary. A primary that is cut
+          off from them keeps accepting writes after they have promoted another server. Those writes
+          are discarded when it rejoins as a replica.
+        - With Redis Cluster, a node that is cut off rejects writes by itself. This method only asks
+          the URL's nodes that have not answered yet, and raises if one is in another cluster.
         """
         if self._unchecked:
             self._check_one_cluster(self._nodes.ask(self._unchecked), self._shard)
@@ -235,7 +239,10 @@ class Primary:
                 )
 
     def _has_imported(self, request: tuple[Address, bytes]) -> bool:
-        """Return whether a cluster node is a primary that has a key without owning its slot."""
+        """Return whether a cluster node is a primary that stores a key without owning its slot.
+
+        `request` has the node's address and the key.
+        """
         (host, port), key = request
         pool = redis.ConnectionPool(**{**self._settings, "host": host, "port": port})
         run: Any = redis.Redis(connection_pool=pool).execute_command
@@ -379,7 +386,12 @@ class Primary:
     def _check_one_cluster(
         self, results: dict[tuple[Address, int], _Shard | Exception], *accepted: _Shard
     ) -> list[_Shard]:
-        """Return the reports of the URL's nodes, or raise if they describe different clusters."""
+        """Return the reports of the URL's nodes, or raise if they describe different clusters.
+
+        `results` maps each (address, slot) that was asked to the node's report or error. `accepted`
+        has any earlier reports with which they must also agree. The nodes that have answered are
+        removed from `_unchecked` and `unverified`.
+        """
         answers = {at: each for (at, _), each in results.items() if isinstance(each, _Shard)}
         listed = [(at, each) for at, each in answers.items() if at in self._listed]
         connected = [(each.primary, each) for each in accepted]

@@ -88,18 +88,23 @@ class Receipt(NamedTuple):
         return self._replace(seq=seq, added=self.added + entries if self.is_counted else 0)
 
     def may_be_undone(self, now: Receipt, server: int) -> bool:
-        """Return whether the current stream may be the incomplete one that a resend replaced."""
+        """Return whether the current stream may be the incomplete one that a resend replaced.
+
+        `now` has the stream's current counters, and `server` is the hash of the current run ID.
+        """
         if self.server == OUTGROWN:  # The replaced stream ends before `self.seq`.
             return now.seq < self.seq
         return self.server not in (0, server)
 
     def next_server(self, now: Receipt, server: int, sent_until: int) -> int:
-        """Return the `server` field to save after a check.
+        """Return the value to save as `Receipt.server` after a check that found the counters `now`.
 
-        The field stays 0 unless this stream has replaced an incomplete one. It then holds `server`,
-        the hash of the current run ID, until the stream has grown past the old one. From then on,
-        it is OUTGROWN. The old stream cannot extend beyond `sent_until`, the highest sequence
-        number that was sent before this connection.
+        The value is:
+
+        - 0 if this stream has not replaced an incomplete one.
+        - OUTGROWN if it has grown past the stream that it replaced. That stream cannot extend
+          beyond `sent_until`, the highest sequence number that was sent before this connection.
+        - Otherwise, the argument `server`, which is the hash of the current run ID.
         """
         outgrown = self.server == OUTGROWN or sent_until < self.seq <= now.seq
         if outgrown and self.server and not self.may_be_undone(now, server):
@@ -107,11 +112,11 @@ class Receipt(NamedTuple):
         return self.server and server
 
     def baseline_for(self, now: Receipt, sent: Sent) -> Receipt:
-        """Return this receipt, or an empty one if it cannot describe the current stream.
+        """Return this receipt, or an empty one if it cannot describe the stream that reports `now`.
 
-        After a change of address, the receipt can describe another stream, which began at a later
-        item and so counted fewer entries. The sign of this is that the current stream reports more
-        added entries than the receipt's count plus everything that can have been sent since.
+        After a change of the sink's address, the receipt can describe another stream, which began
+        at a later item and so counted fewer entries. That is assumed if `now.added` exceeds
+        `self.added` by more than the number of items that can have been sent since.
         """
         most = max(0, now.seq - self.seq) - count_certain(sent(now.seq, self.seq))
         return Receipt() if self.added and now.added > self.added + most else self

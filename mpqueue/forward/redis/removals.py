@@ -27,10 +27,10 @@ class Comparison(NamedTuple):
 def compare(
     stream: dict[str, Any], before: Receipt, known: Receipt, history: History
 ) -> Comparison:
-    """Compare a result of XINFO STREAM with the receipt and history that were saved before it.
+    """Return the `Comparison` of `stream`, a result of XINFO STREAM, with the last check.
 
-    `before` is the saved receipt. `known` is the same receipt, or an empty one if `before` turned
-    out to describe another stream.
+    `before` and `history` were saved before this check. `known` equals `before`, unless that
+    receipt describes another stream, in which case `known` is empty.
     """
     now = counters(stream)
     if known != before:  # The saved counters describe another stream, and so does the history.

@@ -353,9 +353,9 @@ class RedisStream(BaseSink):
     ) -> tuple[Any, str]:
         """Raise SinkRefused if entries may have been removed before a group processed them.
 
-        `undone` is true if a restart or failover may have undone a resend. Return two values. The
-        first is the consumer groups, or None if the Redis user may not list them. The second is the
-        name of a command that was denied, or "".
+        Nothing is raised if --acked skip or --allow-weak accepts the loss. `undone` is true if a
+        restart or failover may have undone a resend. Return the consumer groups (None if the Redis
+        user may not list them), and the name of a command that was denied (or "").
         """
         history, checked, intact = since.history, since.checked, has_every_entry(stream)
         if (since.changed or history.unlisted is not None) and not intact:
@@ -383,8 +383,8 @@ class RedisStream(BaseSink):
     ) -> None:
         """Remember which entries each group has acked and how many it missed, for the next check.
 
-        If the Redis user may not run the command `denied`, also record which removals remain
-        unchecked.
+        `groups` and `denied` are the results of `_check_removals()`. If a command was denied, also
+        record which removals remain unchecked.
         """
         history = since.history
         if groups is not None:
@@ -404,7 +404,7 @@ class RedisStream(BaseSink):
         self._histories[self._key] = history
 
     def _note_unverified_removals(self, stream: dict[str, Any]) -> None:
-        """Extend `unverified` if the saved acks do not account for every removed entry."""
+        """Add a note to `unverified` unless every removed entry is known to have been acked."""
         (trimmed, deleted), acked = removed_until(stream), self._histories[self._key].acked
         counted = "entries-added" in stream
         removed = not has_every_entry(stream) if counted else self._sent(0, trimmed)
@@ -485,7 +485,7 @@ class RedisStream(BaseSink):
     def _record_acks(
         self, stream: dict[str, Any], groups: Any, before: History, checked: int
     ) -> History:
-        """Return the history with the acks that the groups show for the entries after `checked`."""
+        """Return `before` with the groups' acks of the entries after the number `checked` added."""
         history, trimmed = self._observe(stream, groups, before), removed_until(stream)[0]
         acked, uncertain, last = dict[str, list[Range]](), list[Range](), seq_of(last_id_of(stream))
         for group in groups:
@@ -525,15 +525,14 @@ class RedisStream(BaseSink):
     def _count_removed_unread(
         self, stream: dict[str, Any], history: History, known: Receipt, checked: int
     ) -> tuple[int, Any, str]:
-        """Return a lower bound on the newly removed entries that no consumer group has processed.
+        """Count the entries after `checked` that were removed before any group processed them.
 
-        `stream` is the result of XINFO STREAM, and `known` has the counters of the last check. The
-        groups are read after the stream, so a concurrent reader cannot cause a false alarm. A
-        stream without groups gives no evidence, because readers that use XREAD leave no trace.
+        Return a lower bound on that count, the consumer groups (None if the user may not list
+        them), and the name of a command that was denied (or ""). `stream` is the result of XINFO
+        STREAM, and `known` has the counters of the last check.
 
-        Removals up to the sequence number `checked` are not counted. The second result is the list
-        of groups on which the count is based, or None if the user may not list them. The third
-        is the name of a command that was denied, or "".
+        The groups are read after the stream, so a concurrent reader cannot cause a false alarm.
+        Without groups, the count is 0, because readers that use XREAD leave no trace.
         """
         deadline, after = time.monotonic() + _ACK_WAIT_S, history.pending_checked(checked)
         while True:
@@ -627,7 +626,10 @@ class RedisStream(BaseSink):
         return lag - most, max(0, lag - least)
 
     def _deficit_to_save(self, stream: dict[str, Any], group: dict[str, Any], changed: bool) -> int:
-        """Return an upper bound on the entries that a group has missed, for the next check."""
+        """Return an upper bound on a group's `_deficit()`, with which the next check compares it.
+
+        `changed` is true if this check has examined removed entries.
+        """
         (least, most), (term, saved) = self._deficit(stream, group), self._deficits[self._key]
         earlier = saved.get(group["name"].hex(), 0)
         if term != self._term:
@@ -684,7 +686,7 @@ class RedisStream(BaseSink):
     def _trimmed_pending(
         self, stream: dict[str, Any], group: dict[str, Any], checked: int
     ) -> list[Missed]:
-        """Return a group's pending (read but unacked) entries trimmed since the last check.
+        """Return a group's pending (read but unacked) entries after `checked` that were trimmed.
 
         Some readers call XDEL before XACK, which leaves a processed entry both deleted and pending.
         If the newest deleted entry is pending, assume such a reader and count only later entries.
