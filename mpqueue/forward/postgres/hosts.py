@@ -271,7 +271,11 @@ class Hosts:
         return self._examine(number, session, time.monotonic() + _KEEP_SESSION_S)
 
     def _examine(self, number: int, session: Any, expires: float) -> Server:
-        """Probe a server through `session`. Then close the session, unless it can be reused."""
+        """Identify the server `_hosts[number]` through `session`, and then keep or close `session`.
+
+        The session is kept if the server is a standby, or if it accepts writes and `connect()` is
+        waiting for it. Later probes reuse a kept session until the monotonic time `expires`.
+        """
         with ExitStack() as cleanup:
             cleanup.callback(session.close)
             with closing(Watchdog(session.fileno(), self._timeout_s)) as watchdog, watchdog.limit():

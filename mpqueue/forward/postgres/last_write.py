@@ -25,7 +25,10 @@ CLAUSE = (
 
 
 def literals(queue: UUID, batch: Sequence[Record]) -> tuple[bytes, bytes]:
-    """Return the SQL literals for `CLAUSE`. An empty batch leaves an existing row unchanged."""
+    """Return the two SQL literals with which `CLAUSE` records the last item of `batch`.
+
+    If `batch` is empty, `CLAUSE` leaves an existing row unchanged.
+    """
     value = " ".join(_describe(batch[-1])) if batch else ""
     return f"'{uuid5(queue, _NAME).hex}'".encode(), f"'{value}'".encode()
 

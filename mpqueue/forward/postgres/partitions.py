@@ -57,9 +57,10 @@ _INCOMPLETE = (
 
 
 def find_incomplete(session: Any, highest: int = (1 << 32) - 1) -> Any:
-    """Return the name of a table that lacks a hash partition, or None.
+    """Return the name of a hash-partitioned table that lacks one of its partitions, or None.
 
-    Partitions with an OID above `highest` are treated as if they had not been created yet.
+    Only mpq_message and its partitions are examined. Those with an OID above `highest` are treated
+    as if they had not been created yet.
     """
     found = session.execute(_INCOMPLETE, {"highest": highest}).fetchone()
     return found and found[0]

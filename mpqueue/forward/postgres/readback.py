@@ -48,9 +48,11 @@ def offsets(
     *,
     same_columns: bool = False,
 ) -> Iterator[Offset]:
-    """Yield the ascending offsets of a queue's rows, if the user is permitted to read them.
+    """Yield the offsets of a queue's rows after the offset `after`, in ascending order.
 
-    Pass `same_columns` if it is known that no column was recreated since the rows were written.
+    Nothing is yielded if the user may not read the rows. Nothing is yielded either if the column
+    payload or headers seems to have been recreated, which erases its values. Pass `same_columns` to
+    skip that test if neither column was recreated since the rows were written.
     """
     # Force the use of the index. A restored table has no planner statistics, so the server would
     # otherwise sort the table again for each page of results.

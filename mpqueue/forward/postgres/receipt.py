@@ -80,10 +80,16 @@ def renew(
 ) -> tuple[int, bool]:
     """Return a new receipt, and whether unread rows may have been lost since the previous one.
 
-    `listing` describes the partitions, `seq` is the sequence number of the sink offset, and `empty`
-    is true if the table has none of the queue's rows. If `previous` is 0, nothing is checked.
-    `count_rows` counts the queue's rows up to a sequence number, in the partitions with the given
-    OIDs or, for None, in the default partitions. `incomplete` is passed to `compare_partitions()`.
+    Args:
+        previous: The last receipt. If it is 0, no loss is reported.
+        identity: A value that changes if the table is replaced.
+        listing: The table's partitions. See `compare_partitions()`.
+        seq: The sequence number of the sink offset.
+        empty: Whether the table has none of the queue's rows.
+        timeline: The server's timeline, or 0 if it is unknown.
+        count_rows: Counts the queue's rows in the partitions with the given OIDs, up to the given
+            sequence number. None in place of the OIDs selects the default partitions.
+        incomplete: Passed to `compare_partitions()`.
     """
     saved, table = Receipt.unpack(previous), _native.xxh64(identity) >> 32 or 1
     if foreign := saved.table != table:

@@ -151,7 +151,7 @@ def check_access(session: Any, allow_weak: bool) -> None:
 
 
 def check_writable(session: Any) -> list[str]:
-    """Raise if this user cannot write. Otherwise, describe the features that may reject a row.
+    """Raise if this user cannot write. Return a note on each table feature that may reject a row.
 
     The check does not insert a test row and roll it back, because a rollback does not undo every
     effect of a trigger or default.

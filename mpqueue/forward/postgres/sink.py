@@ -444,9 +444,9 @@ class PostgresTables(BaseSink):
     ) -> Position:
         """Return the position up to which the table's rows are intact and need no resend, or 0.
 
-        `verify` computes that position from the offsets of the rows. Its result is used only if the
-        rows match `records`, the sent records that the queue still stores: at least one of those
-        records must have a row, and none may differ from its row.
+        `verify` computes that position from the offsets of the rows. `records` has the sent records
+        that the queue still stores. The result is 0 if none of them has a row, or if one differs
+        from its row. A nonzero result also sets `_resend_from`.
         """
         with self._errors(), suppress(SinkRefused):
             found = readback.offsets(self._session, self._queue, self._watchdog, self._heartbeat)
@@ -578,12 +578,12 @@ class PostgresTables(BaseSink):
             self._commit(_SET_EXTRA, [uuid.uuid5(self._queue, _OMITTED), _OMITTED, text])
 
     def _commit(self, statement: str, values: Sequence[object]) -> None:
-        """Run a statement that must not overwrite the changes of a later connection.
+        """Run and commit a statement, so that it cannot overwrite a later connection's changes.
 
-        The server commits only when the client ends an empty COPY that follows the statement, so a
-        statement that arrives late is never committed. If the end of the COPY is late, the
-        statement's row locks make the later connection wait. BEGIN and COMMIT would have the same
-        effect, but a pooler in statement mode refuses them.
+        An empty COPY follows the statement, and the server commits only when the client ends that
+        COPY. A statement that arrives after the client has given up is therefore never committed.
+        If only the end of the COPY is late, row locks make the later connection wait. BEGIN and
+        COMMIT would have the same effect, but a pooler in statement mode refuses them.
         """
         text = psycopg.ClientCursor(self._session).mogrify(statement, values)
         # Prefer mpq_source for the empty COPY, because a trigger on mpq_message may expect rows.
@@ -592,7 +592,7 @@ class PostgresTables(BaseSink):
         Copy(self._session.pgconn, request).run(rows.BEGIN + rows.END)
 
     def _check_overflow(self, record: Record, error: psycopg.Error) -> None:
-        """After an overflow error, raise SinkUnavailable unless `record` is at fault.
+        """Raise SinkUnavailable if `error` is an overflow that the table, not `record`, has caused.
 
         To find out, insert the record without its body and headers, and roll back. If that causes
         the same error, the table is at fault.
@@ -615,7 +615,7 @@ class PostgresTables(BaseSink):
                 ) from error
 
     def _conceal(self, error: psycopg.Error) -> None:
-        """Replace the server's message about decrypted rows, because it can quote them."""
+        """If the items were decrypted, replace the text of `error`, which could quote them."""
         if self._decrypted and error.sqlstate:
             name = error.diag.constraint_name
             error.args = (
@@ -703,7 +703,7 @@ class PostgresTables(BaseSink):
 
     @contextmanager
     def _errors(self, hidden: str = "") -> Iterator[None]:
-        """Translate PostgreSQL errors into sink errors. Redact the option values in `hidden`."""
+        """Translate PostgreSQL errors to sink errors. `hidden` has server options to redact."""
         try:
             yield
         except errors.UndefinedTable as error:
