@@ -85,13 +85,18 @@ def _waits_for_several(tree: Node) -> bool:
 
 
 def _with_errexit(node: Node) -> Node:
-    """Return a copy of a script in which each list of commands ends before its `set +e`."""
+    """Return a copy of a script without each `set +e` and the later commands of the same list."""
     parts = takewhile(lambda part: not DISABLES_ERREXIT.match(part.text), node.parts)
     return replace(node, parts=list(map(_with_errexit, parts)))
 
 
 def _sequence_problems(node: Node) -> Iterator[str]:
-    """Yield a message for each command whose exit status the next command cannot use."""
+    """Yield an error message for each misuse of an exit status in the command list `node`.
+
+    In `! A; B`, the shell ignores the result of A. In `A; test $? = 0`, errexit ends the script
+    before a failure of A can be tested. Neither is reported if the second command exits or returns
+    with the status of the first.
+    """
     for part, following in pairwise(node.parts if node.kind == ";" else ()):
         returns = following.edge(0) in _RETURNS_STATUS
         if part.kind == "!" and not returns:

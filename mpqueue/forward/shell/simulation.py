@@ -57,7 +57,7 @@ class _State(NamedTuple):
 
 @dataclass(frozen=True)
 class _Shell:
-    """The options of a shell, and the program that fails in it."""
+    """A simulated shell: its options, and `failing`, the command that is assumed to fail."""
 
     failing: Node
     errexit: bool = True
@@ -192,7 +192,7 @@ class _Shell:
         return states
 
     def _expand(self, text: str) -> str:
-        """Remove double quotes, and replace `$1` or `${1:-DEFAULT}` with its value."""
+        """Return `text` without double quotes, and with `$1` or `${1:-DEFAULT}` expanded."""
         first = r"\$1|\$\{1(?::?-(\d+))?\}"
         return re.sub(first, lambda found: self.argument or found[1] or "", text.replace('"', ""))
 
@@ -248,7 +248,12 @@ def _catch(state: _State, jump: str) -> _State:
 
 
 def _accept(states: set[_State], before: _State, condition: Node, handler: Node) -> set[_State]:
-    """Forget a failure in `condition` if `handler` ends with `true` or `:`, as in `A || true`."""
+    """Return `states`, with a failure in `condition` excused if the script ignores it on purpose.
+
+    It does so if `handler`, which runs after the failure, ends with `true` or `:`, as in `A ||
+    true`. A failure is not excused if `condition` has a pipeline that ends with a test, such as
+    grep. `before` is the state before `condition` ran.
+    """
     # In `send | grep ERROR || true`, the handler is meant for grep and not for send.
     searches = any(each.kind == "|" and _TEST.fullmatch(each.edge(-1)) for each in condition.walk())
     if searches or handler.edge(-1) not in ("true", ":"):
@@ -257,7 +262,11 @@ def _accept(states: set[_State], before: _State, condition: Node, handler: Node)
 
 
 def _start(failing: Node, script: Node, command: str) -> _Shell:
-    """Return the shell that a command such as `bash -ec` starts for a script."""
+    """Return the simulated shell in which `command`, such as `bash -ec`, runs `script`.
+
+    Its options come from `command`, and from any `set` among the script's first two commands.
+    `failing` is the command that is assumed to fail.
+    """
     settings = ["set " + command.partition(" ")[2]]
     settings += [part.text for part in script.parts[:2] if part.text.startswith("set ")]
     last_only = any(re.search(r"\+\w*o pipefail", each) for each in settings)
@@ -271,7 +280,11 @@ def _start(failing: Node, script: Node, command: str) -> _Shell:
 
 
 def _programs(node: Node, substituted: bool = False, negated: bool = False) -> Iterator[Node]:
-    """Yield the simple commands whose failure may mean that items were not sent."""
+    """Yield the simple commands whose failure may mean that items were not sent.
+
+    `substituted` is true if `node` is inside `$(...)` or `<(...)`. `negated` is true if it directly
+    follows `!`.
+    """
     harmless = _TEST.fullmatch(node.text) or _CANNOT_FAIL.match(node.text)
     if _WRITES_FILE.match(node.text) and not negated:  # `grep X >>FILE` stores items.
         harmless = None

@@ -36,10 +36,15 @@ class Node:
     contents of single quotes, whereas its `source` is complete. `only_assigns` is true if it sets
     variables without running a program.
 
-    A command such as `sh -c SCRIPT` has a last part of the kind "shell", whose `text` is the shell
-    and its options. `trap` has a last part of the kind "trap", whose `text` lists the conditions.
-    The first part of a `case` or `for` expands its words. The `text` of a `case` is its last
-    pattern, and that of a function "call" is its first argument.
+    Some kinds use these fields in a special way:
+
+    - "shell" is the last part of a command such as `sh -c SCRIPT`. Its `text` is the shell and its
+      options, and its only part is the script.
+    - "trap" is the last part of a `trap` command. Its `text` lists the conditions, and its only
+      part is the action.
+    - "case" and "for" have a first part that runs the substitutions in the words before the body.
+      The `text` of a "case" is its last pattern.
+    - "call" is a function call. Its `text` is the first argument, and its only part is the body.
     """
 
     kind: str
