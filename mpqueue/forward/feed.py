@@ -56,8 +56,9 @@ class Feed:
     def take(self, linger: float, timeout: float) -> Batch | None:
         """Return the next batch, or None if no item arrives within `timeout` seconds.
 
-        The items of the previous batch must be settled or in `unacked`. If `prefetch()` has saved
-        an error, raise that error.
+        Each item of the previous batch must already be settled, or be listed in `self.unacked`.
+        `linger` is the number of seconds to wait for more items after the first. If `prefetch()`
+        has saved an error, raise that error.
         """
         # Freeing the previous batch's objects takes time. Keep a reference to the batch until the
         # next prefetch(), which runs while the forwarder has to wait for the server anyway.

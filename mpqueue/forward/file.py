@@ -86,7 +86,7 @@ class LinesFile(BaseSink):
 
     @property
     def unverified(self) -> list[str]:
-        """What the last check could not determine."""
+        """Phrases that describe what the sink cannot verify, for `forward --check` to print."""
         subject = "whether the previous file was rotated or deleted, because it cannot be found"
         found = [subject] if self._vanished_at else []
         with suppress(OSError):
@@ -168,9 +168,11 @@ class LinesFile(BaseSink):
         return self._file
 
     def _ask(self) -> tuple[str | None, str]:
-        """Report a possible loss. Return the --acked choice if it applies, and the loss's extent.
+        """Tell the forwarder that items may be lost, and return the operator's decision.
 
-        The extent covers all files, so that one choice applies to every check of the same files.
+        Return the value of --acked (None if it does not apply), and a phrase that describes the
+        missing items ("" if none is found). The phrase covers the current and all rotated files, so
+        that every check of the same files reports the same problem and gets the same answer.
         """
         extent = _describe(self._audit.absent(self._audit.highest))
         # The lambda returns position 0, because a resend to a file starts from the first record.
@@ -196,8 +198,9 @@ class LinesFile(BaseSink):
     def _verify(self, position: Offset | None) -> None:
         """If the files may have been restored, check that they have all items up to `position`.
 
-        If items are absent, apply --acked, or raise SinkRefused if that option does not apply.
-        Then store the files' identity in the receipt, so that a later restore is detected.
+        If items are missing, resend or skip them as --acked says, or raise SinkRefused if that
+        option does not apply. Missing items that the operator has already skipped are accepted.
+        Finally, store `Audit.identity` in the receipt, so that a later restore is detected.
         """
         skipped, identity = divmod(self.receipt, _IDENTITIES)
         # Decide whether the files may have been restored. If a receipt was saved, the sign is that

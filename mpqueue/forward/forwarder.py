@@ -626,7 +626,7 @@ class Forwarder:
             self._ack(feed)
 
     def _ack(self, feed: Feed) -> None:
-        """Ack the confirmed items. Their confirmation must have been saved."""
+        """Ack `feed.unacked`. The state file must already list those items as confirmed."""
         if feed.unacked:
             feed.consumer.ack_many(feed.unacked)
             feed.unacked = []
@@ -650,11 +650,13 @@ class Forwarder:
     ) -> int:
         """Write records to the sink, and return the number that it accepted.
 
-        If `feed` is given, this call also acks the items of the previous write, and the caller must
-        save the confirmation of the new records. For a resend, `feed` is None, and this call saves
-        the confirmation.
+        Return 0 if the first record cannot be decrypted, or the sink has rejected it permanently.
 
-        The result is 0 if the first record is undecryptable, or the sink rejected it permanently.
+        The sink's confirmation must be saved in the state file before the items are acked:
+
+        - For a normal write, pass `feed`. This call acks the items of the previous write, and
+          leaves it to the caller to save the confirmation of `records`.
+        - For a resend, omit `feed`. This call then saves the confirmation itself.
         """
         # Send a heartbeat before each part of a divided batch, because all parts together can take
         # much longer than the timeout of one write.
@@ -689,10 +691,11 @@ class Forwarder:
     def _offering(
         self, reconciler: Reconciler, records: Sequence[Record], feed: Feed | None
     ) -> Iterator[None]:
-        """Add the records to the ledger before the sink can store them.
+        """Add the records to the ledger before the `with` block can store them in the sink.
 
-        The `with` block writes the records. They are normally added before the block runs. If the
-        sink supports it, they are instead added during the write, just before the commit.
+        They are normally added before the block runs. If the sink supports it and the records leave
+        no gap, they are added during the write, just before the sink commits. At the same point,
+        the items of the previous write are acked, unless `feed` is None.
         """
 
         def offer() -> None:

@@ -35,11 +35,11 @@ def oldest_queued(queue: Queue[Any]) -> Position:
 def _first_queued(
     queue: Queue[Any], accept: Callable[[reader.QueueRecord], bool], until: Position = 0
 ) -> Position:
-    """Return the position of the first queued item that `accept` selects.
+    """Return the position of the first queued item for which `accept` returns true.
 
-    The search ends at the first unfinished put, or at `until` if that is given. If no item is
-    selected, return the position of the unfinished put. If the search met no unfinished put either,
-    return the position that the next put will get.
+    The search stops at the first unfinished put, and after the position `until` unless that is 0.
+    If it finds no item, return the position of the unfinished put at which it stopped, or else the
+    position that the next put will get.
     """
     stats, puts = queue._counter_stats(), UnfinishedPuts()
     with reader.inspect(queue.path) as view:
@@ -87,12 +87,15 @@ def queued_until(queue: Queue[Any], until: Position, since: float = 0) -> Iterat
 
 
 def next_to_send(queue: Queue[Any], rejected: int, until: Position = 0) -> Position:
-    """Return the position of the first queued item that will be sent under its current number.
+    """Return the position of the first queued item that will be sent without being moved.
 
-    This excludes delayed items, which normally get new numbers before they are sent. It also
-    excludes items that the sink has rejected, whose sequence numbers are at most `rejected`.
-    If no other item is queued, return the position that the next put will get. If `until` is
-    given, later items are ignored.
+    The following items are ignored:
+
+    - Items that were put with a delay, which are normally moved to the tail before they are sent.
+    - Items whose sequence numbers are at most `rejected`, because the sink has rejected them.
+    - Items after the position `until`, unless that is 0.
+
+    If no item remains, return the position of the first unfinished put or of the next put.
     """
 
     def keeps_its_number(found: reader.QueueRecord) -> bool:
@@ -152,11 +155,11 @@ def is_delayed(queue: Queue[Any], position: Position) -> bool:
 
 
 def verified_until(queue: Queue[Any], ledger: Ledger, stored: Iterable[Offset]) -> Position:
-    """Return the position up to which `--acked resend` can rely on the sink's existing records.
+    """Return the position up to which `--acked resend` need not resend records, or 0.
 
-    `stored` yields the ascending offsets that were read back from the sink. They are compared with
-    the ledger, up to the first sent record that the sink lacks. Of the records that match, return
-    the last one that the queue no longer stores, or 0 if it stores them all.
+    `stored` yields the offsets of the sink's records in ascending order. Consider the confirmed
+    records in the ledger that precede the first one that the sink lacks. The result is the last of
+    them that the queue no longer stores, or 0 if the queue stores them all.
 
     For example, the sink has items 1 to 8 of 10, and the queue still stores items 6 to 10. The
     result is item 5. Items 6 to 8 are resent although the sink has them, because a resend also

@@ -12,9 +12,10 @@ from mpqueue.forward.record import Record
 def line(queue: str, record: Record, decrypted_from: str) -> bytes:
     """Return a record as a newline-terminated JSON object.
 
-    `queue` is the UUID to use in the record's id. If the record was decrypted, the line has a
-    `codec` field, as in an export. That field keeps `mpqueue put` and `mpqueue import` from
-    accidentally storing the record in an unencrypted queue.
+    `queue` is the UUID to use in the record's id. `decrypted_from` is the queue's codec if the
+    record was decrypted, or else "". If it is set, the line has it in a `codec` field, as in an
+    export. That field keeps `mpqueue put` and `mpqueue import` from accidentally storing the record
+    in an unencrypted queue.
     """
     (epoch, seq), body, headers, enqueued_at = record
     value = {

@@ -333,9 +333,11 @@ class LogWriter(Forwarder):
             )
 
     def _resume(self, uuid: str, last: Offset) -> Offset:
-        """Return the offset of the last item in the log, or (0, 0) to write all queued items.
+        """Choose the offset after which logd resumes writing, and update the ledger to match.
 
-        `uuid` and `last` are the queue UUID and the offset in the log file's checkpoint.
+        `uuid` and `last` are the queue UUID and the offset in the log's checkpoint, or "" and (0,
+        0) if the log has no checkpoint. The result is normally `last`. It is (0, 0) if all queued
+        items must be written, for example because the ledger describes another log.
         """
         file, ledger, position = self._state, self._state.ledger, position_of(last)
         address, origin = address_of(self._file), self._offsets.first_epoch
@@ -394,7 +396,11 @@ class LogWriter(Forwarder):
         """Return the position of the last record in a log whose .mark file is missing or corrupt.
 
         The position is found by comparing the end of the log with the records that the queue still
-        stores. Return 0 if it cannot be found, and `default` if the log has disappeared too.
+        stores. It is at most the last confirmed position. The special results are:
+
+        - `default`, if neither the log nor a rotated file has any data.
+        - 0, if no record is found, or if the .mark file was lost while logd was rewriting missing
+          records. Every record then counts as missing.
         """
         confirmed, ends = self._state.ledger.confirmed, endings(self._file.address)
         if (newest := next(ends, None)) is None:
@@ -420,9 +426,10 @@ class LogWriter(Forwarder):
         return min(found, confirmed)
 
     def _extend_ledger(self, position: Position) -> Position:
-        """Add the acked items that a lost or outdated ledger lacks, as possibly written.
+        """Add the acked items that a lost or outdated ledger lacks, marked as possibly written.
 
-        `position` is the position in the log's checkpoint. Return the position to resume after.
+        `position` is the position in the log's checkpoint. Return the position after which to
+        resume writing. That is `position`, or the last item that was added if that is lower.
         """
         file, after = self._state, self._state.ledger.confirmed
         epoch, seq = offset_of(history.newest_resolved(self._queue))
@@ -467,8 +474,10 @@ class LogWriter(Forwarder):
         """Return the offset after which to resume writing to a log that another program changed.
 
         `last` is the offset of the last record written, and `delta` describes how the file differs
-        from its checkpoint. Missing records that were already rewritten once are counted as lost
-        instead of being written again.
+        from its checkpoint. The records after the result are written again.
+
+        Two kinds of missing records are counted as lost and are not written again: those that
+        precede a record that is still in the log, and those that were already rewritten once.
         """
         file, end = self._state, position_of(last)
         # Estimate where the log now ends, assuming one line per record. `estimate` is the position
@@ -514,10 +523,11 @@ class LogWriter(Forwarder):
     def _exclude_foreign_lines(
         self, missing: int, trailing: int, after: Position, until: Position, delta: Delta
     ) -> int:
-        """Return how many of the log's `missing` lines may have been records in (after, until].
+        """Return an upper bound on how many lines that the log has lost belonged to records.
 
-        The other missing lines were written by another program. `trailing` is the number of lines
-        that follow the last record in the log.
+        The log has lost `missing` lines, some of which another program may have written. Only the
+        records in (after, until] are considered. `trailing` is the number of lines that follow the
+        last record in the log. The result is 0 if the file is a copy made by copytruncate.
         """
         if delta.copytruncate:
             return 0
@@ -530,9 +540,9 @@ class LogWriter(Forwarder):
     def _last_remaining(self, end: Position, delta: Delta) -> tuple[Position, int]:
         """Find the last record that remains in a log that another program has changed.
 
-        Return the record's position and the number of lines after it, or (0, 0) if none is found.
-        If several records have the same text, select the earliest one that is consistent with the
-        number of lines that the log has lost.
+        `end` is the position of the last record written. Return the position of the record that was
+        found and the number of lines after it, or (0, 0) if none is found. If several records have
+        the same text, select the earliest one that is consistent with the number of lost lines.
         """
         ledger, ending = self._state.ledger, _Ending(delta.ending)
         first = ledger.rewind(end, max(0, delta.lines) + delta.ending.count(b"\n"))
@@ -551,18 +561,18 @@ class LogWriter(Forwarder):
     def _count_suffices(self, start: Position, end: Position, delta: Delta) -> bool:
         """Return whether counting lines is enough to tell which records a changed log has lost.
 
-        A search has found no record in the log. According to the line count, the log lacks only the
-        records in (start, end]. The count is trusted in these cases:
+        Call this if a search has found no record in the log. The line count suggests that the log
+        lacks only the records in (start, end]. That estimate is trusted in any of these cases:
 
         - The log is empty.
         - The log is a copy made by copytruncate, and has lost lines. The caller checks the copy.
         - The number of lines and the last bytes are unchanged, so the log was only edited.
-        - The number of lines is unchanged, and a search of CHUNK bytes could have recognized every
-          unedited record. To hide a loss, another program would have had to append that many bytes,
-          in exactly as many lines as were lost.
-        - The log has lost lines, and the queue no longer stores the record at `start`, which
-          explains why the search failed. In addition, the records in (start, end] must have exactly
-          the size that the file has lost, or include one that will be reported as lost anyway.
+        - The number of lines is unchanged, and the search covered a full CHUNK bytes, in which it
+          would have recognized any unedited record. To hide a loss, another program would have had
+          to append that many bytes, in exactly as many lines as were lost.
+        - The log has lost lines, and the search failed because the queue no longer stores the
+          record at `start`. This case applies only if the records in (start, end] have exactly the
+          size that the file has lost, or if the queue no longer stores one of them either.
         """
         if (delta.copytruncate and delta.lines > 0) or not delta.ending:
             return True
@@ -584,10 +594,11 @@ class LogWriter(Forwarder):
         return self._count_records(after, until) + extra
 
     def _count_absent(self, after: Position, until: Position, delta: Delta) -> tuple[int, int]:
-        """Search the newest files for the records in (after, until].
+        """Search the log and its newest rotated files for the records in (after, until].
 
-        Return two counts: the lines that were not found, and the records that could not be searched
-        for because the queue no longer stores them.
+        Return the number of their lines that were not found, and the number of records that could
+        not be searched for because the queue no longer stores them. If one of the records was the
+        log's first line (`delta.head`), the earlier records are not searched for.
         """
         gone, wanted = self._count_records(after, until), Counter[int]()
         started = False
@@ -608,9 +619,11 @@ class LogWriter(Forwarder):
     def _locate(self, last: Offset, ending: bytes, backdated: bool) -> Offset | None:
         """Return the offset of the last record in a file that has replaced the log.
 
-        Return None if the file appears to be a new log and not an older copy. `last` is the offset
-        of the last record written, and `ending` is the file's last bytes. `backdated` is true if
-        the file seems to have been restored with an old modification time.
+        Return None if the file appears to be a new log and not an older copy. Return (0, 0) if it
+        may be an older copy but no record is found, so that every record counts as missing.
+
+        `last` is the offset of the last record written, and `ending` is the file's last bytes.
+        `backdated` is true if the file seems to have been restored with an old modification time.
         """
         file, end = self._state, position_of(last)
         found = self._find(ending)
@@ -652,7 +665,10 @@ class LogWriter(Forwarder):
         return self._resume_after(found, "the log was replaced by an older copy")
 
     def _resume_after(self, found: Position, why: str) -> Offset:
-        """Durably note that the log lacks the records after `found`. Return `found`'s offset."""
+        """Durably note that the log ends at the position `found`, and return that as an offset.
+
+        `why` is the text of the warning to log.
+        """
         self._warn(f"{self._file.name}: {why}")
         if found < self._state.ledger.confirmed:
             self._begin_rewriting()

@@ -81,7 +81,7 @@ class OmissionList:
 
     @property
     def _start(self) -> Position:
-        """The position up to which the sink may lack any item, to be saved in `Omissions.start`."""
+        """The value to save in `Omissions.start`. The sink may lack any item up to it."""
         return end_of(self._file.bases) if self._is_unused else self.saved.start
 
     @property
@@ -125,7 +125,10 @@ class OmissionList:
         return self.is_kept and self._sink._can_fail_back
 
     def predates(self, epoch: int) -> bool:
-        """Return whether `record_reboot()` is needed, because the sink is older than `epoch`."""
+        """Return whether `record_reboot(epoch)` is needed.
+
+        It is needed if the sink records reboots and was last written in an earlier epoch.
+        """
         return self.records_reboots and self._written < epoch
 
     def record_reboot(self, epoch: int) -> None:
@@ -138,10 +141,10 @@ class OmissionList:
         self._save(self.saved._replace(epoch=epoch))
 
     def restart(self) -> None:
-        """For a new connection, set `_exempt_from` above every item that may have left the queue.
+        """On a new connection, work out which items must be listed if a batch passes over them.
 
-        Items below that sequence number may have been consumed or rejected without being sent, so
-        the sink must be told if a batch skips them.
+        Those are the items that a consumer may already have resolved, held, passed over or
+        rejected. `_exempt_from` is set to a sequence number above all of them.
         """
         if self.is_kept:
             state = self._file.state
@@ -154,14 +157,16 @@ class OmissionList:
         return unacked, stats.dead_items, stats.loss_events, self._file.state.rejected
 
     def count_forgotten(self) -> int:
-        """Return an upper bound on the lost items that the queue's own count no longer includes.
+        """Return an upper bound on the lost items that a rollback erased from the queue's count.
 
-        Rolling the queue back to a snapshot also rolls back its count of lost items. The sink
-        stores a copy of that count, so the difference shows how many losses were forgotten.
+        Rolling the queue back to a snapshot also rolls back its count of lost items, but not the
+        sink's copy of that count. The result is the larger of two estimates:
 
-        The difference can be too small if the queue has since counted new losses on another server.
-        This method therefore also counts the acked items that the ledger lists as sent or presumed
-        sent, but that the sink definitely lists as omitted. It returns the larger count.
+        - The sink's count minus the queue's, limited to the acked items that the ledger lists and
+          the sink may lack. This is too low if the queue has since counted losses on another
+          server.
+        - The number of acked items that the ledger lists as sent or presumed sent, but that the
+          sink certainly lacks according to its list. This is limited to the sink's count.
         """
         ledger, counted = self._file.ledger, self.saved.lost
         listed = [span for each in self.ranges for span in ledger.between(*each)]
@@ -180,10 +185,13 @@ class OmissionList:
         return min(limit, count_possible(spans) - queued)
 
     def note_skipped(self, ranges: list[Range], lookahead: int) -> None:
-        """Tell the sink which items the next batch passes over, unless they are all delayed.
+        """Add the items that the next batch passes over to the sink's list, and save the list.
 
-        `ranges` has the positions that the batch passes over. After a power cut, the forwarder may
-        presume that up to `lookahead` items beyond the end of the ledger were sent.
+        `ranges` has the positions of those items. A range that is known to have only delayed items
+        is left out. Nothing is saved if no range remains and the list is up to date.
+
+        `lookahead` is the number of items beyond the end of the ledger that the forwarder may
+        presume to have been sent after a power cut.
         """
         ledger = self._file.ledger
         if ranges:

@@ -103,7 +103,7 @@ class Run(NamedTuple):
 class Prober:
     """Open the sink under each of the queue's UUIDs and names, and handle its callbacks.
 
-    This class writes to the state file only when the sink calls `Source.annotate`.
+    This class writes to the state file only in `save_doubt()` and for `Source.annotate`.
 
     With --acked resend, some sinks reset their offset at once. Before that happens, this class
     calls `require_resendable` with the position after which the records will be resent. With
@@ -208,7 +208,9 @@ class Prober:
         return found._replace(oldest_queued=history.oldest_queued(queue), last_is_delayed=delayed)
 
     def _differs(self, position: Position) -> bool:
-        """Return whether the sink ends at an unconfirmed `position`, but with another item.
+        """Return whether the sink's last record, at `position`, is not the item that was sent.
+
+        Only an unconfirmed record is compared. For a confirmed one, the result is False.
 
         The offset alone does not prove that a failed write was stored. If a virtual machine is
         reverted to a snapshot that includes its memory, the queue keeps its epoch and reuses the
@@ -232,12 +234,13 @@ class Prober:
     def _check_watch(self, found: Probe, watch: Watch) -> tuple[Watch, Position | None]:
         """Check that the sink still has a range of records under a former name or UUID.
 
-        `watch` describes the range. Return `watch` with the sink's current receipt, and the
-        position up to which the sink has the records.
+        Return `watch`, which describes the range, with the sink's current receipt. Also return the
+        position up to which the sink has the records. That position has two special values:
 
-        The position is None if the range is stored together with the records of the current UUID
-        and name. The caller then uses the current sink offset. If the sink suspects a loss, all of
-        the records count as gone, and --acked is not required.
+        - None: The range is stored together with the records of the current UUID and name, so the
+          caller must use the current sink offset.
+        - 0: All of the records count as gone, for example because the sink suspects a loss. This
+          does not require --acked.
 
         Raises:
             SinkUnavailable: The records cannot be checked now. With --acked skip, they count as
@@ -277,9 +280,10 @@ class Prober:
         return watch._replace(receipt=self._sink.receipt or 0), position_of(last)
 
     def _require_skip(self, error: SinkError, state: State, problem: str) -> None:
-        """Raise `error`, which occurred under a former name or UUID, unless it can be dismissed.
+        """Raise `error`, which occurred under a former name or UUID, unless --acked skip applies.
 
-        --acked skip can dismiss `problem`, but not an error that identifies a problem of its own.
+        `problem` is the summary under which the error is reported to the operator. If the sink has
+        already attached a possible loss to the error, the error is always raised.
         """
         if error._problem:
             raise error
@@ -293,12 +297,15 @@ class Prober:
     def _check_bases(self, state: State, saved: Bases) -> tuple[Bases, Bases, list[Range]]:
         """Check the ranges of records that were sent under the queue's former names or UUIDs.
 
-        Return three values: the ranges of `saved` that must still be tracked, the parts of them
-        that the sink has, and the parts that it has lost.
+        `saved` lists those ranges. Return three values:
 
-        With --acked skip, stop checking a former name whose records are all gone or unreadable. The
-        exception is a run that switches to an unused name. In such a run, "skip" only means that
-        the new name does not need the acked items, so the records that are gone count as missing.
+        - `saved` without the ranges that --acked skip has abandoned.
+        - The parts of the remaining ranges that the sink has.
+        - The parts that the sink has lost.
+
+        --acked skip abandons a former name whose records are all gone or unreadable. However, in a
+        run that switches to an unused name, records that are gone count as missing. There, "skip"
+        only means that the new name does not need the acked items.
         """
         abandoned: list[Base] = []
         renaming = self.questions.renaming
@@ -363,7 +370,10 @@ class Prober:
         return Probe(state, bases) if before.target == state.target else self._switch(state, bases)
 
     def _switch(self, state: State, bases: Bases) -> Probe:
-        """Find out where to resume after the sink's address or the queue's name has changed."""
+        """Find out where to resume after the sink's address or the queue's name has changed.
+
+        The result is as for `_destination()`.
+        """
         before, confirmed = self._file.state, self._ledger.confirmed
         self.questions = self.questions._replace(switching=bool(before.sink))
         uuid, name = self._queue.uuid, state.name
@@ -406,8 +416,10 @@ class Prober:
     def _resending(self, state: State, bases: Bases, sent: Bases, stored: Position) -> Probe:
         """Return the `Probe` for a new destination, which must receive the records after `stored`.
 
-        Some of those records may have been sent under other names. The result has a `Watch` for
-        each such range, so that later checks notice if the sink loses those earlier copies.
+        `bases` has the earlier ranges that still count as sent. `sent` has every range that was
+        sent, with the UUID and name that were used. The result has a `Watch` for each range after
+        `stored` that was sent under another name, so that later checks notice if those copies are
+        lost.
         """
         # Clear the receipts, so that the sink creates new ones when the ranges are checked. An old
         # receipt may show an earlier sign of a loss. The records would then count as gone, although
@@ -418,7 +430,7 @@ class Prober:
         return Probe(state, bases, unused=not stored, watched=watched)
 
     def _departures(self) -> Departures:
-        """Return the earlier ranges (`Base`) of each destination, including the last run's."""
+        """Return the bases of every destination used so far, including that of the last run."""
         return depart(self._file.departures, *self._file.state.target, self._file.bases)
 
     def leave(self) -> None:
@@ -434,12 +446,15 @@ class Prober:
             file.leave(LastReceipt(self._key(before.target), receipt, position_of(before.offset)))
 
     def save_doubt(self) -> int:
-        """Return the value to merge into `State.in_doubt` after the sink was refused.
+        """After a refusal, arrange for the sink's report of a possible loss to be remembered.
 
-        The value identifies the names for which the sink has reported a possible loss, or is 0.
-        `State.in_doubt` describes the last run's sink, so the result is also 0 if the report comes
-        from a different database. In that case, erase the receipt that is saved for that database,
-        so that the next run that uses the database requires --acked again.
+        Return the value that the caller must merge into `State.in_doubt`:
+
+        - If the sink has reported no possible loss, return 0.
+        - If the sink is known to be another database than in the last run, return 0, because
+          `State.in_doubt` describes the last run's sink. Durably erase the receipt that is saved
+          for the other database, so that the next run that uses it requires --acked again.
+        - Otherwise, return the value that identifies the affected names.
         """
         if not (self._is_elsewhere and self.questions.doubt):
             return self.questions.doubt
@@ -455,7 +470,8 @@ class Prober:
     def _skip_acked(self, state: State, sent: Bases) -> tuple[State, Bases]:
         """Apply --acked skip to a new destination, so that it receives only the queued items.
 
-        Return the new state, and the ranges of earlier records that count as sent.
+        `sent` has every range that was sent, with the UUID and name that were used. Return the new
+        state, and the bases of the new destination.
         """
         uuid, name = self._queue.uuid, state.name
         skipped = min(self._ledger.confirmed, history.next_to_send(self._queue, state.rejected) - 1)
@@ -502,7 +518,10 @@ class Prober:
         extent: str = "",
         rewind: _Rewind | None = None,
     ) -> str | None:
-        """Implement `Source.acked`. The last three arguments come from a built-in sink.
+        """Implement `Source.acked`: note a possible loss, and return the --acked choice or None.
+
+        The loss concerns the records after the position `after` that were sent under `uuid` and
+        `name`. Only a built-in sink passes the last three arguments. `doubt` is the kind of loss.
 
         `extent` describes which items may be lost. --acked skip does not apply if this text differs
         from the one that an earlier run reported. A sink should therefore choose a text that does
@@ -531,7 +550,7 @@ class Prober:
         return choice
 
     def accept(self) -> None:
-        """Treat any later error of the sink as concerning the records sent under the current name.
+        """Make `count_missing_after()` apply to the records sent under the current name and UUID.
 
         Call this method after the state file has been updated to describe the open sink.
         """
@@ -546,7 +565,11 @@ class Prober:
         return sum(removed.values())
 
     def count_missing_after(self, error: SinkError) -> int:
-        """Return how many confirmed records the sink lacks, according to the offset in `error`."""
+        """Return how many confirmed records the sink lacks, according to the offset in `error`.
+
+        Return 0 if `error` has no offset, or if the sink has every record that was sent under the
+        UUID and name with which it was opened.
+        """
         position = max(position_of(error._kept), self._sent_range[0])
         concerned = error._kept and position < self._sent_range[1]
         return self._ledger.count_missing(position) if concerned else 0
@@ -556,7 +579,7 @@ class Prober:
 
         They are the problem that caused `error`, and any problems that result from a missing
         ledger. The latter are appended to the error's message, so that the operator sees every
-        problem that "skip" will dismiss.
+        problem that "skip" will dismiss. The result is empty if "skip" cannot dismiss `error`.
         """
         questions, state = self.questions, self._file.state
         # "skip" never dismisses a loss that the sink reports during a switch to an unused name.
@@ -577,10 +600,14 @@ class Prober:
     ) -> Offset | None:
         """Open the sink for the queue with this UUID, and return its sink offset.
 
-        `share` is the range (after, until] of the positions that were sent under this UUID and
-        name. The sink sees only that part of the ledger. If `share` is omitted, the call only looks
-        up the offset, and the sink receives neither the ledger nor the results of its earlier
-        checks (`Source.notes`). `fields` overrides fields of the `Source`.
+        Args:
+            uuid: The queue UUID under which the records were sent.
+            state: Supplies the name, offset and receipt to pass to the sink.
+            share: The range (after, until] of the positions that were sent under this UUID and
+                name. The sink sees only that part of the ledger. If it is omitted, the call only
+                looks up the offset, and the sink gets neither the ledger nor `Source.notes`.
+            former_name: A name to use in place of `state.name`.
+            fields: Values that override fields of the `Source`.
         """
         queue = self._queue
         renamed = not former_name and self._file.state.name not in ("", state.name)

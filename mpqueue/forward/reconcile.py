@@ -95,9 +95,11 @@ class Reconciler:
     def connect(self) -> None:
         """Open the sink, and durably record the offset of its last record.
 
-        If the sink is unavailable or refused, the saved offset is unchanged. The sink may have lost
-        records that were sent under the queue's former name or UUID. Those that cannot be resent
-        are counted as lost, or SinkLost is raised if `strict` is set.
+        If the sink is unavailable or refused, the saved offset is unchanged.
+
+        If the sink has lost records that precede its last one, such as those sent under a former
+        name or UUID, they cannot be resent. Count them as lost, or raise SinkLost if `strict` is
+        set.
         """
         file, ledger = self._file, self.ledger
         outcome = self._decide(observed := self._observe(), checking=False)
@@ -177,7 +179,10 @@ class Reconciler:
             file.sync_or_discard_journal()
 
     def _decide(self, found: Probe, *, checking: bool = True) -> Outcome:
-        """Return the decision for these observations, or raise SinkRefused if it is a refusal."""
+        """Pass `found` to `reconciliation.decide()`, and return the outcome or raise SinkRefused.
+
+        `checking` is true if the sink is only being checked, and nothing will be sent.
+        """
         options = Options(self.prober.questions, self._run.trust_backup, checking)
         outcome = reconciliation.decide(self.prober.facts, found, options, self.report)
         self.report, self.prober.questions = outcome.report, outcome.questions
@@ -208,10 +213,12 @@ class Reconciler:
     def check(self, *, renew: bool) -> tuple[Probe, int]:
         """Probe the sink, and return the result and the number of acked items that the sink lacks.
 
-        If the last run used the same address and name, also save that number in the state file. The
-        next run then knows of the loss even if it uses another sink, or if writes by other clients
-        have hidden the loss. With `renew`, a check of that same sink also saves the sink's new
-        receipts for every name and UUID, provided that nothing is missing.
+        If the last run used the same address and name, also update the state file:
+
+        - Save that number, so that the next run knows of the loss even if it uses another sink, or
+          if writes by other clients have hidden the loss.
+        - If `renew` is true and nothing is missing, save the sink's current receipt for every name
+          and UUID.
         """
         current = self._file.state.target == self.prober.target
         with self.saving_evidence() if current else nullcontext():
@@ -240,12 +247,13 @@ class Reconciler:
         rolled back to a snapshot. A rollback begins a new epoch, so only earlier epochs are
         checked.
 
-        If the sink keeps no list of such items, the records are read back if possible. Every item
-        that is not found is included, even if the ledger lists it as confirmed, because the sink
-        may have lost it after the snapshot.
+        The offsets of the sink's records are read back if possible, and the items that are not
+        found are yielded. Which items are checked depends on whether the sink stores `Omissions`:
 
-        A sink with a list is checked only if it has gained a partition, and only for unconfirmed
-        items. After the snapshot, that partition may have received those items and lost them.
+        - If it does not, even confirmed items are checked, because the sink may have lost them
+          after the snapshot.
+        - If it does, only unconfirmed items are checked, and only if the sink has gained a
+          partition. After the snapshot, that partition may have received those items and lost them.
         """
         has_list = self._omissions.is_kept
         if not found.last or (has_list and not self._sink._has_outgrown(found.state.receipt)):
@@ -556,14 +564,17 @@ class Reconciler:
 
     @property
     def extent(self) -> tuple[Position, int]:
-        """The ledger's end, and the highest sequence number that a batch has skipped.
+        """A pair: the ledger's end, and the highest sequence number that a batch passed over.
 
         Read this value before `offer()`, and pass it to `withdraw_batch()` to undo that call.
         """
         return self.ledger.end, self._file.state.passed
 
     def withdraw_batch(self, end: Position, passed: int) -> None:
-        """Remove the records after `end` from the ledger, because no server has stored them."""
+        """Undo `offer()` for a batch that no server has stored.
+
+        `end` and `passed` are the value that `extent` had before the call of `offer()`.
+        """
         if end < self.ledger.end:
             self._file.apply(Change(end, self.ledger.end))
             self._file.save(self._file.state._replace(passed=passed))
@@ -665,7 +676,7 @@ class Reconciler:
         self.report = self.report.bounded(self._offset_is_exact).warned()
 
     def _diagnose(self, change: Change) -> Change:
-        """If this queue was restored from a backup, mark the loss in `change` as an upper bound.
+        """Return `change`, with its loss marked as an upper bound if this queue is a restored one.
 
         The original queue may have sent the same items, and the sink may still have those copies.
         If the lost items predate the restore, also change the advice in the next warning.

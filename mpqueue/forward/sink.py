@@ -257,11 +257,14 @@ class BaseSink(Sink):
         """
 
     def _rejects_receipt(self, receipt: int) -> bool:
-        """Return whether the open sink would require --acked because `receipt` is not its own."""
+        """Return whether `receipt` describes other storage than the open sink's.
+
+        An example is a receipt for another table. Opening the sink with it would require --acked.
+        """
         return False
 
     def _has_outgrown(self, receipt: int) -> bool:
-        """Return whether the sink has gained storage, such as a partition, since `receipt`."""
+        """Return whether storage, such as a partition, was added after `receipt` was issued."""
         return False
 
     def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:

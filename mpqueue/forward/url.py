@@ -90,7 +90,8 @@ def servers(url: str) -> list[SplitResult]:
 def combine(failures: Sequence[SinkError], summary: str) -> SinkError:
     """Return the error to raise when every server of a URL has failed.
 
-    A refusal, such as a wrong password, takes precedence over servers that are merely down.
+    That is the first SinkRefused, such as a wrong password, if there is one. Otherwise it is a
+    SinkUnavailable whose message is `summary` followed by the servers' errors.
     """
     refusal = next((each for each in failures if isinstance(each, SinkRefused)), None)
     return refusal or SinkUnavailable(f"{summary} ({'; '.join(sorted(set(map(str, failures))))})")
