@@ -266,6 +266,9 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
 def salvage(queue: str, copy: bytes) -> State:
     """Rebuild the header of a missing or corrupt `forward` file from its copy in `progress`.
 
+    `queue` is the UUID of the queue's files, and `copy` is the contents of `progress`. If `copy` is
+    corrupt or belongs to another queue, return an empty state.
+
     Only the totals of sent, lost and missing items are kept, so that a loss is still reported.
     `progress` is never flushed, so its other fields may be too old to show what was sent.
     """
@@ -277,7 +280,11 @@ def salvage(queue: str, copy: bytes) -> State:
 
 
 def current_contents(directory: Path, lineage: Container[str]) -> bytes:
-    """Return the contents of the file `forward`, with the header from `progress` if it is newer."""
+    """Return the contents of the file `forward`, with the header from `progress` if it is newer.
+
+    If the header of `forward` is corrupt and `progress` has unreported losses, return only the
+    header from `salvage()`. See `newest()` for `lineage`.
+    """
     # Read `progress` first. If it were read second, a running forwarder could update both files in
     # between, and `forward` would wrongly appear to be out of date.
     progress = read_progress(directory)

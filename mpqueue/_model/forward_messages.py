@@ -209,7 +209,7 @@ class Report(NamedTuple):
     advice: str = _RETAIN  # The remedy that the next warning recommends.
 
     def counting(self, change: Change) -> Report:
-        """Return a copy whose counts become upper bounds if `change` has an inexact count."""
+        """Return a copy that reports losses as upper bounds if `change.exact` is false."""
         # If `change.exact` is false, the sink may never have had some of these records. Report the
         # next loss as an upper bound even if this change only resends them, because a resent record
         # that the sink rejects is counted as lost.
@@ -229,7 +229,7 @@ class Report(NamedTuple):
         return self._replace(advice=_NOT_IN_BACKUP) if self.advice == _RETAIN else self
 
     def rolled_back(self, is_logd: bool) -> Report:
-        """Return a copy with the advice for a loss that the queue forgot in a rollback."""
+        """Return a copy with the advice for a loss that a rollback erased from the count."""
         return self._replace(advice=_ROLLED_BACK if is_logd else f"{_ROLLED_BACK}; {_RESEND}")
 
     def overtaken(self) -> Report:
@@ -247,7 +247,9 @@ class Report(NamedTuple):
     def describe(self, lost: int, exact: bool, resendable: int, strict: bool, retain: float) -> str:
         """Return the message for `lost` records that cannot be resent.
 
-        `resendable` is the number of other missing records, which can still be resent.
+        `exact` is false if `lost` is only an upper bound. `resendable` is the number of other
+        missing records, which can still be resent. `strict` and `retain` are the options of those
+        names.
         """
         if self.skips:
             return f"--acked skip loses at most {count(lost, 'item')} that the previous sink lacked"

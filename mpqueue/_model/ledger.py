@@ -191,18 +191,19 @@ class Omissions(NamedTuple):
 
 
 class Reboots(NamedTuple):
-    """The reboots after which the queue still had items from before the reboot.
+    """The reboots of the queue's machine at which items were still queued.
 
     Each pair in `confirmed` has the epoch after a reboot, and the position of the last record that
     the sink had confirmed before that reboot.
 
-    Any reboot may be a rollback of the queue's disk. In the history that the rollback has erased,
-    the forwarder may have passed over one of the queued items, and sent later ones to a server that
-    is not the leader now. That server's offset would cover an item that it never received.
+    Any reboot may be a rollback of the queue's disk. Suppose that after the snapshot, the forwarder
+    passed over item 6 and sent item 7 to server X, and that the rollback then queued item 6 again.
+    If X later becomes the leader, its offset of 7 wrongly implies that it has item 6.
 
-    Before it acks an item in such an epoch, the forwarder therefore stores the epoch in the sink
-    (`Omissions.epoch`). A server that has neither that epoch nor a record from it was last written
-    before the reboot. Its offset proves nothing about the items that were unconfirmed at that time.
+    Before it acks an item after such a reboot, the forwarder therefore stores the new epoch in the
+    sink (`Omissions.epoch`). A server that has neither that epoch nor a record from that epoch was
+    last written before the reboot. Its offset proves nothing about the items that were unconfirmed
+    at the reboot.
     """
 
     confirmed: Sequence[tuple[int, Position]] = ()
@@ -274,8 +275,8 @@ class Watch(NamedTuple):
     def unlisted(self, ledger: Ledger, sink: Position, after: Position, until: Position) -> int:
         """Return an upper bound on the watched records in (after, until] that the ledger lacks.
 
-        `sink` is the sink offset. A `Kind.SUMMARY` span up to that offset does not show which of
-        its items were resent, so its records count as absent from the ledger.
+        `sink` is the sink offset. A `Kind.SUMMARY` span that ends at or before `sink` is treated as
+        absent from the ledger, because it does not show which of its items were resent.
         """
         watched = Span(self.after + 1, self.until, self.records).clip(after, until)
         spans = ledger.between(after, until)
@@ -288,11 +289,12 @@ NO_EVIDENCE = -1
 
 
 def invalidated(receipt: int) -> int:
-    """Return the invalid form of `receipt`, which means that the sink lacks the confirmed record.
+    """Return `receipt` with a flag that says that the sink lacks the last confirmed record.
 
-    A receipt is a value that a sink defines and uses to detect a loss. An invalid receipt is stored
-    as its bitwise complement, which is negative. The sink can therefore recover the original value,
-    and use it to check the earlier records.
+    A receipt is a value that a sink defines and uses to detect a loss. The flagged (invalid) form
+    is its bitwise complement, which is negative. The sink can therefore recover the original value,
+    and use it to check the earlier records. A receipt that is already negative is returned as it
+    is.
     """
     return receipt if receipt < 0 else ~receipt
 
@@ -321,15 +323,16 @@ def at_new_address(base: Base, stored: Position) -> Base:
 def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, int]:
     """Work out what a sink already has, when the forwarder switches to one that is not empty.
 
-    `sent` lists every range of records that was sent, with the UUID and name that were used.
-    `stored` is the position of the sink's last record.
+    `sent` lists every range of records that was sent, with the UUID and name that were used. `uuid`
+    and `name` are those of the new destination, and `stored` is the position of its last record.
 
-    Return the earlier ranges that still count as sent, and the receipt (the sink's data for
-    detecting a loss) that was saved for `uuid` and `name`.
+    Return two values:
 
-    A range that was sent under another name still counts as sent only if the sink's last record
-    comes after that range. Otherwise, that range and all later ones are left out, so that their
-    records are resent.
+    - The bases of the new destination. They are the ranges before the last one that was sent under
+      `uuid` and `name`. If a range with another name does not end before `stored`, it and all later
+      ones are left out, so that their records are resent.
+    - The receipt that was saved for `uuid` and `name`, or NO_EVIDENCE if there is none. It is
+      invalidated if later records were sent under another UUID or name.
     """
     own = [number for number, base in enumerate(sent) if (base.uuid, base.name) == (uuid, name)]
     receipt = NO_EVIDENCE
@@ -360,7 +363,8 @@ def recall(departures: Departures, address: str, bases: Bases, own: Base) -> Bas
     returns to "b", it needs the saved range for "a" to check that the sink still has items 1 to 10.
     Any ranges that were saved when the forwarder left "a" are added in the same way.
 
-    `own` has the UUID, name and last stored position of the destination at `address`.
+    `own` has the UUID, name and last stored position of the destination at `address`. The receipts
+    of the added ranges are invalidated.
 
     Two addresses may lead to the same sink. Entries of `departures` with the same name but another
     address are therefore used too, unless they are older than the entry for `address`.
@@ -402,9 +406,10 @@ def checked(bases: Bases) -> Bases:
 
 
 def relative_to(bases: Iterable[Base], name: str) -> Bases:
-    """Return `bases`, with the `name` field cleared in each range that needs no former name.
+    """Return `bases`, with the `name` field set to "" wherever it is not a former name.
 
-    Those are the skipped ranges and the ranges sent under `name`, the current name in the sink.
+    The argument `name` is the queue's current name in the sink. The field is cleared in the ranges
+    that were sent under that name, and in those that the operator chose not to resend.
     """
     return tuple(
         base if base.uuid and base.name != name else base._replace(name="") for base in bases
@@ -537,7 +542,11 @@ class Ledger:
         return self.between(max(start, self._locate(after)), min(end, self._locate(until)))
 
     def _locate(self, seq: int) -> Position:
-        """Return a position that separates the records up to `seq` from the later ones."""
+        """Convert a sequence number to a position, using the epochs of the ledger's records.
+
+        The records whose sequence numbers are at most `seq` are at or before the result, and all
+        other records are after it.
+        """
         index = bisect_right(self.spans, seq, key=lambda span: span.first & _SEQ_MASK)
         if not index:
             return 0

@@ -73,9 +73,12 @@ def decode(state: int) -> Mark | None:
 def is_held(state: int, committed_mark_number: int) -> bool:
     """Return whether an item that the consumer has moved past is still unresolved.
 
-    `state` is the state word of the item's frame. The consumer resolves a held item in two steps:
-    it writes a "resolved" mark with a serial number, and then commits that number. The item is
-    therefore still held if the number in its mark is above `committed_mark_number`.
+    `state` is the state word of the item's frame. The result is false if the frame has no mark, and
+    true if it has any mark other than "resolved".
+
+    The consumer resolves a held item in two steps: it writes a "resolved" mark with a serial
+    number, and then commits that number. An item with such a mark is therefore still held if the
+    mark's number is above `committed_mark_number`.
     """
     code = CODE_OF_BYTE[state & 0xFF]
     if code != layout.MARK_RESOLVED:

@@ -91,26 +91,31 @@ class Questions(NamedTuple):
         return xxh64(" ".join([*self.target, summary]).encode())
 
     def hashes_for(self, summary: str) -> frozenset[int]:
-        """Return the hashes of the questions that "skip" answers once `summary` was reported.
+        """Return the hashes to save in the state file when the question `summary` is reported.
 
-        They include the same question without an extent, because a sink repeats its question even
-        after the evidence that showed the extent has disappeared.
+        They are the hashes of `summary` with and without its extent (the description of which items
+        may be lost). "skip" must answer both forms, because a sink repeats its question even after
+        the evidence that showed the extent has disappeared.
         """
         return frozenset(map(self.hash_of, (summary, summary.partition(EXTENT_SEPARATOR)[0])))
 
     def answer(self, summary: str) -> str | None:
-        """Return the value of --acked if it applies to a question that was asked, or else None."""
+        """Return the value of --acked if it answers the question `summary`, or else None.
+
+        Unlike `ask()`, this method never lets "skip" answer a question that is not in `skippable`.
+        """
         allowed = self.skippable is None or self.hash_of(summary) in self.skippable
         return self.acked if allowed or self.acked != "skip" else None
 
     def ask(self, summary: str) -> tuple[Questions, str | None]:
         """Return an updated copy of this object, and the --acked value that answers a question.
 
-        The answer is None if --acked does not apply. If earlier runs have reported no question,
-        "skip" answers only the first one that is asked, and the copy remembers which one that was.
+        The value is None if --acked does not apply. "resend" answers every question. "skip"
+        answers:
 
-        After a change of address or name, "skip" does not answer the run's first question, because
-        it already answers whether the new destination needs the acked items.
+        - The questions that earlier runs have reported.
+        - The first question of this run, if earlier runs have reported none and the address and
+          name are unchanged. The copy remembers which question that was.
         """
         asked = self._reserving(summary) if self.acked == "skip" and not self.switching else self
         return asked, asked.answer(summary)
@@ -118,7 +123,11 @@ class Questions(NamedTuple):
     def ask_for_sink(
         self, doubt: Doubt, uuid: str, name: str, has_ledger: bool, extent: str = ""
     ) -> tuple[Questions, str | None]:
-        """Like `ask()`, but for a possible loss that the sink reports for a UUID and name."""
+        """Like `ask()`, but for a possible loss that the sink reports for a UUID and name.
+
+        The copy also records the possible loss in its `doubt` field, unless the kind of loss is
+        `Doubt.FORMER_PRIMARY`. `has_ledger` is false if the ledger is missing or incomplete.
+        """
         summary = doubt.summary(name, uuid, extent)
         # A former primary's offset shows exactly which records it lacks, so ask for the operator's
         # choice without recording a possible loss.
@@ -230,9 +239,10 @@ class Probe(NamedTuple):
     def review_watches(self, ledger: Ledger) -> tuple[int, list[Watch]]:
         """Count the records that have disappeared from the ranges in `watched`.
 
-        Those ranges were sent under a former name or UUID. Return an upper bound on the count, and
-        the parts of the ranges that must still be checked. Records that are in the ledger are not
-        counted, because they were or will be resent.
+        Those ranges were sent under a former name or UUID. Records that are in the ledger are not
+        counted, because they were or will be resent under the current one.
+
+        Return an upper bound on the count, and the parts of the ranges that must still be checked.
         """
         lost, watches = 0, []
         for watch, stored in self.watched:
@@ -291,7 +301,10 @@ class Outcome(NamedTuple):
         return Action.RESEND if self.found.position < end else Action.CONTINUE
 
     def asking(self, problem: Problem, allowed: Sequence[str]) -> Outcome:
-        """Return a refusal, unless --acked applies to `problem` and has an allowed value."""
+        """Return a copy in which `problem` is either answered by --acked or a reason to refuse.
+
+        It is answered if --acked applies to it and has one of the values in `allowed`.
+        """
         questions, choice = self.questions.ask(problem.summary)
         if choice in allowed:
             return self._replace(questions=questions, answered=(*self.answered, problem))
@@ -347,7 +360,11 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
 
 
 def _mismatch(facts: Facts, found: Probe, acked: str | None) -> Problem | None:
-    """Return the reason why the sink's offset rules out this destination, if there is one."""
+    """Return a reason to refuse the sink because of its offset, or None.
+
+    For example, the sink ends with an item that this queue never sent, or it is a new, empty
+    destination and --acked was not passed.
+    """
     if found.unused and acked is None:
         if lost := facts.ledger.write_off_ranges(found.gaps).lost:
             return Problem.counting(Reason.RENAMED_AFTER_LOSS, lost)
@@ -441,10 +458,12 @@ def _assess(
 ) -> tuple[Change, int, Report]:
     """Count the records that the sink lacks and that can no longer be resent.
 
-    Returns:
-        Three values. The first is the change that counts the records as lost. The second is the
-        number of records that the previous sink lacked and the new one may lack too. If it is
-        nonzero, the forwarder continues only with --acked. The third is the updated `report`.
+    Return three values:
+
+    - The ledger change that counts those records as lost.
+    - The number of records that the previous sink lacked and the new one may lack too. If it is
+      nonzero, the forwarder continues only with --acked.
+    - The updated `report`.
     """
     before, ledger = facts.before, facts.ledger
     in_doubt, resend = bool(questions.doubt), questions.acked == "resend"
@@ -541,7 +560,7 @@ def confirm(state: State, ledger: Ledger, position: Position, receipt: int) -> S
 
 
 def count_lost(state: State, ledger: Ledger, lost: int) -> State:
-    """Return the state after `lost` confirmed records were removed from the ledger."""
+    """Return `state` updated for `lost` records that were just removed from `ledger` as lost."""
     epoch, seq = offset_of(ledger.confirmed)
     state = state._replace(epoch=epoch, seq=seq, missing=ledger.count_missing(ledger.sink))
     # Reset `offered`, the offset of the last item that may have been sent. After a power cut, the
