@@ -112,9 +112,10 @@ class Sequencer:
         """
 
     def resume_after(self, last: Offset | None, passed: int) -> None:
-        """Record the sink's last offset, and the highest sequence number that a batch passed over.
+        """Start a new connection to a sink whose offset is `last`. No item may be in flight.
 
-        A batch of items 5 and 7 passes over item 6 (I5). No item may be in flight during this call.
+        `passed` is the highest sequence number that an earlier batch left out. For example, a batch
+        of items 5 and 7 leaves out item 6 (I5).
         """
         self._last, self._returned, self._passed = last or _NO_OFFSET, _NO_OFFSET, passed
 
@@ -190,7 +191,7 @@ class Sequencer:
         )
 
     def _move(self, item: Item[Any]) -> Full | NoSpace | None:
-        """Move an item to the tail, or return the error that prevents the move.
+        """Move an item to the tail and return None, or return the error if there is no space.
 
         A failed move is slow. After a failure, the later items of the same batch therefore get the
         same error without being tried, unless they are smaller than the item that failed.

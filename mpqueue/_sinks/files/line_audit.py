@@ -120,7 +120,9 @@ class Audit:
     def adopt(self, fd: int, until: int, saved: Checkpoint | None) -> int:
         """Remember the open file's first item and modification time, to detect later changes.
 
-        Return the number of the file's items whose sequence numbers are at most `until`.
+        If the file now begins with an earlier item than the checkpoint `saved` expects, call
+        `distrust()`. Return the number of the file's items whose sequence numbers are at most
+        `until`.
         """
         # Reuse the scan that has_gap() has already checked for missing items. A new scan could
         # include a later change by another program, which would then be accepted without a check.
@@ -151,9 +153,9 @@ class Audit:
     def has_gap(self, saved: Checkpoint, until: int, fd: int | None) -> bool:
         """Return whether an item is missing from the files although a later one is present.
 
-        Only sequence numbers up to `until` are checked.
-
-        `fd` is the open file, which may have been moved anywhere.
+        Only the items of the file that the checkpoint `saved` describes are checked, up to the
+        sequence number `until`. `fd` is that file if it is still open, or None. It is searched even
+        if it has been moved to another directory.
         """
         deleted = f"{self._path} (deleted)"
         if fd is not None and self.is_unchanged(fd, saved) and descriptor_path(fd) != deleted:
@@ -201,7 +203,11 @@ class Audit:
             yield from line_files.names_of(self._path)[1:]
 
     def _lacks(self, found: Runs, first: int, end: int, saved: Checkpoint) -> bool:
-        """Return whether `found` lacks an entry whose sequence number is from `first` to `end`."""
+        """Return whether an entry that was written is missing from the ranges in `found`.
+
+        Only the sequence numbers from `first` to `end` are checked. `saved` is the file's
+        checkpoint.
+        """
         # Decide from the checkpoint's count of entries if possible. The ledger is less exact,
         # because it can list items that the operator skipped, and only summarizes old items.
         #

@@ -150,7 +150,7 @@ def read(name: str, function: Callable[[BinaryIO], T]) -> T | None:
 def summarize(
     file: BinaryIO, position_of: Callable[[bytes], Position | None] | None = None
 ) -> Contents:
-    """Read a file from its start to its end."""
+    """Read a whole file and summarize it. `Contents.last` is set only with `position_of`."""
     size, lines, ending, last = 0, 0, b"", None
     file.seek(0)
     while chunk := file.read(CHUNK) + file.readline():
@@ -171,12 +171,15 @@ def endings(path: str) -> Iterator[bytes]:
 def may_be_truncated(path: str, fd: int, due_us: int) -> bool:
     """Return whether logrotate's copytruncate seems to be about to empty the file.
 
-    The signs are a recent, incomplete copy, or another process that has the file open for writing.
-    The caller must then not rename the file, because a later truncation would go unnoticed.
+    If so, the caller must not rename the file, because a later truncation would go unnoticed.
+    Either of these signs is enough:
 
-    Call this after the last append, so that any copy that starts later is complete. `due_us` is the
-    Unix time in microseconds at which the file reached its size limit. Five minutes after that
-    time, another writer no longer counts as a sign, because it may never close the file.
+    - A recent rotated file is an incomplete copy of the file.
+    - Another process has the file open for writing. That process may never close it, so this sign
+      counts only for five minutes after `due_us`, the Unix time in microseconds at which the file
+      reached its size limit.
+
+    Call this after the last append, so that any copy that starts later is complete.
     """
 
     def is_incomplete_copy(file: BinaryIO) -> bool:
@@ -207,8 +210,11 @@ def has_corrupt_successor(path: str) -> bool:
 def has_empty_successor(path: str, since_ns: int) -> bool:
     """Return whether the output file seems to have been emptied since the time `since_ns`.
 
-    There are two signs of this. One is that `path` is empty and was restored from a backup. The
-    other is that the first file that was rotated after `since_ns` is empty.
+    Either of these signs is enough:
+
+    - `path` is empty and was restored from a backup.
+    - The first file that was rotated after `since_ns` is empty. This does not count if the missing
+      lines may be in an earlier rotated file that is unreadable or was deleted.
     """
     current = descriptors.stat_first(path)
     if current and not current.st_size and is_backdated(current, since_ns):

@@ -84,10 +84,10 @@ class CopySearch(NamedTuple):
         return any(line_files.read(name, self._is_complete) for name in rotated)
 
     def _examine(self, file: Descriptor | None) -> tuple[bool, bool]:
-        """Return whether `file` has the expected first line, and also the expected last bytes.
+        """Return a pair: whether `file` has the expected first line, and whether it is complete.
 
-        The first result is false if the file is closed or deleted. The second is true only if the
-        file also has the last 64 bytes that were written, at their original offset.
+        It is complete if it has both that line and, at their original offset, the last 64 bytes
+        that were written. Both results are false if the file is closed or deleted.
         """
         if file is None or file.closed or not os.fstat(file.fileno()).st_nlink:
             return False, False
@@ -97,7 +97,17 @@ class CopySearch(NamedTuple):
         return True, _native.xxh64(tail) == self.tail_hash
 
     def _search_directory(self, *, emptied: bool = False) -> Fate | Contents | None:
-        """Look for a complete copy, and otherwise for the newest file that has the first line."""
+        """Search the file at `path` and the rotated files for the lines that were written.
+
+        Return the first result that applies:
+
+        - `Fate.ROTATED` if a rotated file has all the lines.
+        - `Fate.IN_PLACE` if the file at `path` has the first line.
+        - A summary of the newest rotated file that seems to be an incomplete copy.
+        - None.
+
+        `emptied` is true if the original file is still at `path` but has lost its first line.
+        """
         for _ in range(2):  # Search twice, in case a copy is renamed or compressed meanwhile.
             if self.has_complete_copy():
                 return Fate.ROTATED

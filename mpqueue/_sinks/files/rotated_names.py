@@ -31,7 +31,11 @@ def shifts(path: str, backups: int | None) -> Iterator[tuple[str, str]]:
 
 
 def next_dated(path: str, previous: int) -> tuple[int, str]:
-    """Return a time in microseconds that is after `previous`, and its unused name."""
+    """Return the time and the path for the next rotated file with a dated name.
+
+    The time is the Unix time in microseconds, raised if necessary so that it is after `previous`
+    and the path does not exist yet.
+    """
     now = max(time.time_ns() // 1000, previous + 1)
     name = f"{path}.{time.strftime('%Y%m%d-%H%M%S', time.gmtime(now // 10**6))}-{now % 10**6:06}"
     return next_dated(path, now) if lexists(name) else (now, name)

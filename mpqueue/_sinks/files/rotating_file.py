@@ -287,7 +287,8 @@ class RotatingFile:
         """Skip the leading entries that an interrupted batch already wrote, and return the rest.
 
         A partly written entry is completed, and the checkpoint is advanced past the skipped
-        entries. Bytes that match no entry are kept and cause a warning.
+        entries. Bytes that match no entry are kept and cause a warning. If another program has
+        rotated the file, no entry is skipped.
         """
         matched, everything = bytearray(), entries.copy()
         present, last = 0, self._position
@@ -343,7 +344,7 @@ class RotatingFile:
             self._require_position(before)
 
     def _has_tail(self, fd: int) -> bool:
-        """Return whether a file has the last committed bytes at the committed offset."""
+        """Return whether a file has the checkpoint's last 64 bytes at their original offset."""
         return _native.xxh64(bytes_before(fd, self._end[0])) == self._end[1]
 
     def _try_append(self, data: bytes, last: Position) -> bool:
@@ -407,7 +408,7 @@ class RotatingFile:
                 os.fsync(fd)
 
     def _flush_with_name(self, fd: int) -> None:
-        """Flush a file and its directory, which logrotate or a killed writer may not have done."""
+        """In synced mode, flush a file and the directory, in case an earlier writer did not."""
         self._flush(fd)
         self._flush_directory()
 
@@ -428,7 +429,7 @@ class RotatingFile:
             rotated_names.prune_dated(self.path, self._backups)
 
     def _follow(self) -> None:
-        """If another program has moved or changed the file, reload and save its current state."""
+        """If another program has moved or changed the file, adapt to it and save a checkpoint."""
         named = descriptors.stat_first(self.path)
         if named is None or named.st_ino != self._inode:
             self._open()
@@ -473,7 +474,6 @@ class RotatingFile:
             self._rewind_to_last_entry(self._fd, size, is_copy)
 
     def _check_changes(self) -> None:
-        """Look for lost items. Arrange to rewrite them, or ask the operator whether to do so."""
         self._check_rotated_copy()
         if self._has_gap():
             self._decide(gap=True)
@@ -562,7 +562,7 @@ class RotatingFile:
             self._assume_rotation()
 
     def _assume_rotation(self) -> None:
-        """Report that the file has disappeared without any sign of a rotation or of a loss."""
+        """Warn that the file has vanished, or raise FileVanished during `forward --check`."""
         if self._audit and self._audit.checking:
             raise FileVanished(self._position)
         step = "pass --acked resend" if self._audit else "move the remaining logs away"
@@ -608,9 +608,9 @@ class RotatingFile:
             self._position, self._start = position, (0, 0)
 
     def _adopt(self, size: int, same_inode: bool) -> None:
-        """Continue after the first `size` bytes of a new or changed file, ending any partial line.
+        """Take over a new or changed file of `size` bytes, and arrange to rewrite any lost items.
 
-        If the file has lost its last items, arrange to rewrite them.
+        A partial last line gets a newline. `same_inode` is false if the file was replaced.
         """
         # Read both ends now, because the file can be emptied during a slow search for lost lines.
         head, tail = read_head(self._fd) if size else Head(), bytes_before(self._fd, size)
@@ -730,8 +730,8 @@ class RotatingFile:
     def _find_interrupted_batch(self, saved: Checkpoint) -> str | None:
         """Open the data file that `saved` describes, and check for an interrupted batch.
 
-        Set `_resuming` if the bytes after the saved size may belong to such a batch. Return the
-        file's path if neither it nor a copy matches the checkpoint.
+        Set `_resuming` if the bytes after the saved size may belong to such a batch. Return None,
+        or the file's path if its committed bytes have changed and no complete rotated copy exists.
         """
         if (path := line_files.find_inode(self.path, saved.inode)) is None:
             return None

@@ -164,7 +164,11 @@ class CommitCounters:
         return Path(self._queue.path)
 
     def _find_names(self, key: str) -> list[str]:
-        """Return the names of the files with copies of the counters for the queue UUID `key`."""
+        """Return the names of the files with copies of the counters for the queue UUID `key`.
+
+        If the table has no rows for `key`, return one name that is derived from the database's
+        address.
+        """
         with self._disabling_if_refused():
             # Each counter ID starts with the name of its file, so use the existing rows to find the
             # files even if the database has moved (I4). There are several files only if the first
@@ -377,7 +381,8 @@ class CommitCounters:
         """Add `items` to a counter's row, and return the new value.
 
         `last` is the value that the row is expected to have. If the row has another value or is
-        missing, compare the rows with `copies`, and raise DatabaseRolledBack if one is older.
+        missing, raise DatabaseRolledBack if any row is older than its value in `copies`. Otherwise,
+        add `items` to the row's actual value.
         """
         key = [self._key, counter_id + last.branch]
         if self._replace(key, last, counter := last.advanced(items)):
@@ -393,7 +398,11 @@ class CommitCounters:
         return counter
 
     def _replace(self, key: list[str], old: _Counter, new: _Counter) -> bool:
-        """Change a counter from `old` to `new`. Return False if its value is not `old`."""
+        """Change a counter from `old` to `new`. Return False if its value is not `old`.
+
+        `key` has the row's `queue` and `id` values. In PostgreSQL, a call that returns False
+        inserts a placeholder row with 0 items, which the caller must remove.
+        """
         values, change = [new.items, new.time], "SET items = ?, advanced_at_us = ?"
         if self._database.kind == "sqlite":
             sql = f"UPDATE {self._table} {change} WHERE queue = ? AND id = ? AND advanced_at_us = ?"
@@ -447,7 +456,10 @@ class CommitCounters:
 
     @contextlib.contextmanager
     def _tolerating_errors(self) -> Iterator[None]:
-        """Only log file errors, because a consumer must be able to drain a queue on a full disk."""
+        """Suppress an OSError in the block, and log it unless it is FileNotFoundError.
+
+        A consumer must be able to drain a queue even on a full disk.
+        """
         try:
             yield
         except FileNotFoundError:

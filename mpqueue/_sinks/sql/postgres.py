@@ -110,12 +110,13 @@ class Postgres:
             raise no_transaction()
 
     def track_insert(self, table: str) -> Callable[[], bool]:
-        """Tag the transaction, so that its end can be detected without a query.
+        """Return a function that tells, without a query, whether this transaction is still open.
 
         By the time of the check, a pool may have lent the connection to another thread, and a query
-        would run in that thread's transaction. The tag is a SET LOCAL of _TAG_SETTING, which does
-        not affect the running transaction. The setting reverts when the transaction ends, and
-        PostgreSQL 14 and later report that change to the client.
+        would run in that thread's transaction. This method therefore tags the transaction with a
+        SET LOCAL of _TAG_SETTING, which does not affect the running transaction. The setting
+        reverts when the transaction ends, and PostgreSQL 14 and later report that change to the
+        client.
         """
         with self._connection.lock:
             untagged = self._connection.info.parameter_status(_TAG_SETTING) == "off"
@@ -188,7 +189,10 @@ class Postgres:
         return f"CREATE INDEX IF NOT EXISTS {name} ON {self.table(table)} ({columns})"
 
     def create(self, table: str, *statements: str) -> str:
-        """Create the table only if it is missing, since the user may lack the CREATE privilege."""
+        """Implement `Database.create`.
+
+        No CREATE statement runs if the table exists, because the user may lack that privilege.
+        """
         query = (
             "SELECT (SELECT max(relpersistence::text) FROM pg_class WHERE oid = ANY (c.oid || "
             "ARRAY(SELECT relid::oid FROM pg_partition_tree(c.oid)))), "

@@ -98,6 +98,8 @@ def _is_uncommitted(
 ) -> bool:
     """Return whether an outbox row is visible to this connection, but not to a new one.
 
+    `file` is the database's path. The row has the ID `row_id`, and `key` is its key in hexadecimal.
+
     If the row is gone, check the preceding row instead. A rollback to a savepoint can remove the
     row but keep earlier rows of the same transaction, which are still uncommitted.
     """

@@ -77,7 +77,8 @@ def statements(database: Database, outbox: str, table: str) -> list[str]:
 class _Mirror:
     """The SQL that maintains the mirror of one table.
 
-    In addition to the table's columns, the mirror stores each row's values for every key.
+    In addition to the table's columns, each row of the mirror stores the row's rowid or primary
+    key, and the values that it has in each unique index.
     """
 
     def __init__(self, database: Database, outbox: str, table: str) -> None:
@@ -303,7 +304,11 @@ def _match(key: _Key, left: list[str], right: list[str]) -> str:
 
 
 def _unique_keys(database: Database, table: str) -> tuple[_Key, list[_Key], bool]:
-    """Return the indexed primary key, all unique keys, and whether the table has a rowid."""
+    """Return the primary key, all unique keys including it, and whether the table has a rowid.
+
+    The primary key is [] if the table has none, or has an INTEGER PRIMARY KEY, which needs no
+    index.
+    """
     query = (
         "SELECT name, origin, sql FROM pragma_index_list(?, 'main') AS list "
         'LEFT JOIN main.sqlite_master USING (name) WHERE "unique" '
