@@ -76,14 +76,12 @@ def refuse_background_work(frame: FrameType) -> None:
 
 
 def _starter_at(frame: FrameType, candidates: dict[int, list[str]]) -> str | None:
-    """Return the name of a call if the frame's current line only starts background work.
+    """Return the name of a call that starts background work in the block at the frame's line.
 
-    `candidates` maps each line number to the names of the calls, such as "pool.submit", that appear
-    to start work without waiting for it. Return None if the current line is not in `candidates`.
-
-    Otherwise, look up each of the line's names in `frame`. If all of them start background work,
-    return the first name. If not, return None, and remove these calls from `candidates` so that
-    they are not checked again.
+    `candidates` is the result of candidate_blocks() or _candidate_calls(). The names that it lists
+    for the line are looked up in `frame`. If all of them start background work, return the first.
+    Otherwise, return None and remove them from `candidates`, so that they are not checked again.
+    Also return None if no names are listed for the line.
     """
     if not (names := candidates and candidates.get(frame.f_lineno)):
         return None
@@ -123,8 +121,8 @@ def refuse_early_task_done(frame: FrameType) -> None:
 def _candidate_calls(code: CodeType) -> dict[int, list[str]]:
     """Find the task_done() calls that may be reached after only starting background work.
 
-    The result maps the line number of each task_done() call to the names of the calls that start
-    the work, such as "pool.submit". The list is empty if the code after get() may do other work.
+    The result maps the line number of each task_done() call to a list of the calls that start the
+    work, such as ["pool.submit"]. A list is empty if the code after get() may do other work too.
     """
     with suppress(*source.UNREADABLE):
         nodes = (
@@ -138,10 +136,13 @@ def _candidate_calls(code: CodeType) -> dict[int, list[str]]:
 
 
 def _early_calls(body: list[ast.stmt]) -> Iterator[tuple[int, list[str]]]:
-    """Yield the line of each task_done() call, and the calls before it that start background work.
+    """Yield `(line, names)` for each task_done() call in `body` that follows a get().
 
-    The calls are given by name, and are those since the preceding get(). The list is empty if the
-    statements between get() and task_done() may do any other work.
+    `names` lists the calls between the two that appear to start background work. It is empty if
+    the statements between them may do any other work.
+
+    For `try: return f(...)` with `finally: q.task_done()`, yield `(line, ["f"])` even without a
+    get(), because `f` may be a coroutine function.
     """
     path = list(_flattened(body))
     for start, first in enumerate(path):
@@ -202,7 +203,11 @@ def refuse_background_handler(handler: Callable[..., object]) -> None:
 
 
 def _handler_starters(code: CodeType, parameter: str) -> list[str]:
-    """Return the names of the calls that start work, if a function appears to do nothing else."""
+    """Return the names of the calls with which a pool's handler starts background work.
+
+    `parameter` is the name of the handler's parameter for the item's value. The result is empty if
+    the handler may do other work or return a value, or if its source code is unavailable.
+    """
     with suppress(*source.UNREADABLE):
         for node in ast.walk(source.parse(code)):
             if not isinstance(node, ast.FunctionDef) or node.lineno != code.co_firstlineno:
@@ -377,12 +382,15 @@ def _is_variable(target: ast.expr) -> bool:
 
 
 def _is_starter(look_up: Callable[[str], object], name: str) -> bool:
-    """Return whether calling the dotted `name` would leave its work unfinished.
+    """Return whether a call of the dotted `name` returns before its work is done.
 
-    A name such as "pool.submit", whose last part is in _STARTERS or _MAPS, must refer to a method
-    of an event loop or to code in _PACKAGES. Any other name must refer to a coroutine function or a
-    generator function, because calling one does none of its work. `look_up` returns the value of a
-    dotted name.
+    That is the case for two kinds of names:
+
+    - The last part is in _STARTERS or _MAPS, as in "pool.submit", and the name refers to a method
+      of an event loop or to code in _PACKAGES.
+    - The last part is in neither set, and the name refers to a coroutine or generator function.
+
+    `look_up` returns the value of a dotted name.
     """
     prefix, _, last = name.rpartition(".")
     if last in _STARTERS and prefix.endswith(_LOOP_GETTERS):

@@ -31,15 +31,16 @@ _canceling_loops: WeakSet[Any] = WeakSet()
 
 
 def is_shutdown_since(error: object, signals: int) -> bool:
-    """Return whether `error` comes from a requested stop, such as Ctrl-C, instead of a failure.
+    """Return whether `error` comes from an orderly shutdown, such as Ctrl-C, instead of a failure.
 
-    Such a stop does not count toward the item's `max_attempts`.
+    The result is True if the native is_shutdown() is true for `error`, or if `error` is a
+    cancellation and SIGINT or SIGTERM has been handled since the item was delivered.
+    is_shutdown_since() in native/python/checks/interrupts.c applies the same rule.
 
-    `signals` is the number of SIGINT and SIGTERM signals that had been handled when the item was
-    delivered. If another signal has arrived since, any cancellation counts as a requested stop. In
-    all other cases, the native is_shutdown() decides whether `error` is such a stop. Pass None as
-    `error` for a cancellation that the application has caught. is_shutdown_since() in
-    native/python/checks/interrupts.c applies the same rule.
+    Args:
+        error: The exception, or None for a cancellation that the application has caught. Anything
+            other than an Exception or SystemExit counts as a cancellation.
+        signals: The value of signals_handled() when the item was delivered.
     """
     canceled = not isinstance(error, Exception | SystemExit)
     return (canceled and signals_handled() != signals) or is_shutdown(error)
@@ -152,6 +153,8 @@ def throttle_retry(path: str, seq: int, acked: bool, refusals: int) -> None:
     Each retry raises StaleItem, and `refusals` is the number of earlier ones. A retry decorator
     hides that exception, and may retry forever without a delay. This function therefore also sleeps
     briefly, but only after _RETRY_LOOP retries, because sleeping can block an event loop.
+
+    If the item is already `acked`, the warning is omitted, because report_reentry() logs its own.
     """
     if refusals >= _RETRY_LOOP:
         time.sleep(_RETRY_PAUSE_S)

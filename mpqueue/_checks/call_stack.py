@@ -56,7 +56,7 @@ class Stack:
         return self.frames[0].f_code if self.frames else None
 
     def sites(self, limit: int | None = None) -> Sites:
-        """Return the code and offset of the innermost `limit` callers, without keeping frames."""
+        """Return the code and bytecode offset of the innermost `limit` callers, outermost first."""
         return [(frame.f_code, frame.f_lasti) for frame in reversed(self.frames[:limit])]
 
 
@@ -67,8 +67,9 @@ def capture(depth: int) -> Stack:
     further callers in the packages `_core` and `_checks`.
 
     In an executor's thread, the call may wait briefly for the submitting task to reach its `await`.
-    The `error` that is found first is saved, and is reported again by later calls for the same task
-    or executor call.
+
+    The result's `error` is the exception that the awaiting coroutines are handling, or None. It is
+    determined only once for each asyncio task or executor call, and later calls reuse that value.
     """
     frame = sys._getframe(depth).f_back
     while frame is not None and frame.f_globals.get("__package__") in _OWN_PACKAGES:

@@ -91,9 +91,11 @@ def refuse_rejected(before: int) -> None:
     An ordinary exception would not stop a worker that catches its errors. That worker would fail
     each item until the item became a dead letter, and could keep the process alive forever.
 
-    `before` is the value that `puts_started()` returned when the item was received. A warning is
-    logged before the exception is raised. The caller must hold no lock, because this function
-    sleeps if the thread has caught an earlier SystemExit from it.
+    `before` is the value of `uncommitted.puts_started()` when the item was received. That counter
+    also increases with each rejection.
+
+    A warning is logged before the exception is raised. If the thread catches the SystemExit and
+    continues, later calls sleep before they raise. The caller must therefore hold no lock.
     """
     if getattr(_this_thread, "rejected_at", 0) <= before:
         return

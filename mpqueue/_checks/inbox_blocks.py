@@ -79,7 +79,7 @@ class WatchedItems(list[T]):
             yield element
 
     def _require_processed(self) -> None:
-        """Raise UnsettledItem if the block has ignored the list, or has left a loop over it."""
+        """Raise UnsettledItem if the block never used the list, or left a loop over it early."""
         size = super().__len__()
         if size and not self._is_used:
             raise UnsettledItem(

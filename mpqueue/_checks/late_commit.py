@@ -84,10 +84,11 @@ def nested_blocks(code: CodeType) -> dict[int, list[_Nesting]]:
 def _nestings(
     node: ast.AST, transactions: list[ast.withitem], adjacent: list[ast.withitem]
 ) -> Iterator[tuple[ast.With, _Nesting]]:
-    """Yield the nestings in `node`, each with the statement that has its inner context manager.
+    """Yield `(statement, nesting)` for each `_Nesting` in `node`.
 
-    `transactions` has the transactions that enclose `node`. `adjacent` has the context managers
-    that enclose nothing but `node`.
+    `statement` is the `with` statement that enters `nesting.inner`. The other two arguments list
+    context managers that enclose `node`. Those in `transactions` begin a transaction. Those in
+    `adjacent` do not, and their blocks contain nothing but `node`.
     """
     if isinstance(node, _FUNCTIONS):
         transactions = []

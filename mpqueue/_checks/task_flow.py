@@ -84,8 +84,8 @@ class TaskFlow:
     def check_done(self, frames: list[FrameType]) -> Verdict:
         """Decide from the bytecode of task_done()'s callers whether the item's work is finished.
 
-        Raise UnsettledItem if the call might ack an unprocessed item, because a function can yield
-        between get() and this call. The result is therefore PLAIN, FINISHED or INTERRUPTED.
+        Return the most severe `Verdict` of the callers in `frames`. Instead of returning YIELDS,
+        raise UnsettledItem, because the call might ack an unprocessed item.
         """
         worst = Verdict.PLAIN
         for index, frame in enumerate(frames):

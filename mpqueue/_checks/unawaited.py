@@ -89,7 +89,8 @@ def statement_name(code: CodeType, offset: int) -> str | None:
 def refuse_unawaited(before: int) -> None:
     """Raise UnsettledItem if a caller has discarded a coroutine since it received its item.
 
-    `before` is the value that `puts_started()` returned when the item was received.
+    `before` is the value of `uncommitted.puts_started()` when the item was received. That counter
+    also increases with each discarded coroutine.
     """
     for frame, _ in walk_stack(sys._getframe()) if _discarded else ():
         number, call = _discarded.get((id(frame), id(frame.f_code)), (0, ""))

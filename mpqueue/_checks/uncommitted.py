@@ -2,7 +2,10 @@
 
 A put is unfinished if it is in a batch or an outbox transaction that was not committed, or if it is
 a coroutine whose outcome the application has not received. If the item were acked first, a crash or
-an exception could then discard the put. Both the item and its output would be lost.
+an exception could then discard the put. Both the item and its output would be lost. An unfinished
+put is *abandoned* if it can never finish, because its batch or coroutine was freed.
+
+Each put gets a serial number from a process-wide counter, which `puts_started()` reads.
 
 Code that acks implicitly calls `puts_started()` when it receives an item, and passes the result to
 `refuse_uncommitted()` before the ack. Only the caller's own puts count. The "caller" is the current
@@ -67,7 +70,7 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     unfinished_at_ack: object = 0
 
     def state(self, key: object) -> object:
-        """Return a true value, which may be _ABANDONED, if the put with this key is unfinished."""
+        """Return a false value if the put is finished or unknown, else _ABANDONED or True."""
         return (entry := self.get(key)) and entry[1]()
 
     def can_finish(self, key: object) -> bool:
@@ -92,16 +95,15 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
         self[key] = entry
 
     def add_from_child(self, task: weakref.ref[Any], puts: _Puts, key: int) -> None:
-        """Record the put that has this key in the `puts` of a child task."""
+        """Also track the put `puts[key]` here. `puts` belongs to the child task `task`."""
         if entry := puts.get(key):
             self.add((key, task), entry[0], lambda: puts.state(key), entry[2])
 
     def prune(self) -> None:
         """Forget the finished puts and the redundant abandoned ones.
 
-        An abandoned put can never finish, because its batch or coroutine was freed. An ack is
-        refused if any put that started after the item was received has been abandoned. The newest
-        abandoned put is enough to detect that, so the older ones are dropped.
+        An ack is refused if any put that started after the item was received has been abandoned.
+        The newest abandoned put is enough to detect that, so the older ones are dropped.
         """
         superseded = False
         for key, (_, is_unfinished, _) in reversed(list(self.items())):
@@ -238,23 +240,25 @@ def record_append(
     loss: list[str],
     earlier: str | None,
 ) -> None:
-    """Record an append to a batch, so that the caller's item is not acked before the commit.
+    """Record an append to `batch`, so that the caller's item is not acked before the commit.
 
-    `entries` is the batch's list of pending items, which a commit empties. The append is finished
-    once that list is empty. However, the list may never be empty if other threads keep appending to
-    the same batch. The append therefore also counts as finished once a commit that began after it
-    has succeeded. `committed[0]` shows that: it is the value that `puts_started()` had when the
-    batch's last successful commit began.
+    The append is finished once either of these conditions is true:
 
-    An empty list does not prove that the items were put, because another thread may still be
-    committing them, or may have discarded them. Three arguments cover these cases:
+    - The batch is empty, and no commit or discard is in progress.
+    - A commit that began after the append has succeeded. This condition is needed because the batch
+      may never be empty if other threads keep appending to it.
 
-    - `moving` contains True while a commit or a discard is in progress.
-    - `loss` contains an error message if another thread has discarded items that the calling thread
-      appended.
-    - `earlier` is the message that `loss` contained before this append, or None. That message
-      applies only to earlier appends. This append is then recorded under a separate key, so that it
-      does not replace the record of those appends.
+    However, the append never finishes if another thread discards the caller's items.
+
+    Args:
+        batch: The `Batch`. The four lists below are its state, which it updates in place.
+        entries: The pending items.
+        committed: Its only element is the value of `puts_started()` when the last successful commit
+            began.
+        moving: Contains True while a commit or a discard is in progress.
+        loss: Contains an error message if another thread has discarded the calling thread's items.
+        earlier: The message that was already in `loss` before this append, or None. It concerns
+            only earlier appends, so this append ignores it and does not replace their record.
     """
     before, alive = puts_started(), weakref.ref(batch)
 
@@ -331,9 +335,9 @@ def recorded(function: F) -> F:
     def own_task(puts: _Puts) -> Any:
         """Return the current task if it was created to run the put, as in `create_task(q.put(x))`.
 
-        Return None for a plain `await q.put(x)`, which runs in the task that called put(). That
-        task is recognized as the owner of `puts`. Comparing the task's coroutine with the put would
-        not work, because Sentry and OpenTelemetry wrap each task's coroutine in one of their own.
+        Return None for a plain `await q.put(x)`. `puts` belongs to the task that called put(), so
+        the two cases differ in whether the current task owns `puts`. Comparing the task's coroutine
+        with the put would not work, because Sentry and OpenTelemetry wrap each task's coroutine.
         """
         task: Any = call_stack.running_loop() and asyncio.current_task()
         return None if getattr(task, "_mpqueue_puts", None) is puts else task
@@ -391,11 +395,13 @@ def recorded(function: F) -> F:
 
 
 def _failure_state(reference: Callable[[], Any], kind: type, ignored: set[type]) -> object:
-    """Return a true value if a put's task has ended with an unretrieved exception of type `kind`.
+    """Return the state of a put that raised an exception of type `kind` in a task of its own.
 
-    `reference` is a weak reference to the task. If the task has been freed, the result is
-    _ABANDONED if `kind` is in `ignored`, which has the type of any exception that the task still
-    held, unretrieved, when `_release_later()` freed it.
+    `reference` is a weak reference to the task. While the task exists, the result is True if it has
+    ended with such an exception and no code has retrieved the exception.
+
+    Once the task has been freed, the result is _ABANDONED if `kind` is in `ignored`, and otherwise
+    False. `_release_later()` adds to `ignored` when it frees a task with an unretrieved exception.
     """
     if (task := reference()) is None:
         return kind in ignored and _ABANDONED
@@ -406,7 +412,8 @@ def _keep(task: Any) -> None:
     """Keep a failed put's task alive until its exception is retrieved or about 10 seconds pass.
 
     The time is limited because asyncio logs an unretrieved exception only when the task is freed.
-    If the application still refers to the task then, it is kept until its item has been processed.
+    If the application still refers to the task at the limit, the task is kept until the code that
+    started the put has moved on to another item.
     """
     task.get_loop().call_soon(_release_later, [task], 0.01)
 
@@ -476,9 +483,12 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     `before` is the value that `puts_started()` returned when the item was received. `exempt` has
     the id() of each connection whose transaction will be committed before the ack.
 
-    Also raise UnsettledItem if the caller has not awaited a call, and SystemExit if an executor has
-    rejected the caller's work. See the modules `unawaited` and `executors`. Only the last of these
-    checks applies while record_unchecked_ack() has suspended the others.
+    This function also runs the checks of two other modules:
+
+    - `unawaited` raises UnsettledItem if the caller has discarded a coroutine without `await`.
+    - `executors` raises SystemExit if an executor has rejected the caller's work.
+
+    While record_unchecked_ack() has suspended the checks, only that of `executors` runs.
     """
     if puts_started() == before:
         return

@@ -46,13 +46,13 @@ class Unwinding(NamedTuple):
         return issubclass(self.kind, getattr(sys.modules.get("gevent"), "Timeout", ()))
 
     def count(self, step: int) -> bool:
-        """Count a get() (+1) or task_done() (-1) that is called while this exception propagates.
+        """Count a get() (`step` is 1) or task_done() (-1) made while this exception propagates.
 
-        Return True if the call is a task_done() for an item whose work the exception has
-        interrupted. That is the case if the item was received before the exception was raised, so
-        that no get() counted here matches the call. In contrast, a `finally` block may drain the
-        queue with pairs of get() and task_done(). The exception does not affect those items, so the
-        result is False.
+        Return True for a task_done() that matches no get() counted here. Its item was received
+        before the exception was raised, so the exception has ended the work on that item.
+
+        A `finally` block may also drain the queue with pairs of get() and task_done(). The
+        exception does not affect those items, so the result is False for them.
         """
         balance: int = self.notes.get("_mpqueue_gets", 0) + step
         self.notes["_mpqueue_gets"] = max(balance, 0)
@@ -175,13 +175,14 @@ def _exit_stack_frame(stack: Stack) -> FrameType | None:
 
 
 def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
-    """Return whether the caller is a future's done callback, and how the future failed, if it did.
+    """Return `(is_callback, failure)`, to detect a call from the done callback of a failed future.
 
-    The callbacks of an ExitStack and of gevent's `link()` count as done callbacks, as does any
-    callback that an event loop runs outside a task.
+    `is_callback` is True if the caller is a future's done callback. The callbacks of an ExitStack
+    and of gevent's `link()` also count, as does any callback that an event loop runs outside a
+    task.
 
-    The second result is None if the future succeeded. After a cancellation, Ctrl-C or a broken
-    executor, it describes the work as interrupted, not as failed.
+    `failure` describes the future's exception, or is None if no failed future is found. After a
+    cancellation, Ctrl-C or a broken executor, its `is_failure` is False.
     """
     # gevent runs a callback as the outermost function of a new greenlet.
     if greenlet := getattr(sys.modules.get("gevent"), "Greenlet", None):
@@ -219,7 +220,10 @@ def _arguments(frames: Iterable[FrameType]) -> Iterator[Any]:
 
 
 def _failure(error: BaseException | None) -> Unwinding | None:
-    """Describe a future's exception as a failure or interruption of the work, or return None."""
+    """Convert a future's exception to an `Unwinding`. Return None if `error` is None.
+
+    A BrokenExecutor, or an error that is not an Exception, counts as an interruption of the work.
+    """
     from concurrent.futures import BrokenExecutor
 
     if error is None:
@@ -242,7 +246,7 @@ def job_canceled() -> bool:
 
 
 def interruption() -> Unwinding:
-    """Describe work that was ended by a cancellation or Ctrl-C whose exception is unavailable."""
+    """Return an `Unwinding` for a cancellation or Ctrl-C whose exception is unavailable."""
     return Unwinding(BaseException, threads.current.key, {})
 
 
