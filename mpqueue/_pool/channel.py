@@ -235,9 +235,11 @@ class WorkerEnd:
     def is_deadlocked(self, progress: int) -> bool:
         """Return whether the supervisor has refused this worker's put, which is waiting for space.
 
-        If it has not, tell the supervisor that the put is blocked. `progress` is a counter that
-        increases whenever an item enters or leaves the queue. A refusal is ignored if the counter
-        has changed since, because there may be space now. Each refusal is returned only once.
+        Each refusal is returned only once. Without a refusal, send a "blocked" report, which the
+        supervisor may answer with `Channel.refuse_put()`.
+
+        `progress` is a counter that increases whenever an item enters or leaves the queue. A
+        refusal is ignored if the counter has changed since the report, because there may be space.
         """
         if os.pread(self.batch.fileno(), 8, 0) == progress.to_bytes(8):
             os.pwrite(self.batch.fileno(), bytes(8), 0)
@@ -248,8 +250,8 @@ class WorkerEnd:
     def send(self, report: Report) -> None:
         """Send a report to the supervisor, or exit if the application has closed the socket.
 
-        A report of a failure also sets `failed` or `unusable`, which can make jobs() skip later
-        jobs.
+        After a "failed" or "still_running" report, jobs() skips the rest of an ordered batch. After
+        an "unwritable" or "broken_connection" report, it skips all further jobs.
         """
         _exit_if_closed(self.permits.fileno())
         if report.kind in ("failed", "still_running"):

@@ -83,15 +83,16 @@ def finish(
 ) -> object:
     """Wait for the futures and awaitables in a function's result, and raise the first error.
 
-    `run` is a function that runs a coroutine to completion, like asyncio.run(). `shared_loop` is
-    false if `run` cancels the remaining tasks when the coroutine ends.
+    Return `result`, or its final value if it is an awaitable or a future. Raise Reject if it
+    contains work that cannot be waited for, such as a generator or a running thread.
 
-    If `tasks` is true, also wait for the asyncio tasks and executor calls that the awaitables
-    start. Return `result`, or its final value if it is an awaitable or a future.
-
-    Raise Reject if the result contains work that cannot be waited for, such as a generator or a
-    running thread. If `tasks` is true, also raise Reject if the result is a closure, a partial or a
-    bound method, and StillRunning if a task or executor call outlasts wait_limit().
+    Args:
+        result: The function's return value.
+        run: A function that runs a coroutine to completion, like asyncio.run().
+        tasks: Also wait for the asyncio tasks and executor calls that the awaitables start, and
+            raise StillRunning if one outlasts wait_limit(). In addition, raise Reject if the result
+            is a closure, a partial or a bound method, which the function presumably meant to call.
+        shared_loop: False if `run` cancels the remaining tasks when the coroutine ends.
     """
     if _find_work(result):
         wait = _wait_with_tasks(result, shared_loop) if tasks else _wait_without_tasks(result)
@@ -264,9 +265,8 @@ def _call_saving_error(get: Callable[[], object], errors: list[BaseException]) -
 async def _wait_without_tasks(result: object) -> object:
     """Wait for `result`, but not for the asyncio tasks that it starts.
 
-    Those tasks keep running while the worker runs jobs. begin_block() attributes the tasks' puts to
-    this call. Otherwise, a put that one of the tasks has not finished could prevent the ack of a
-    later job.
+    Those tasks keep running while the worker runs jobs, and an unfinished put in one of them must
+    not prevent the ack of a job. begin_block() therefore keeps their puts apart from any job's.
     """
     uncommitted.begin_block()
     return await _wait(result)
@@ -386,7 +386,11 @@ def wait_limit() -> float:
 async def _wait_until_idle(
     tasks: set[asyncio.Future[Any]], generators: weakref.WeakSet[Any], seconds: float
 ) -> list[asyncio.Future[Any]]:
-    """Wait for a job's tasks, ready callbacks and generator cleanup. Return unfinished tasks."""
+    """Wait up to `seconds` for a job's asyncio work, and return the tasks that are still running.
+
+    That work consists of `tasks`, the job's callbacks that are ready to run, and the cleanup of the
+    asynchronous `generators` that the job has abandoned.
+    """
     import asyncio
 
     loop = asyncio.get_running_loop()

@@ -145,15 +145,15 @@ class Deliveries:
         return item.attempts < self.max_attempts
 
     def reserve(self, limit: int, max_bytes: int) -> list[Item[Any]] | None:
-        """Return up to `limit` items to run.
+        """Reserve and return up to `limit` items to run.
 
-        If there are none, the result tells the caller what to do next.
+        Items for which reject() found no space earlier are not returned. This method tries again to
+        dead-letter them. If there is no item to run, the result is one of the following:
 
-        None means "wait for an event". Either no item is ready, or all the reserved items were
-        rejected earlier and there is still no space to dead-letter them.
-
-        An empty list means "more items may be ready". Either the reserve failed, or this call only
-        dead-lettered items that were rejected earlier.
+        - None: The caller must wait for an event. No item was ready, or there is still no space to
+          dead-letter any of the reserved items.
+        - An empty list: More items may be ready. The reserve failed, or this call only
+          dead-lettered items.
         """
         items = []
         with self._handling_errors():
@@ -372,9 +372,8 @@ class Deliveries:
     def _reject_later(self, item: Item[Any], reason: str, error: Exception) -> None:
         """Release an item that could not be dead-lettered for lack of space, to try again later.
 
-        Later acks may free enough space. However, a run with `until_empty` must not wait forever,
-        so this method raises `error` if dead-lettering fails again and one of these conditions is
-        true:
+        Later acks may free enough space, but a run with `until_empty` must not wait forever. In
+        such a run, a repeated failure for the same item raises `error` in either of these cases:
 
         - All remaining items are waiting to be dead-lettered.
         - Dead-lettering keeps failing while no other item is ready or running.
@@ -401,7 +400,7 @@ class Deliveries:
         item._unreserve(max(POSTPONE_S, delay))
 
     def _delays(self, item: Item[Any]) -> tuple[float, ...]:
-        """Return the delay after the item's current attempt, followed by the later delays."""
+        """Return the backoff delays, starting with the one after the item's current attempt."""
         chosen = self._policy.backoff
         backoff = (self._options.backoff if chosen is None else chosen) or (0.0,)
         return backoff[min(item.attempts, len(backoff)) - 1 :]

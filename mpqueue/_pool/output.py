@@ -325,8 +325,9 @@ class OpenFiles:
     def _changed_compressed_files(self) -> Files:
         """Return the open compressed files that were written to since the last call.
 
-        This method also flushes their text and buffering layers, and sets `compressed_path`. It
-        skips a file that was opened by a background thread that is still running.
+        A file is skipped if it was opened by a background thread that is still running. The text
+        and buffering layers of the other files are flushed. If any compressed file is open, the
+        path of one of them is stored in `compressed_path`.
         """
         changed = []
         for reference in self._compressed:

@@ -5,6 +5,8 @@ take about BATCH_SECONDS. If a batch takes longer than RECALL_SECONDS, the jobs 
 started return to the queue, where any worker can get them. From then on the worker has only one
 job, whose timeout the supervisor can measure.
 
+Each worker occupies a *slot*, which gets a new worker whenever the previous one ends.
+
 Invariants:
     An item is acked only after its worker has finished the job without reporting a failure.
     A delivery counts as an attempt only in two cases: the job is known to have started, or it was
@@ -361,17 +363,20 @@ class Scheduler(Supervisor):
     def _start_failed(
         self, slot: Slot, cause: str, details: str = "", killed: bool = False
     ) -> None:
-        """Schedule another start in `slot`, or stop the pool.
+        """Handle a worker that failed to start: let `slot` start another one, or stop the pool.
 
-        If the first worker of a slot fails, the application is probably misconfigured. If a later
-        one fails, the cause is probably temporary, such as a database outage.
+        If no worker in the slot has ever become ready, the application is probably misconfigured,
+        so the pool stops. A `killed` worker is replaced instead, until KILLED_STARTS have failed.
 
-        A failure of the first worker therefore stops the pool, unless `killed` is true, which means
-        that the worker died from SIGKILL or SIGTERM. Up to KILLED_STARTS such workers are started.
-        A later failure is retried after a delay, unless the queue is gone, no usable slot remains,
-        or a draining pool has no items left.
+        Otherwise, the cause is probably temporary, such as a database outage, so the start is
+        retried after a delay. The pool stops only in these cases:
 
-        `cause` is the message to report, and `details` is a traceback or "".
+        - It is expected to exit when the queue is empty, and no items are left.
+        - The queue is no longer at its path.
+        - Every slot has used up the delays in START_DELAYS.
+
+        `cause` is the message to report, and `details` is a traceback or "". `killed` is true if
+        the worker died from SIGKILL or SIGTERM.
         """
         slot.failures += 1
         error = WorkerStartError(cause)
@@ -421,8 +426,8 @@ class Scheduler(Supervisor):
         The running job fails, or is released if it was canceled. A warning is reported if the
         worker may have lost output. If the worker died during startup, the pool may be stopped.
 
-        If the worker or its subprocesses took too long to exit, `failure` is the text of the
-        warning.
+        `failure` is an explanation to include in that warning if the worker or its subprocesses
+        took too long to exit. Otherwise, it is "".
         """
         self._workers.remove(worker)
         worker.slot.start_at = 0.0

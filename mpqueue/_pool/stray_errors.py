@@ -7,6 +7,8 @@ There are five such errors, and each means that some of the job's work was not d
 - A coroutine that was never awaited, unless the task that would have awaited it was canceled.
 - A batch that was dropped without a commit.
 - A file that was discarded without being closed, and that its finalizer could not write.
+
+This module adds these errors to the list `errors`, which the worker checks after each job.
 """
 
 from __future__ import annotations
@@ -123,9 +125,11 @@ def _unstarted_in(owner: object) -> list[Any]:
 def collect_write_error(error: object, path: object = None, *, certain: bool = False) -> None:
     """Make the job fail if `error`, which a finalizer raised, means that data was not written.
 
-    Other errors, such as a failure to delete a temporary file that was renamed, are harmless.
-    If `certain` is true, `error` is known to come from writing a regular file, so any OSError fails
-    the job.
+    That is assumed for an OSError whose errno is in _WRITE_ERRORS. Other errors, such as a failure
+    to delete a temporary file that was renamed, are harmless. If `certain` is true, `error` is
+    known to come from writing a regular file, so any OSError fails the job.
+
+    `path` is the file to name in the message. The default is `error.filename`.
     """
     if isinstance(error, OSError) and (certain or error.errno in _WRITE_ERRORS):
         message = f"{error.strerror} while writing a file that the handler did not close"
@@ -149,10 +153,11 @@ def _register_tasks(loop_class: Any) -> None:
 
 
 def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
-    """Log an error of the worker's event loop. Add it to `errors` even if logging is disabled.
+    """Log an error of the worker's event loop, and add it to `errors` if it must fail the job.
 
-    Only a callback's error or a future's unretrieved exception is added, and not that of a task or
-    a tracked executor call.
+    A callback's exception and a future's unretrieved exception are added, even if logging is
+    disabled. The exceptions of tasks and of a job's executor calls are not added, because
+    `completion.finish()` checks those that belong to the running job.
     """
     count = len(errors)
     loop.default_exception_handler(context)

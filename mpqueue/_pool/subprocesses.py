@@ -22,9 +22,12 @@ The standard library keeps this list so that it can reap them later.
 
 
 def wait_for_discarded(earlier: list[subprocess.Popen[Any]]) -> None:
-    """Wait for the running job's discarded processes, and warn if one does not end in time.
+    """Wait for the subprocesses whose `Popen` objects the job dropped while they were running.
 
-    `earlier` is a copy of `discarded` from before the job.
+    Log a warning for each one that outlasts `completion.wait_limit()`. A process is ignored if it
+    has left the worker's session, or if its stdin or stdout pipe is still open.
+
+    `earlier` is a copy of the list `discarded` from before the job. Its processes are ignored too.
     """
     seconds = completion.wait_limit()
     deadline = time.monotonic() + seconds

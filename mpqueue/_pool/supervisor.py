@@ -230,8 +230,8 @@ class Supervisor(ABC):
         start soon, and no finished job is still waiting for its ack. `max_jobs` is the number of
         jobs that can run at once.
 
-        A True result clears `blocked_at` for every busy child, so that only one put is refused. The
-        result is always False during a shutdown with a limited grace period.
+        After a True result, every job must report again that it is waiting, so only one put is
+        refused. The result is always False during a shutdown with a limited grace period.
         """
         if self.stopping and self.policy.grace is not None:
             # During a shutdown, let the puts keep waiting. Raising Full would cost the job an
@@ -256,7 +256,11 @@ class Supervisor(ABC):
         return len(self.busy())
 
     def _awaits_output(self, now: float) -> bool:
-        """Ack the jobs whose output was delivered. Return whether to wait for the other output."""
+        """Ack the jobs whose output has been delivered, and return whether to wait for more.
+
+        The result is True while other output is undelivered, unless the shutdown is immediate or
+        its grace period has ended.
+        """
         if not self.deliveries.ack_after_output(self.shutdown.requested) or self.shutdown.immediate:
             return False
         # The grace period does not apply to a run that ended because the queue was drained.

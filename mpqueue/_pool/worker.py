@@ -190,9 +190,10 @@ class Worker(Child):
     def recall(self) -> tuple[list[Item[Any]], bool]:
         """Take back the jobs that have not started.
 
-        Return their items, and whether the worker had already finished the whole batch. A live
-        worker always keeps the first job of its batch. Otherwise, if a worker is slow to wake up,
-        the supervisor could take back every batch before the worker has run any job.
+        Return their items, and whether the worker had already finished the whole batch.
+
+        The first job of a batch is never taken from a live worker. Without this rule, a worker that
+        is slow to wake up could lose every batch before it has run any job.
         """
         self.recalled = True
         permits = self.channel.recall()
