@@ -442,12 +442,12 @@ class _Snapshot:
         return pack_meta_slot(values)
 
     def _required_items(self) -> int:
-        """Return how many of the items ever put must be present or resolved in the copy.
+        """Return the count of items ever put that the copy must account for, as stored or resolved.
 
-        When the copy is first opened, recovery reports any missing items as lost. Unflushed items
-        are not required, because their puts may have been unfinished when they were copied.
-        However, all items are required if the original has lost a segment or its last items, so
-        that the copy reports the loss too.
+        When the copy is first opened, recovery reports any shortfall as lost items. The count
+        normally omits unflushed items, because their puts may have been unfinished when they were
+        copied. It includes them if the original has lost a segment or its last items, so that the
+        copy reports the loss too.
         """
         flushed: int = self._control.values["durable_items"]
         if flushed >= self._claimed or self._segments_missing or self._end_is_lost():

@@ -218,10 +218,11 @@ class Batch(Generic[T]):
         return loss
 
     def _notify_threads(self, entries: list[_Entry], cause: object) -> None:
-        """Leave an error for the other threads that appended `entries` or are in a block.
+        """Arrange for other threads to learn that the exception `cause` has emptied the batch.
 
-        Each such thread raises the error from a later append or commit. `cause` is the exception
-        that emptied the batch. Any error that was left for the calling thread is cleared.
+        This affects the threads that appended `entries` and any thread in a `with` block for the
+        batch. Each gets an MpqueueError from a later append or commit. The calling thread does not
+        get that error, even if one was already pending for it.
         """
         message = (
             f"{self._queue.path}: {type(cause).__name__} in another thread emptied this batch, so "

@@ -444,7 +444,7 @@ class DeadLetters(Generic[T]):
     def _candidates(
         self, queue: Any, selection: _Collection, end: int
     ) -> tuple[array[int], Callable[[Item[Any]], bool]]:
-        """Return the sorted seqs that might match `selection`, and an exact test for each item."""
+        """Return the sorted seqs below `end` that may match `selection`, and an exact test."""
         keys = _keys_of(selection.members)
         seqs = {one[0] for one in keys if isinstance(one, tuple)}
         if ids := {one for one in keys if isinstance(one, str)}:
@@ -458,9 +458,9 @@ class DeadLetters(Generic[T]):
         return array("Q", sorted(seq for seq in seqs if 0 < seq < end)), accept
 
     def _look_up(self, queue: Any, ids: set[str], end: int) -> Iterator[int]:
-        """Update the index of IDs, and return the seqs that may have one of the `ids`.
+        """Return the seqs of the dead letters that may have one of the `ids`, from a cached index.
 
-        The caller holds the consumer role of `queue`, which protects the index.
+        The index is first extended to the seq `end`. The caller holds the consumer role of `queue`.
         """
         from mpqueue.reader.inspect import UnfinishedPuts
 
@@ -661,17 +661,14 @@ class _Pass:
                 self._unmoved.add(items.pop(0).id)
 
     def release(self) -> None:
-        """Leave the dead letters that were selected but not processed in the dead-letter queue.
-
-        No delivery attempt is counted for them.
-        """
+        """Release the selected but unprocessed dead letters, without counting an attempt."""
         for item in (*self._selected, *self._duplicates):
             self._consumer._redrive_skip(item)
 
 
 @contextmanager
 def _track_call(uuid: str) -> Iterator[bool]:
-    """Yield whether this call is nested in another one of this thread on the same dead letters."""
+    """Yield whether this thread is already redriving or deleting from the queue with this UUID."""
     call = process_key(), threading.get_ident(), uuid
     nested = call in _calls
     try:
@@ -762,7 +759,10 @@ def _key_of(one: object) -> str | tuple[int, str]:
 def records_of(
     view: Inspection, from_seq: int = 0, puts: UnfinishedPuts | None = None
 ) -> Iterator[QueueRecord]:
-    """Yield the intact items in a read-only view of a dead-letter queue. Log any corruption."""
+    """Yield the intact items in a view of a dead-letter queue from `from_seq` on. Log corruption.
+
+    If `puts` is given, it records the first unfinished put that the scan skips.
+    """
     try:
         yield from view._items(from_seq, puts=puts)
     finally:  # The caller may stop early.

@@ -139,10 +139,10 @@ class StateFile:
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
-        synced: The state from `forward`, if a power cut has left a newer state in `progress` that
-            counts more confirmed records and has the same `_SYNCED_FIELDS`. Otherwise None. The
-            loaded ledger matches the state from `forward`, so `ledger_recovery` starts from that
-            state to reconstruct the missing entries.
+        synced: The older state that matches the loaded ledger, or normally None. It is set if a
+            power cut has left `forward` behind `progress`, whose state counts more confirmed
+            records but has the same `_SYNCED_FIELDS`. `state` then comes from `progress`, and
+            `synced` from `forward`. `ledger_recovery` reconstructs the entries after `synced`.
     """
 
     def __init__(self, queue: Queue[Any], name: str = NAME) -> None:
@@ -265,7 +265,7 @@ class StateFile:
         self.ledger.apply(change)
 
     def rebase(self, bases: Bases) -> None:
-        """Set the ranges of items that were sent under an earlier UUID or name of the queue.
+        """Set the ranges of items that count as sent, but not under the current UUID and name.
 
         The next `save()` writes them to the file.
         """

@@ -74,9 +74,9 @@ class LoopState(Generic[T]):
     def _begin_step(self) -> None:
         """Raise UnsettledItem if the caller has dropped an item without acking or nacking it.
 
-        The previous item counts as dropped if nothing other than the loop variable refers to it.
-        The item is then returned to the queue. If the caller has another reference to the item,
-        register a callback that reports whether the item is later freed while still unsettled.
+        If the previous item is unsettled and at most the loop variable refers to it, the item
+        counts as dropped and is released. If the caller has another reference to it, the item
+        counts as dropped only if it is later freed while unsettled. A later step then raises.
 
         __next__ or __anext__ must call this method directly, because it finds the frame of the
         caller's loop at a fixed depth in the stack.
@@ -144,13 +144,14 @@ class LoopState(Generic[T]):
         raise NotImplementedError
 
     def _delay_if_repeated(self, seqs: list[int]) -> None:
-        """Count an error about dropped items, and delay the items in `seqs` if it keeps recurring.
+        """Record that the loop dropped the items `seqs`, and delay them if that keeps happening.
 
         An application that catches UnsettledItem and restarts its loop would otherwise spin on the
         same items. The items are released instead of nacked, because a nack could dead-letter them.
 
         Each delay equals the time since the first delay began, so successive delays double. They
-        stay between the shortest and the longest nonzero delay in the `backoff` option.
+        stay between the shortest and the longest nonzero delay in the `backoff` option. If that
+        option has no nonzero delay, the items are not delayed.
         """
         now = time.monotonic()
         delays = [each for each in getattr(self._queue, "options", self._queue).backoff if each]

@@ -61,7 +61,7 @@ class KeptItems:
         self._reported = False  # Whether report_interrupted() has logged its warning.
 
     def advice(self) -> str:
-        """Return the remedy for closing the queue while items from get() are unacked."""
+        """Return the advice for the warning that the queue was closed with unacked items."""
         if self.failed:
             return f"Failed items could not be dead-lettered: {self.last_error}"
         return _INTERRUPTED_ADVICE if self.by_seq else _UNFINISHED_ADVICE
@@ -88,9 +88,11 @@ class KeptItems:
     def interrupt(self, item: Any) -> None:
         """Handle an item whose work was interrupted before task_done().
 
-        If only its job was canceled, as by a timeout, nack the item. If that cancellation is part
-        of a shutdown, release the item instead, so that no attempt is counted. After any other
-        interruption, such as Ctrl-C or sys.exit(), keep the item in flight.
+        If only its job was canceled, as by a timeout, nack the item. However, if SIGINT or SIGTERM
+        has been handled since the delivery, release the item so that no attempt is counted.
+
+        After any other interruption, keep the item in flight. Examples are Ctrl-C, sys.exit() and a
+        cancellation that is part of an orderly shutdown.
         """
         if unwinding.job_canceled():
             with suppress(MpqueueError, OSError):  # Do not mask the cancellation.

@@ -76,8 +76,8 @@ def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[S
     """Return ledger ranges that record the items in (after, until] as possibly sent.
 
     The ranges exclude sequence numbers that recovery skipped after a reboot, because no item has
-    those numbers. Recovery records the skipped numbers in a segment's header, so the ranges include
-    those numbers again once that segment has been reclaimed.
+    those numbers. Skipped numbers are known only from a segment's header, so they cannot be
+    excluded once that segment has been reclaimed.
     """
     spans: list[Span] = []
     everything = Span(after + 1, until, offset_of(until)[1], Kind.SUMMARY)
@@ -120,8 +120,8 @@ def _confirmed_spans(
     Every position in the range is first marked as possibly sent. The items that the queue still
     stores then give a more exact answer in two cases:
 
-    - An unacked item is presumed sent, unless it is delayed, may have been rejected, or dates from
-      before a power cut, which could have undone its ack.
+    - An unacked item is changed to presumed sent (`Kind.PRESUMED`). That does not apply if it is
+      delayed, may have been rejected, or predates a power cut, which could have undone its ack.
     - A delayed item is left out as never sent if it was copied to the end of the queue, or if it is
       still queued although a later item is acked.
     """

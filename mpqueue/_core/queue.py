@@ -709,7 +709,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         at_most: int,
         dead: str,
     ) -> None:
-        """Log unusual events. The C extension calls this method."""
+        """Log each EVENT_* flag in `events`. The C extension also passes the events' details."""
         path = self.path
         if events & _native.EVENT_LOSS:
             log.warn(

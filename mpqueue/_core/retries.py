@@ -5,6 +5,8 @@ An application may try to retry an item by putting it again with the same dedupl
 
 native/python/checks/put_retry.c states the rules and applies them to `Queue`. This module has the
 helpers that apply the same rules to inboxes, to jobs and to `StoreQueue`.
+
+Each time that a thread or task begins to work on an item, it gets a unique *read ID*.
 """
 
 from __future__ import annotations
@@ -58,8 +60,8 @@ job_id: Callable[[], str] = lambda: os.environ.get("MPQUEUE_ID", "")  # noqa: E7
 def record_read(uuid: bytes | str, seq: int) -> object:
     """Record that this thread or task is now processing an item that has a deduplication key.
 
-    Return a unique ID for this read. is_current() returns True for the ID until this thread or task
-    calls record_read() again.
+    Return a new read ID. is_current() returns True for that ID until this thread or task calls
+    record_read() or begin_work() again. `uuid` identifies the queue, and `seq` the item.
     """
     if seq > _highest_read.get(uuid, 0):
         _highest_read[uuid] = seq
@@ -134,7 +136,10 @@ def warn_same_key(path: str) -> None:
 
 
 def same_key(path: str, accepted: int = 0) -> ValueError:
-    """Return the error for a retry that has the deduplication key of the original item."""
+    """Return the error for a retry that has the deduplication key of the original item.
+
+    If the retry was part of a batch that has already been put, `accepted` is the size of the batch.
+    """
     outcome = "nothing was put"
     if accepted > 1:
         outcome = "the duplicate was not put, but the rest of the batch was"

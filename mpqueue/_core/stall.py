@@ -33,7 +33,8 @@ class Stall:
 
     Args:
         queue: The full queue.
-        timeout: The seconds to wait without progress, or None for the defaults.
+        timeout: The seconds to wait without progress. None means NO_PROGRESS_S, or NO_CONSUMER_S
+            while no consumer can free space.
     """
 
     def __init__(self, queue: Queue[Any], timeout: float | None) -> None:

@@ -181,9 +181,10 @@ class StdlibMixin(Generic[T]):
         return self.full()
 
     def _put_blocked(self) -> None:
-        """Raise if a waiting put is blocking the consumer, or warn if the queue makes no progress.
+        """Raise if a put that is waiting for space is deadlocked, or warn if the queue is stalled.
 
-        This is called periodically while a put without a timeout waits for space.
+        A deadlock occurs if the put itself keeps the consumer from freeing space. This method is
+        called periodically while a put without a timeout waits.
         """
         if not (tasks := self._tasks.get(process_key())):
             self._refuse_blocked_loop()
@@ -270,13 +271,15 @@ class StdlibMixin(Generic[T]):
     def _reserve_blocked(self, blocks_thread: bool = True) -> None:
         """Warn or raise if the consumer is waiting for an item that cannot arrive.
 
-        That is the case if the queue is full, sealed or shut down, all its items are in flight, and
-        it has no `lease_timeout`. This is called periodically during a wait without a timeout.
+        This is called periodically during a wait without a timeout. It does nothing unless the
+        queue is full, sealed or shut down, has all its items in flight, and has no `lease_timeout`.
 
-        Raise UnsettledItem if no other thread or signal handler could ack an item, and the queue
-        refuses every put. Otherwise, warn once after SLOW_WARN_SECONDS. Pass a false
-        `blocks_thread` for an asyncio wait, which never raises UnsettledItem because another task
-        may still ack.
+        - After STALL_WARN_SECONDS, raise UnsettledItem if the queue refuses even the smallest put,
+          and no other thread or signal handler could ack an item.
+        - Otherwise, warn once after SLOW_WARN_SECONDS.
+
+        `blocks_thread` is false for an asyncio wait. Such a wait never raises UnsettledItem,
+        because another task may still ack.
         """
         # Check for other threads before reading the statistics. In the opposite order, the last
         # worker thread could ack its item and exit in between, which would look like a deadlock.
@@ -311,7 +314,7 @@ class StdlibMixin(Generic[T]):
             )
 
     def _stall(self) -> tuple[float, int]:
-        """Update the handle's stall timer, and return its seconds and the result of progress_of().
+        """Update the handle's stall timer, and return `(elapsed seconds, progress_of(stats))`.
 
         The timer measures how long a call has waited. It restarts if an item has entered or left
         the queue since the previous update, or if that update was at least 2 * STALL_WARN_SECONDS
@@ -500,11 +503,14 @@ class StdlibMixin(Generic[T]):
     def _join_stalled(self, seconds: float) -> None:
         """Check whether join() may wait forever, given that no item has finished for `seconds`.
 
-        Raise UnfinishedTasks if this process is the consumer and has no other thread. After
-        SLOW_WARN_SECONDS, also raise it if the worker threads have ended while task_done() calls
-        are missing and items are ready. Otherwise, warn once after that time, unless only delayed
-        items remain, or the consumer is in another process and no task_done() call is known to be
-        missing.
+        The first of these rules that matches applies:
+
+        - If another process is the consumer and no task_done() call is known to be missing, return.
+        - If this process is the consumer and has no other thread, raise UnfinishedTasks.
+        - If `seconds` is less than SLOW_WARN_SECONDS, return.
+        - If the worker threads have ended while task_done() calls are missing and items are ready,
+          raise UnfinishedTasks.
+        - Unless only delayed items remain, warn once.
         """
         # Check for other threads before counting the items. In the opposite order, the last worker
         # thread could finish its item and exit in between, which would look like a deadlock.

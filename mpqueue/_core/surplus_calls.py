@@ -65,10 +65,13 @@ class SurplusCalls:
     def check_task(self, stack: call_stack.Stack, delivered: int, may_raise: bool) -> None:
         """Record a task_done() call by an asyncio task, and reject it if it follows a failed get().
 
-        If the task has an unfinished item, count that item as finished. Otherwise, raise ValueError
-        if `may_raise` is true, the call is in a `finally` clause around the task's last failed
-        get(), and no item has been delivered since that failure. `delivered` is the number of items
-        that get() has returned so far. Do nothing if the caller is not a task.
+        Do nothing if the caller is not a task. If the task has an unfinished item, count that item
+        as finished. Otherwise, raise ValueError if all of these conditions are true:
+
+        - `may_raise` is true.
+        - The call is in a `finally` clause around the task's last failed get().
+        - No item has been delivered since that failure. `delivered` is the number of items that
+          get() has returned so far.
         """
         if not (self._owed or self._failures):
             return

@@ -135,17 +135,19 @@ def reason_for(failure: str) -> str:
 
 
 def choose(same: list[Delivery], thread: ThreadState, failed: bool) -> Delivery:
-    """Choose the delivery that task_done(value) finishes, among those that have this value.
+    """Choose the delivery that task_done(value) finishes.
 
-    Python shares objects such as None and small integers, so the value may not identify the item.
-    The oldest delivery is then a safe choice: the finished work had an equal value, and did not
-    begin before that delivery.
+    `same` lists the deliveries that have this value, oldest first. There can be several, because
+    Python shares objects such as None and small integers. The oldest is normally chosen. That is
+    safe, because the finished work had an equal value and did not begin before that delivery.
 
-    The oldest delivery may have lost its lease. In that case, a caller outside asyncio gets one of
-    its own thread's deliveries, if it has any. Otherwise, if the item has been redelivered, this
-    function swaps the `item` attributes of the two deliveries, so that task_done() acks the
-    redelivery. There is no swap if `failed` is true, which means that the work failed or was
-    interrupted.
+    If the lease of the oldest delivery has expired, the first of these rules that matches applies:
+
+    - If the caller is outside asyncio and its `thread` has deliveries in `same`, choose one of
+      those, preferably one that is still in flight.
+    - If `failed` is true, because the work failed or was interrupted, choose the oldest.
+    - Choose the oldest, but if its item has been redelivered, first swap the `item` attributes of
+      the two deliveries, so that task_done() acks the redelivery.
     """
     chosen = same[0]
     if len(same) == 1 or not chosen.item.settled:

@@ -278,10 +278,10 @@ class Tasks(FastTasks):
         return value
 
     def _only_item(self, task: Any) -> tuple[Any, int] | None:
-        """Return the task's entry in `_task_items` if exactly one of its items is unsettled.
+        """Return `(item, puts_started() at its get())` if `task` has exactly one unsettled item.
 
-        A task can have thousands of items, so the search stops at the second unsettled one. It
-        removes the settled items that it passes, and the next search continues from there.
+        Otherwise, return None. A task can have thousands of items, so the search stops at the
+        second unsettled one. The settled items that it passes are removed from `_task_items`.
         """
         if not (items := task and self._task_items.get(task)):
             return None
@@ -359,9 +359,10 @@ class Tasks(FastTasks):
             self._store(item, thread, self.delivered)
 
     def _get_failed(self, item: Any, error: type[BaseException]) -> None:
-        """Record that this thread's get() is raising, so that a task_done() can be rejected.
+        """Record that this thread's get() is raising `error`, so that task_done() can be rejected.
 
-        Release the reserved `item` unless it caused the error. fast_tasks.c also calls this.
+        `item` is the item that get() had reserved, or None. It is released unless it caused the
+        error. fast_tasks.c also calls this method.
         """
         self._leave_fast_path()
         if item is not None:
@@ -530,15 +531,16 @@ class Tasks(FastTasks):
         thread: ThreadState,
         stack: call_stack.Stack,
     ) -> tuple[list[Any], dict[Any, str]]:
-        """Record a task_done() call, and return the items to ack and the items to dead-letter.
+        """Record a task_done() call. Return `(items to ack, {item to dead-letter: reason})`.
 
-        `value` is the argument of task_done(), or `...` if there was none. In that case, the ack is
-        deferred and the leases are suspended until every item is finished. `found` describes the
-        exception that ended the work, or is None. The second result maps items to their reasons.
+        `value` is the argument of task_done(), or `...` if there was none. Without an argument, the
+        ack is deferred and the leases are suspended until every item is finished. `found` describes
+        the exception that ended the work, or is None.
 
-        An interrupted item is not returned, but passed to `self.kept`. If a deferred call was
-        interrupted, the items of all deferred calls count as interrupted. Raise ValueError if the
-        call is surplus or `value` is not an unfinished item.
+        An interrupted item is not returned, but passed to `self.kept`. If the work was interrupted
+        before any one of the deferred calls, the items of all those calls count as interrupted.
+
+        Raise ValueError if the call is surplus or `value` is not an unfinished item.
         """
         if not self._count:
             raise ValueError(TOO_MANY)
@@ -614,9 +616,9 @@ class Tasks(FastTasks):
         Deferred acks are applied only when no item is in progress. Without a pause, that would
         never happen while several threads are kept busy.
 
-        A pause times out if a slow job outlasts it. No further pause starts while that job may
-        still be running. The two thresholds for pausing, the number of deferred acks and their age,
-        are also doubled.
+        A pause starts once the deferred acks are numerous or old enough. If a slow job outlasts the
+        pause, both thresholds are doubled, and no further pause starts while that job may still be
+        running.
         """
         with self._lock:
             now, scale = monotonic(), self._pause_scale
@@ -739,14 +741,11 @@ class Tasks(FastTasks):
             raise UnfinishedTasks(self._explain(problem))
 
     def _may_owe_acks(self) -> bool:
-        """Return whether finished items may still be unacked.
-
-        This is the case if acks are deferred or if task_done() has never been called.
-        """
+        """Return whether acks are deferred, or task_done() has never been called."""
         return bool(self.deferred or not self.finished)
 
     def _relies_on_leases(self) -> bool:
-        """Return whether the program may skip task_done() to retry items when leases expire."""
+        """Return whether omitted task_done() calls may be deliberate, to retry by lease expiry."""
         return not self._may_owe_acks() and lease_timeout(self.consumer) < math.inf
 
     def _at_limit(self) -> bool:
