@@ -3,6 +3,9 @@
 The inbox inserts a row for the item into the inbox table in the same transaction as the effect,
 commits, and then acks the item. If the consumer crashes before the ack, the inbox finds the row
 on redelivery and acks the item without repeating the effect.
+
+A *duplicate* is an item that is redelivered after its effect was committed, or that has the same
+`once-id` header as another processed item. See `mpqueue.pipeline`.
 """
 
 # I1  A row is committed atomically with its effect. It is keyed by queue and item identity.
@@ -138,19 +141,26 @@ def _require_in_flight(items: Iterable[Item[Any]]) -> None:
 
 
 def _put_time(item: Item[Any]) -> int:
-    """Return _TIMED plus the time of the item's original put, in microseconds."""
+    """Return the time of the item's original put, encoded for the inbox table's `seq` column.
+
+    The encoding is the Unix time in microseconds plus the tag _TIMED.
+    """
     original = extension.integer(extension.unpack(item._extension), layout.EXT_ENQUEUED)
     return _TIMED + int((original / 1e9 or item.enqueued_at) * 1e6)
 
 
 def _seq_column(item: Item[Any], queue: Queue[Any]) -> int:
-    """Return the value for the `seq` column of an item's completed inbox row.
+    """Return the value to store in the `seq` column of an item's inbox row once it is processed.
 
-    Normally the value is the time of the put, which distinguishes items that have the same ID. For
-    an item from `pipeline.put()` or an outbox, it is a hash of the body and headers, so that the
-    inbox can tell if a supposed duplicate has different content. If the body is encrypted and the
-    key is available, the hash covers the plaintext, and is keyed and salted so that the table
-    reveals nothing about it. For any other item with a `once-id`, the value is the sequence number.
+    The value depends on the item's `once-id` header:
+
+    - If it has none, the value is `_put_time()`, which distinguishes items that have the same ID.
+    - If mpqueue set the header, as in `pipeline.put()` or an outbox, the value is a hash of the
+      body and headers. The hash shows whether a supposed duplicate has different content.
+    - If the application set the header, the value is the sequence number.
+
+    If the body is encrypted and the key is available, the hash covers the plaintext. It is then
+    keyed and salted, so that the table reveals nothing about the plaintext.
     """
     if identity(item) == item.id:
         return _put_time(item)
@@ -167,9 +177,10 @@ def _seq_column(item: Item[Any], queue: Queue[Any]) -> int:
 
 
 def _has_other_content(item: Item[Any], queue: Queue[Any], applied: int) -> bool:
-    """Return whether a supposed duplicate has different content than the processed item.
+    """Return whether `item` differs in content from the processed item with the same `once-id`.
 
-    `applied` is the `seq` column of that item's inbox row. See `_seq_column()`.
+    `applied` is the `seq` column of the processed item's inbox row. The result is False unless
+    `_seq_column()` gives a content hash for both items.
     """
     return applied >= _HASHED and _HASHED <= _seq_column(item, queue) != applied
 
@@ -296,11 +307,13 @@ class Inbox:
             item: A reserved item.
 
         Yields:
-            True if the block must apply the item's effect. False if an earlier delivery or a
-            duplicate has already committed the effect, or a part of it. The block runs either way,
-            but if the `with` statement ignores this value, a duplicate's changes are rolled back.
-            If the item comes from `pipeline.put()` or an outbox and its content differs from that
-            of the duplicate, it is dead-lettered instead of acked.
+            True if the block must apply the item's effect, or False if the item is a duplicate.
+            The block runs in both cases. If the value is False and the `with` statement ignores
+            it, the block's changes are rolled back.
+
+            A duplicate is dead-lettered instead of acked if its earlier effect may be partial. So
+            is an item from `pipeline.put()` or an outbox whose content differs from that of the
+            processed item with the same `once-id`.
 
         Raises:
             ConsumerGone: The consumer is closed. The transaction was rolled back.
@@ -421,10 +434,11 @@ class Inbox:
                 self.prune()
 
     def _insert_rows(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
-        """Insert a row for each item that was not processed before, and add the item to `fresh`.
+        """Insert an inbox row for each item in `batch` that was not processed before.
 
-        An item is dead-lettered and removed from `batch` if its earlier effect may be partial, or
-        if it has the `once-id` of an item with different content.
+        Each such item is added to `fresh`, under the key `identity(item)`. A duplicate is
+        dead-lettered and removed from `batch` if its earlier effect may be partial, or if its
+        content differs from that of the processed item.
         """
         queue = self._consumer.queue
         for item in list(batch):
@@ -445,7 +459,10 @@ class Inbox:
 
     @contextlib.contextmanager
     def _transaction(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
-        """Run a transaction, and make any ack of its items before the commit raise an error."""
+        """Run the block in a transaction, and call `_complete(batch, fresh)` before the commit.
+
+        Inside the block, acking an item of `batch` raises an error.
+        """
         complete = functools.partial(self._complete, batch, fresh)
         transaction = (
             self._counters.transaction(len(batch), complete)
@@ -465,10 +482,11 @@ class Inbox:
 
     @contextlib.contextmanager
     def _undoing(self, is_duplicate: bool, is_unaware: Callable[[], bool]) -> Iterator[None]:
-        """Roll back the changes of a block that has processed duplicates without knowing it.
+        """Roll back the block's changes if it has applied the effect of duplicates by mistake.
 
-        The inbox's own changes are kept. `is_unaware` is called after the block, and returns
-        whether the block has ignored the value that `once()` or `once_many()` yielded.
+        That is the case if `is_duplicate` is true and `is_unaware()` returns true after the block.
+        `is_duplicate` means that none of the items is new. `is_unaware()` returns whether the block
+        ignored the value that `once()` or `once_many()` yielded. The inbox's own changes are kept.
         """
         if is_duplicate:
             self._database.run("SAVEPOINT mpqueue_duplicate")
@@ -589,7 +607,10 @@ class Inbox:
         self._database.run_many(sql, rows)
 
     def _require_reserved(self, batch: list[Item[T]]) -> None:
-        """Raise an error if another delivery may have processed one of the items."""
+        """Raise if an item is no longer in flight, or if the items' consumer is closed.
+
+        In both cases, another delivery may have processed the item.
+        """
         _require_in_flight(batch)
         if batch and self._consumer.closed:  # Closing the consumer does not set `Item.settled`.
             raise ConsumerGone(
@@ -605,10 +626,11 @@ class Inbox:
             self._record_ack(item)
 
     def _collect_enclosed(self, limit: int = sys.maxsize) -> None:
-        """Find the items that an outer `with` block has acked, so that prune() sees their rows.
+        """Record which items an outer block has acked, so that prune() considers their rows.
 
-        Thousands of blocks can be open, so at most `limit` items are checked. The next call
-        continues after them.
+        If once() runs inside `with item:` or another inbox's block, it leaves the ack to that block
+        and adds the item to `_enclosed`. That list can have thousands of items, so at most `limit`
+        are checked. The next call continues after them.
         """
         for _ in range(min(limit, len(self._enclosed))):
             item = self._enclosed.popleft()
@@ -702,11 +724,13 @@ class Inbox:
             return True
 
     def _expired(self, cutoff: float) -> list[str]:
-        """Return the IDs of rows older than `cutoff` that match no queued item or dead letter.
+        """Return the IDs of inbox rows older than `cutoff` that match no item or dead letter.
 
-        Finding those rows requires reading every queued item and dead letter. To keep the cost per
-        ack constant, a search of N items is made at most once per N / 10 acks, and only if more
-        than N / 10 rows are old enough. Otherwise, the result is empty.
+        `cutoff` is a Unix time. If many rows have expired, only some are returned.
+
+        The search reads all N queued items and dead letters. To keep the cost per ack constant,
+        skip it and return an empty list unless at least N / 10 items were acked since the previous
+        check and more than N / 10 rows are old enough.
         """
         queue, dead = self._consumer.queue, self._dead_letters()
         items = len(queue) + len(dead)

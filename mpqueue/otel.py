@@ -342,7 +342,11 @@ class Traced:
     def _call(
         self, name: str, kind: str, span_kind: trace.SpanKind
     ) -> Iterator[tuple[trace.Span, Attributes]]:
-        """Trace and time a call. The caller may set "error.type" in the yielded attributes."""
+        """Record a span and a duration for the block, and yield (span, metric attributes).
+
+        `name` is the operation, such as "ack", and `kind` is its type, such as "settle". To report
+        a failure without raising, the block can set "error.type" in the attributes.
+        """
         attributes = self._attributes(name, kind)
         with self._tracer.start_as_current_span(
             f"{kind} {self.name}",

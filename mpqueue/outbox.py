@@ -2,6 +2,9 @@
 
 The transaction, or a trigger that it fires, writes each item as a row of an outbox table. A relay
 puts the committed rows into the queue and then deletes them.
+
+A row is *refused* if the queue can never accept it, for example because it is too large. The relay
+stores the reason in the row's `refused` column and skips the row from then on.
 """
 
 # I1  The relay reads only committed rows, so a rollback produces no items.
@@ -436,7 +439,7 @@ class Relay:
         return self._finish(done, refused)
 
     def _require_access(self) -> None:
-        """Raise before anything is put if PostgreSQL may hide rows or refuses to delete them."""
+        """On PostgreSQL, raise if the relay cannot delete rows, or a policy may hide some."""
         if self._database.kind != "postgres":
             return
         # This fails on a standby, and for a role without the DELETE privilege.
@@ -450,7 +453,10 @@ class Relay:
             )
 
     def _check_triggers(self, grace: float) -> None:
-        """Warn of missing triggers. Raise if a table has had no triggers for `grace` seconds."""
+        """Log a warning for each watched table or partition that lacks the triggers of watch().
+
+        Raise MpqueueError if a watched table has had no triggers at all for `grace` seconds.
+        """
         now = monotonic()
         self._next_check = now + _WATCH_CHECK_S
         rows = self._database.read(INCOMPLETE[self._database.kind], [self._name])
@@ -472,9 +478,11 @@ class Relay:
                 )
 
     def _identify(self, number: int, key: Any, body: Any, headers: Any) -> tuple[int, int]:
-        """Return a row's id, and a hash of its contents and the queue's epoch.
+        """Return the pair (`number`, hash), by which the relay recognizes a row that it has put.
 
-        If the row is updated or the queue is restored, the hash changes, so the row is put again.
+        The arguments are the row's columns, and `number` is its id. The hash covers the other
+        columns and the queue's epoch. If the row is updated or the queue is restored, the hash
+        therefore changes, and the row is put again.
         """
         content = _native.xxh64(body) if isinstance(body, bytes | memoryview) else body
         return number, _native.xxh64(ascii((self._epoch, key, content, headers)).encode())
@@ -507,7 +515,11 @@ class Relay:
             self._queue._await_flush(0)
 
     def _finish(self, done: list[tuple[int, int]], refused: list[tuple[str, int]]) -> int:
-        """Flush the queue, update the table, and save which rows still await deletion."""
+        """Flush the queue, and then call `_update_table()` and return its result.
+
+        Even after an error, save the list of rows that were put but not deleted, so that the next
+        relay does not put them again.
+        """
         if not (done or refused):
             return 0
         try:
@@ -519,7 +531,11 @@ class Relay:
                 self._saved = set(self._put)
 
     def _update_table(self, done: list[tuple[int, int]], refused: list[tuple[str, int]]) -> int:
-        """Delete the rows in `done` and flag those in `refused`. Return the number changed."""
+        """Delete the rows in `done`, flag those in `refused`, and return how many rows changed.
+
+        `done` has the `_identify()` pair of each row that was put, and `refused` has (reason, id)
+        pairs. Rows that another transaction has locked are skipped, unless all rows are locked.
+        """
         ids = {row[0] for row in done} | {row[1] for row in refused}
         with self._database.transaction():
             unlocked = self._lock_rows(ids)
@@ -552,7 +568,10 @@ class Relay:
         return len(done) + len(refused)
 
     def _lock_rows(self, ids: set[int]) -> set[int]:
-        """Return `ids` without the rows that another transaction is known to have locked."""
+        """Lock the rows in `ids` that no other transaction has locked, and return their ids.
+
+        On SQLite, or without the UPDATE privilege, lock nothing and return all of `ids`.
+        """
         permitted = "SELECT 1 WHERE has_any_column_privilege(?::text, 'UPDATE')"
         if self._database.kind == "sqlite" or not self._database.read(permitted, [self._table]):
             return ids
@@ -560,7 +579,10 @@ class Relay:
         return {number for (number,) in self._database.read(query, [list(ids)])}
 
     def _require_finished(self, numbers: set[int]) -> None:
-        """Raise if any of these rows is still pending, because it would be relayed forever."""
+        """Raise if a row whose id is in `numbers` was neither deleted nor flagged as refused.
+
+        The relay would otherwise read that row again forever.
+        """
         ids = ", ".join(f"{number:d}" for number in numbers)
         query = f"SELECT id FROM {self._table} WHERE refused IS NULL AND id IN ({ids})"
         if left := self._database.read(query):
@@ -581,8 +603,8 @@ class Relay:
         """Call `step()` repeatedly. While the queue is full, rows stay in the table.
 
         If another transaction locks the database, log a warning and retry. If the lock outlasts
-        `stall_timeout`, raise the database's error. If `stall_timeout` is None, the limit is 300
-        seconds with `until_empty`, and there is no limit otherwise.
+        `stall_timeout`, raise the database's error. By default, the relay waits indefinitely for
+        such a lock, or for 300 seconds if `until_empty` is true.
 
         Args:
             interval: Seconds to sleep after a step that made no progress. The minimum is 0.01.
@@ -641,12 +663,12 @@ class Relay:
                 time.sleep(interval)
 
     def _lock_wait(self, extension: float) -> float:
-        """Return the seconds to wait for a lock before retrying.
+        """Return how many seconds the next step may wait for a database lock.
 
-        A short wait lets run() notice new rows and `stop`. However, after each timeout the relay
-        moves to the back of PostgreSQL's queue for the lock. If other transactions keep taking the
-        lock one after another, the relay might never reach the front. In that case, the wait is
-        `extension` seconds longer, up to a limit.
+        The wait is normally short, so that run() can notice new rows and `stop`. It is `extension`
+        seconds longer, up to a limit, if other PostgreSQL transactions keep locking the table in
+        turn. Each timeout sends the relay to the back of the line for that lock, so with short
+        waits it might never get the lock.
         """
         if extension <= 0 or self._database.kind != "postgres":
             self._lockers.clear()
@@ -661,7 +683,10 @@ class Relay:
         return _LOCK_WAIT_S + (min(extension, _LOCK_WAIT_MAX_S) if take_turns else 0)
 
     def _finish_before_stopping(self) -> None:
-        """Try briefly to delete the rows that were put. If that fails, the next relay does so."""
+        """If rows were put but not deleted, run one more step to delete them.
+
+        If the database is locked, give up quickly and leave the rows to the next relay.
+        """
         try:
             if self._put:
                 with _database.limiting_lock_waits(self._database, _LOCK_POLL_S):

@@ -1,5 +1,6 @@
 """Move items between queues so that the receiver can detect duplicates.
 
+An *input* is an item that is being processed, and its *outputs* are the items that are put for it.
 A process that is killed after putting an output but before acking the input puts the output again
 when it restarts. Both copies carry the same `once-id` header, which `mpqueue.inbox` uses to drop
 the second. The header is derived from the input's identity, the destination and the `part` argument
@@ -65,11 +66,12 @@ def _sink_headers(
 ) -> Mapping[str, str]:
     """Return the headers with which to forward an item to a broker, database or file.
 
-    Programs that read from such a sink detect duplicates by the `once-id` header alone. If the
-    application copied that header from a different item, replace it with this item's ID.
+    Programs that read from such a sink detect duplicates by the `once-id` header alone. That header
+    is set to `item_id`, the item's original ID, in two cases:
 
-    `moved` is true if the item was requeued or restored from a backup, and so is sent under a new
-    ID. In that case, a missing `once-id` is set to the original ID.
+    - The application copied the header from a different item.
+    - The header is missing and `moved` is true. `moved` means that the item is sent under a new ID,
+      because it was requeued or restored from a backup.
     """
     if not moved and ONCE_ID not in headers:
         return headers
@@ -88,12 +90,11 @@ def _with_identity(key: str, body: bytes, headers: Mapping[str, str]) -> dict[st
 
 @functools.lru_cache(4096)
 def _versions(key: str) -> set[tuple[int, int]]:
-    """Return the set in which `put()` records the outputs whose `once-id` header is `key`.
+    """Return the mutable set of the versions that were put of the output with `once-id` `key`.
 
-    `put()` warns if the set gains a second element, because an inbox will not apply that
-    output. Each element is a pair (hash of the output's body, sequence number of the input
-    item). The sequence number is replaced by 0 unless the input was requeued. Only recently used
-    keys are remembered.
+    A version is a pair (hash of the output's body, n), where n is the input's sequence number if
+    the input was requeued, and 0 otherwise. `put()` adds the versions. It warns when it adds a
+    second one, because an inbox applies only the first. Only recently used keys are remembered.
     """
     return set()
 
