@@ -58,11 +58,14 @@ def peer_closed(fd: int) -> bool:
 
 
 def needs_name(fd: int) -> bool:
-    """Return whether `fd` is a regular file whose data is lost if the file is deleted.
+    """Return whether `fd` is a regular file whose readers can reach it only by its name.
 
-    That is true of every regular file except an anonymous temporary file, such as one that captures
-    the output of a process. A file that has no name counts as temporary if it can still be read
-    through this or another descriptor. Otherwise, it is an output file that has been deleted.
+    Data written to such a file is lost if the file is deleted. For a regular file, the result is:
+
+    - True if the file has a name.
+    - False if it has no name, but can still be read through this or another descriptor. An example
+      is a temporary file that captures the output of a process.
+    - True if it has neither a name nor a reader, which means that it has already been deleted.
     """
     status = os.fstat(fd)
     if status.st_nlink or not stat.S_ISREG(status.st_mode):

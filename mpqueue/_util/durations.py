@@ -20,7 +20,10 @@ def as_seconds(value: float) -> float:
 
 
 def polling_interval(seconds: float, maximum: float = math.inf) -> float:
-    """Return the pause for a loop that makes no progress, which is at least MIN_POLL_S."""
+    """Validate the interval of a polling loop, and return it, rounded up to MIN_POLL_S if smaller.
+
+    Raise ValueError unless `seconds` is from 0 to `maximum`.
+    """
     if not seconds >= 0:
         raise ValueError(f"interval must be at least 0 seconds, not {seconds}")
     if seconds > maximum:

@@ -139,7 +139,8 @@ def pass_on_niceness(session: int) -> bool:
 def reap_orphans(sessions: Set[int]) -> set[int]:
     """Reap this process's exited children in `sessions`.
 
-    Return the sessions in which a child was found. The caller must check those again later.
+    Return the sessions in which a child was found, whether or not it had exited. The caller must
+    check those again later.
 
     Process 1 of a container inherits the subprocesses that jobs leave behind. Their zombies would
     eventually use up the container's process IDs. The session leaders and all other children are
@@ -227,7 +228,7 @@ def descriptor_link(fd: int) -> str:
 
 
 def can_reopen(path: str) -> bool:
-    """Return whether another process can read the same data from `path`."""
+    """Return whether `path` names a regular file that another process can open by that path."""
     return os.path.isfile(path) and not path.startswith(("/dev/fd/", "/proc/self/"))
 
 

@@ -8,7 +8,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def stating_outcome(describe: Callable[[], str | None]) -> Iterator[None]:
-    """Append the sentence from `describe()`, if any, to the message of an OSError in the block."""
+    """If the block raises OSError, append the result of `describe()` to the error's message.
+
+    `describe()` returns a sentence about the changes made so far, or None to append nothing.
+    """
     try:
         yield
     except OSError as error:

@@ -116,17 +116,19 @@ class ProcessReaper:
         self._process.wait()
 
     def was_terminated(self) -> bool:
-        """Return whether the reaper has been sent SIGTERM, which it blocks once it has started.
+        """Return whether the reaper has been sent SIGTERM.
+
+        The reaper blocks that signal once it has started, so the signal normally stays pending.
 
         By default, systemd stops a service by sending SIGTERM to all of its processes. A command
-        can catch that signal and exit with status 0 although its work is unfinished. Such a status
-        cannot be trusted, and the signal to the reaper is the only evidence of that.
+        can catch that signal and exit with status 0 although its work is unfinished. The reaper's
+        SIGTERM is the only evidence that such an exit status cannot be trusted.
         """
         killed = self._process.poll() == -signal.SIGTERM
         return killed or linux.is_pending(self._process.pid, signal.SIGTERM)
 
     def register(self, session: int, start_time: int = 0) -> None:
-        """Kill the processes in `session` if this process dies.
+        """Tell the reaper to kill the processes in `session` when this process dies.
 
         Pass the leader's `start_time` if its PID can be reused while the session is registered,
         for example because a fork server reaps the leader.

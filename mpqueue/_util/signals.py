@@ -14,7 +14,7 @@ For example, timeout(1) sends its signal twice: to its child and to the whole pr
 
 
 def keep_exit_statuses() -> bool:
-    """Reset SIGCHLD to its default if it is ignored, and return whether it was.
+    """Reset SIGCHLD to its default if it is ignored, and return whether it was ignored.
 
     A process inherits an ignored SIGCHLD from its parent. The kernel then discards the exit status
     of each child, and `subprocess` reports failed commands as successful.
