@@ -58,7 +58,7 @@ class Base:
     _init_call: tuple[tuple[Any, ...], dict[str, Any]] | None = None
 
     def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
-        """Create a codec, and save its arguments if the application defines its __init__()."""
+        """Create a codec. If __init__() is the application's own, save the arguments to pickle."""
         self = super().__new__(cls)
         if cls.__new__ is not Base.__new__:
             # A subclass's __new__() made this call, and may not have passed on its arguments.

@@ -38,7 +38,10 @@ def _search(value: object) -> Iterator[dict[Any, Any]]:
 
 
 def require_single_values(mapping: Any) -> None:
-    """Raise ValueError if `items()` shows only one of several values that a key has."""
+    """Raise ValueError if `mapping` is a multidict that has several values for one key.
+
+    Such a mapping is accepted if its `items()` returns all of a key's values together.
+    """
     if not hasattr(type(mapping), "getlist"):
         return
     for key, shown in mapping.items():

@@ -116,12 +116,12 @@ class KeyRing(_Unpicklable):
         return self
 
     def is_outdated(self, id: int, key_state: KeyState) -> bool:
-        """Return whether the queue has an encryption key `id` that this KeyRing does not have.
+        """Return whether this KeyRing lacks the queue's key `id` because it missed a key rotation.
 
-        A different key with the same ID counts as missing.
+        `key_state` lists the queue's keys. A different key with the same ID counts as lacking.
 
-        Return False if the queue's key is older than all of this object's keys, because the user
-        has then presumably removed it on purpose.
+        Return False if the queue has not recorded `id`. Also return False if that key is older than
+        all of this object's keys, because the user has then presumably removed it on purpose.
         """
         uuid, _, recorded, _ = key_state
         check = dict(itertools.dropwhile(lambda key: key[0] not in self._keys, recorded)).get(id)
@@ -204,9 +204,10 @@ class KeyRing(_Unpicklable):
 class ProducerKey:
     """Chooses the key for a queue's new items, so that a retired key is not used.
 
-    A key is retired by removing it from the key file. A process may have no key file, or be unable
-    to read it after dropping privileges. Such a process switches to the queue's newest key instead.
-    That key is safe to use, because a consumer must have it to open the queue (K3).
+    A key is retired by removing it from the key file. A process that can read that file keeps its
+    key while the key is in the file. Any other process, such as one that has dropped privileges,
+    switches to the queue's newest key after a rotation. That key is safe to use, because a consumer
+    must have it to open the queue (K3).
     """
 
     def __init__(self, ring: KeyRing, queue: object = None) -> None:
@@ -225,7 +226,7 @@ class ProducerKey:
                 self._recorded, self._checked_at = (), -math.inf
 
     def refresh(self) -> None:
-        """Update `id`, or raise KeyMismatch if this process has no key that is safe to use.
+        """Set `self.id` to the key for new items. Raise KeyMismatch if no key is safe to use.
 
         After a successful check, this does nothing for a second.
         """

@@ -175,8 +175,9 @@ class Msgspec(Base, Generic[T]):
 
 
 def _has_loose_time(value: Any, fields: dict[Any, list[str]]) -> bool:
-    """Return whether `value` contains a time with a `tzinfo`, which `==` may ignore.
+    """Return whether `value` contains a `datetime.time` that has a `tzinfo`.
 
+    `==` may ignore that `tzinfo`, so it cannot show whether decoding has preserved the value.
     `fields` is the result of `schema.time_fields()` for the codec's type.
     """
     if (names := fields.get(type(value))) is None:
@@ -209,7 +210,11 @@ def _check_decodable(decode: Callable[[bytes], T], body: bytes) -> T:
 
 
 def _check_fields(sent: object, received: object) -> None:
-    """Raise ValueError if `received` lacks a field of `sent` or rounds a value, at any depth."""
+    """Raise ValueError if decoding has dropped a field or rounded a value, at any depth.
+
+    `sent` is the value that was put, and `received` is the value that a consumer would get. Both
+    have been converted to plain dicts, lists and scalars.
+    """
     if isinstance(sent, dict) and isinstance(received, dict):
         for name, field in sent.items():
             if name not in received:
@@ -272,14 +277,15 @@ def _check_same(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Non
 
 
 def _instant(value: datetime | time) -> object:
-    """Return `value` with its time zone replaced by a fixed UTC offset, for use in comparisons.
+    """Return a key by which to compare a datetime or time with its decoded form.
 
-    During the hour that repeats when daylight saving time ends, Python treats datetimes in
-    different time zones as unequal even if they denote the same instant.
+    If `value` has a UTC offset, the key is `value` with its time zone replaced by that fixed
+    offset. Otherwise, `==` would find the same instant in two zones unequal during the hour that
+    repeats when daylight saving time ends.
 
-    If `value` has no offset, also return its `tzinfo`, which `==` would ignore. Differences in
-    `fold` are ignored, because encoding loses that attribute, so a put of `datetime.now()` would
-    otherwise fail during the repeated hour.
+    If `value` has no offset, the key is the pair (`value`, `value.tzinfo`), because `==` would
+    ignore the `tzinfo`. The key ignores `fold`, which encoding loses. A put of `datetime.now()`
+    therefore works during the repeated hour.
     """
     if (offset := value.utcoffset()) is None:
         return value, value.tzinfo
@@ -294,7 +300,11 @@ def _is_atomic(value: object) -> bool:
 
 
 def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator[tuple[Any, Any]]:
-    """Pair each field or element of `sent` with its decoded form. Raise if one was dropped."""
+    """Yield each field or element of `sent`, paired with the same part of `received`.
+
+    `received` is the result of encoding and decoding `sent`. Raise ValueError if that dropped a
+    part or changed the structure. `encode` is used to match the elements of sets.
+    """
     same_type = type(sent) is type(received)
     both_enums = isinstance(sent, Enum) and isinstance(received, Enum)
     names = () if both_enums else _field_names(sent)

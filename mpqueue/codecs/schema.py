@@ -49,7 +49,7 @@ def has_loose_equality(type: Any) -> bool:
 def time_fields(type: Any) -> dict[Any, list[str]] | None:
     """Map each non-generic struct in a type to its fields that can contain a `datetime.time`.
 
-    Return None if the type contains no such value.
+    Return None if no part of the type is a `datetime.time`.
     """
     from msgspec.inspect import StructType, TimeType, type_info
 
