@@ -83,8 +83,9 @@ def roll_over(handler: Any, call: partial[Any]) -> Any:
 def _postpone(handler: Any, due: float | None, in_place: bool) -> None:
     """After a failed rollover, skip further attempts until the next regular rollover is due.
 
-    `due` is the time of the failed rollover, and `in_place` is whether it left the log file intact.
-    The handler's stream is also closed or reopened, because it may belong to a moved file.
+    `due` is the handler's `rolloverAt` before the failure, or None if it has no schedule.
+    `in_place` is whether the log file is still intact at its path. The handler's stream is also
+    closed or reopened, because it may belong to a moved file.
     """
     size = _size(handler.baseFilename)
     # Retry when the file has grown by `growth` bytes or the time is `until`. For a handler with

@@ -280,9 +280,12 @@ class QueueHandler(logging.handlers.QueueHandler):
     def _report_drops(self, timeout: float, *, closing: bool = False) -> None:
         """Put a warning with the number of dropped records, unless another thread is doing so.
 
-        If the warning is too large, it is printed to stderr instead. Any other error propagates,
-        and the drops are kept for the next warning. If `closing` is true, the put does not wait,
-        and the warning is printed after any ordinary exception.
+        If the put fails, the exception propagates and the drops are kept for the next warning.
+        In two cases, the warning is printed to stderr and nothing is raised:
+
+        - The warning is too large for the queue.
+        - `closing` is true, which means that the handler is being closed. The put then ignores
+          `timeout` and does not wait for space.
         """
         with self.lock:
             drops, self._unreported_drops = self._unreported_drops, 0

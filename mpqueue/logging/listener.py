@@ -5,6 +5,9 @@ it. A handler that fails collects its records in its own backlog (see `output`),
 retries. An outage therefore does not count toward the queue's `max_attempts`. A listener that stops
 saves the progress of its unacked records, so that the next one skips the finished handlers.
 
+A handler has an *outage* if it cannot write any record. A record is *unwritable* if it makes an
+otherwise working handler fail.
+
 The listener counts an attempt before it passes a new record to the handlers, and undoes that count
 afterward. The attempt remains only if the process crashes in between. A record's count of earlier
 attempts is therefore the number of crashes that it may have caused.
@@ -319,11 +322,13 @@ class QueueListener(logging.handlers.QueueListener):
         records.print_to_stderr(notice)
 
     def _limit_backlogs(self, busy: bool, stopping: bool) -> None:
-        """Handle a failing handler that has accumulated too many unwritten records.
+        """Keep the backlog of a handler with an outage from blocking the other handlers.
 
-        This method reports the problem once per outage. If the unwritten records prevent the other
-        handlers from receiving new ones, it dead-letters them. `busy` is true if the listener is
-        still reading new records.
+        If the queue is full or too many records are unsettled, report that once per outage. If that
+        also keeps new records from a working handler, dead-letter records from the backlog.
+
+        `busy` is true if the listener is still reading new records, in which case it is not
+        blocked. If `stopping` is true, the whole backlog is dead-lettered, not one batch at a time.
         """
         failed = []
         for output in (each for each in self._outputs() if each.backlog):
@@ -366,7 +371,10 @@ class QueueListener(logging.handlers.QueueListener):
                 )
 
     def _dead_letter_backlog(self, output: Output, limit: int) -> None:
-        """Dead-letter up to `limit` records of a backlog, unless the dead-letter queue is full."""
+        """Dead-letter up to `limit` records of a handler's backlog, but keep the oldest one.
+
+        Stop early if a record cannot be moved, for example because the dead-letter queue is full.
+        """
         # Keep the oldest record, because retrying it shows when the handler has recovered.
         for write in list(islice(output.backlog, 1, limit + 1)):
             if write.delivery.item is None or write.delivery.pending > 1:
@@ -476,11 +484,13 @@ class QueueListener(logging.handlers.QueueListener):
         self._consumer.ack_many(items)
 
     def _retry(self, output: Output, stopping: bool) -> None:
-        """Retry the records that one handler has not written yet, oldest first.
+        """Retry the records in one handler's backlog, oldest first.
 
-        A record that is itself unwritable is eventually given up. If the handler may be having an
-        outage instead, set the time of its next retry and return. Unless the listener is
-        `stopping`, also return after BATCH_S seconds.
+        Give up on an unwritable record after `max_attempts` attempts, or sooner if the listener is
+        `stopping`. Return before the backlog is empty in two cases:
+
+        - The handler may have an outage. `output.retry_at` is then the time of its next retry.
+        - BATCH_S seconds have passed, and the listener is not `stopping`.
 
         Raise AsynchronousMethod, which ends the listener's thread, if the handler returns a
         coroutine.
@@ -569,7 +579,8 @@ class QueueListener(logging.handlers.QueueListener):
     def _save_progress(self, blocked: set[tuple[int, float]]) -> None:
         """Save which handlers have written each unacked record, for the next listener.
 
-        `blocked` has the `_key()` of the oldest unwritten record of each handler with an outage.
+        `blocked` identifies the records at which handlers with an outage are stuck. It has the
+        `_key()` of the oldest record in each such handler's backlog.
         """
         with contextlib.suppress(mpqueue.MpqueueError, OSError):
             stats = self._consumer.queue._counter_stats()
@@ -640,11 +651,12 @@ def _is_connection_error(error: BaseException) -> bool:
 
 
 def _resolve(output: Output, error: BaseException) -> bool:
-    """Find out whether a handler keeps failing because of one record or because of an outage.
+    """Try to finish the oldest record in a handler's backlog, which keeps failing with `error`.
 
-    If the handler cannot write other messages either, it has an outage, so return False. Otherwise,
-    retry the record, flag it as unwritable if it still fails, and return True. After a connection
-    error, the test is run up to three times, because an unreliable connection can fail by chance.
+    Return False if the handler has an outage, because it cannot write other records either or its
+    rollover fails. Otherwise, retry the record, give up on it if it still fails, and return True.
+    After a connection error, the test and the retry are run up to three times, because an
+    unreliable connection can fail by chance.
     """
     rounds, attempts = (3, 3) if _is_connection_error(error) else (1, _TEST_ATTEMPTS)
     for _ in range(rounds):

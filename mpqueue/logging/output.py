@@ -2,6 +2,7 @@
 
 A `Delivery` is one queued record. Each call of a handler's `handle()` for that record is a `Write`,
 which belongs to that handler's `Output`. The record is acked when all its writes have succeeded.
+An output's *backlog* is the list of its writes that have failed or are waiting behind a failed one.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ os.register_at_fork(after_in_child=listeners.clear)
 
 
 class AsynchronousMethod(TypeError):
-    """A method returns a coroutine, so it would never write the record."""
+    """A method of a handler or listener returned a coroutine, which logging never awaits."""
 
     def __init__(self, owner: object, name: str) -> None:
         super().__init__(
@@ -81,9 +82,9 @@ class Write:
         self.backlog: deque[Write] | None = None
 
     def reached_destination(self) -> bool:
-        """Return whether the record has been written by at least one handler that is not failing.
+        """Return whether this handler, or one that it called, has written the record.
 
-        A handler that only passed the record on to other handlers is not counted as a writer.
+        A handler does not count if it has a backlog, or if it only passed the record on.
         """
         if not self.done or self.backlog:
             return False
@@ -98,10 +99,10 @@ class Write:
 
     @classmethod
     def load(cls, saved: list[Any], repeat: bool = False) -> Write:
-        """Rebuild the state that `dump()` saved.
+        """Rebuild a Write from the result of `dump()`.
 
-        If `repeat` is true, this handler and the handlers that it called must write the record
-        again.
+        If `repeat` is true, treat this handler and the handlers that it called as not having
+        written the record, whatever `saved` says.
         """
         name, accepted, done, calls = saved
         write = cls(name)
@@ -170,8 +171,9 @@ class Output:
     def attempt(self, write: Write, alone: bool = False) -> bool:
         """Pass a record to the handler, and return whether that succeeded.
 
-        If the flush policy is "batch", this method flushes a successful write only if `alone` is
-        true. After a failure, it moves the unflushed records to the front of `backlog` for a retry.
+        A successful write is flushed, unless the handler is flushed per batch. Pass `alone=True` to
+        flush such a handler too. After a failure, the unflushed records move to the front of
+        `backlog` for a retry.
         """
         self.unflushed.append(write)
         if self._run(self._write, write):
@@ -203,10 +205,10 @@ class Output:
         return True
 
     def finish(self, write: Write, error: BaseException | None = None) -> None:
-        """Note that the handler has written a log record, or has given it up with `error`.
+        """Mark a write as successful, or as permanently failed if `error` is given.
 
-        If no other write of the record is pending, add it to `watch.finished`, so that the listener
-        acks it or, after any error, dead-letters it. Do nothing for a write that is not `tracked`.
+        After the record's last write, add the record to `watch.finished`. The listener then acks
+        it, or dead-letters it if any write failed. Do nothing unless `write.tracked` is true.
         """
         if write.tracked:
             write.done, delivery = error is None, write.delivery
@@ -299,13 +301,20 @@ def current() -> Output | None:
 
 
 def current_record(uuid: str) -> logging.LogRecord | None:
-    """Return the record that this thread is writing as the listener of the queue `uuid`."""
+    """Return the record that this thread is writing as the listener of the queue `uuid`.
+
+    Return None if the thread is not that listener, or is not calling a handler.
+    """
     output = current()
     return output.write.delivery.record if output and output.watch.uuid == uuid else None
 
 
 def check_result(handler: Any, name: str, result: Any) -> Any:
-    """Return the result of a method. If it is a coroutine, close it and record an error."""
+    """Return `result`, which the handler's method `name` returned, after checking it.
+
+    If `result` is a coroutine and a listener is calling a handler in this thread, close the
+    coroutine and make that call fail with AsynchronousMethod.
+    """
     if isinstance(result, types.CoroutineType) and (output := current()):
         result.close()
         output.errors.append(AsynchronousMethod(handler, name))

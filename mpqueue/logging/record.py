@@ -54,7 +54,7 @@ class _Fields(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class _ExactFields(_Fields, forbid_unknown_fields=True):
-    """A record without additional fields, which msgspec would otherwise discard."""
+    """Like `_Fields`, but decoding rejects an unknown field instead of discarding it."""
 
 
 _STANDARD = tuple(name for name in _Fields.__struct_fields__ if not name.startswith("extra"))
@@ -97,8 +97,9 @@ def _as_json(values: dict[str, Any]) -> bytes:
 def _safe(value: Any, is_extra: bool) -> Any:
     """Return the value if JSON can represent it, and otherwise a string for it.
 
-    If `is_extra` is true and the value is a dict, each of its values is converted separately. A key
-    that is converted to a string gets trailing underscores until it is unique.
+    `is_extra` means that `value` is the dict of a record's extra attributes. The result is then a
+    dict in which each value is converted separately. A key that is not a string is converted too,
+    and gets trailing underscores until it is unique.
     """
     try:
         check_json_keys(_encoder.encode(value).encode("ascii"))

@@ -40,9 +40,10 @@ class Watch:
         self._handlers: object = None
 
     def prune(self) -> bool:
-        """Return whether a handler was created or the listener's list of handlers was replaced.
+        """Discard the state of idle handlers if the handlers have changed since the last refresh().
 
-        If so, also discard the state of each handler that has no unwritten records.
+        Return whether they have changed, which means that a handler was created or the listener's
+        list of handlers was replaced. A handler is idle if it has nothing to write or flush.
         """
         if _newest() == self._newest and self._listener.handlers is self._handlers:
             return False
@@ -115,7 +116,10 @@ class Watch:
         return all(map(_is_idle_logger, self._listener.handlers))
 
     def reset(self) -> None:
-        """Cancel all pending retries, and remove the detached handlers from each `Output.route`."""
+        """Cancel all pending retries, and update each handler's `Output.route`.
+
+        The update drops each (owner, handler) pair whose handler was removed from that owner.
+        """
         for output in self.root, *self.outputs.values():
             output.backlog.clear()
             output.failures = 0

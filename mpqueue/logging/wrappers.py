@@ -141,9 +141,10 @@ def wrap(handler: logging.Handler) -> Wrapped:
 
 
 def _adopt(register: Callable[[logging.Handler], None], handler: logging.Handler) -> None:
-    """Register a new handler, and wrap its methods to detect failures.
+    """Record a new or copied handler by calling `register(handler)`, and wrap it if needed.
 
-    The methods are wrapped only if a listener is writing a record, and only until that write ends.
+    If a listener is writing a record, the handler's methods are wrapped until that write ends, so
+    that the listener detects their failures.
     """
     with lock:
         register(handler)
@@ -290,7 +291,10 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
 
 
 def _filter_once(handler: Any, name: str, method: Callable[[Any], Any], record: Any) -> Any:
-    """Apply a handler's filters. A record that passed them once also passes on every retry."""
+    """Call `method`, the handler's filter(), but never reject a record that it accepted earlier.
+
+    A listener's retry of a record therefore cannot be filtered out. `name` is unused.
+    """
     if (output := current()) is None or output.handler is not handler or output.nested:
         return method(record)
     write = output.write
@@ -315,7 +319,10 @@ def _filter_once(handler: Any, name: str, method: Callable[[Any], Any], record: 
 
 
 def _handle_nested(caller: Output, method: Callable[..., Any], record: Any) -> Any:
-    """Call a handler without tracking it separately. If it fails, `caller` is retried instead."""
+    """Call `method`, a handler's handle(), as part of the write that `caller` is running.
+
+    The call gets no `Write` of its own, so if it fails, the listener retries `caller`.
+    """
     outer, caller.nested = caller.nested, True
     try:
         return method(record)
