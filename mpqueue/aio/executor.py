@@ -137,7 +137,7 @@ class CloseJob:
 
 
 def deadline_of(timeout: float | None) -> float | None:
-    """Return the loop time at which `timeout` expires, or None if it never does."""
+    """Return the loop time at which `timeout` expires, or None if it is None or at least 1e9."""
     if timeout is None:
         return None
     check_timeout(timeout)

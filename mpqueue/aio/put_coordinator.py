@@ -138,8 +138,8 @@ class PutCoordinator:
     def report_blocked(self, turn: Turn, error: Full | LockTimeout) -> None:
         """Record that a put could not write. It must await `turn.ready` before it tries again.
 
-        If the first put keeps finding the queue full, this method may also log a warning, or raise
-        Full to end a deadlock; see _refuse_deadlock().
+        If `turn` is first in line and keeps finding the queue full, this method may log a warning,
+        or raise Full to end a deadlock; see _refuse_deadlock().
         """
         if turn is self._overtaking:
             self._overtaking = None
@@ -171,7 +171,10 @@ class PutCoordinator:
             self.loop.call_soon(self._review)
 
     def _review(self) -> None:
-        """Let one put try to overtake the blocked first put, and fail the puts that timed out."""
+        """While the first put in line is blocked, examine the puts behind it.
+
+        Let one put that may fit try to overtake the first. Fail the other puts that have timed out.
+        """
         self._review_scheduled = False
         if self._smallest is None or (error := self.first.error) is None:
             return
@@ -210,12 +213,12 @@ class PutCoordinator:
     def _refuse_deadlock(self) -> None:
         """Fail the puts inside `with item:` blocks if every running block is waiting for space.
 
-        No block can then reach its ack, so no space will be freed. A block whose put has a timeout
-        does not count as waiting, because that put will end by itself. The puts fail once this
-        state has lasted DEADLOCK_SECONDS with no item entering or leaving the queue.
+        No block can then reach its ack, so no space will be freed. The puts fail once this state
+        has lasted DEADLOCK_SECONDS with no item entering or leaving the queue. Each of them gets
+        Full through `turn.ready`. If one of them is first in line, this method also raises Full.
 
-        Each waiting put gets Full through `turn.ready`. If the first put in line is one of those
-        that fail, this method also raises Full.
+        There is no deadlock if a block's put has a timeout, because that put will end by itself.
+        Nor is there one if no item is ready but a delayed item is due soon.
         """
         queue, handle, now = self._queue, self._consuming_handle(), self.loop.time()
         running, consumer = handle._running_blocks(), handle._own_consumer()

@@ -346,7 +346,7 @@ class AsyncQueue(Generic[T]):
         return coordinator
 
     async def _wait_for_earlier_puts(self) -> None:
-        """Let the puts that were started earlier write their items, unless they are blocked."""
+        """Wait until earlier puts have written their items, or one waits for space or a lock."""
         self._threads.check_process()
         await asyncio.sleep(0)  # A put that was just passed to create_task() has not run yet.
         coordinator = self._coordinators.get(asyncio.get_running_loop())
