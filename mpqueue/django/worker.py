@@ -61,7 +61,8 @@ def run_task(alias: str, queue_name: str, pool_started: float, message: Any) -> 
 
     `alias` is the backend's key in the TASKS setting, `pool_started` is the Unix time at which the
     pool started, and `message` is the item's value. Raise Reject if the item does not describe a
-    task. An exception from the task propagates to the pool.
+    task. Raise NeedsRestart if a recent item, put after the pool started, names a task that this
+    worker lacks or has with other parameters. An exception from the task propagates to the pool.
     """
     result = _result(alias, queue_name, pool_started, message)
     db.reset_queries()
