@@ -231,7 +231,8 @@ def with_due(entry: Entry, due: int) -> Entry:
 def moved(entry: Entry, origin: bytes, metadata: Mapping[int, bytes]) -> Entry:
     """Return a copy of a stored item, to requeue it or move it to or from the dead-letter queue.
 
-    The copy keeps the original item ID. Its delay and failure metadata are replaced by `metadata`.
+    The copy's delay and failure metadata are replaced by `metadata`. `origin` is the item's packed
+    ID, which the copy keeps. It is stored unless an earlier move has already stored the ID.
     """
     kept = extension.unpack(entry.extension)
     for kind in _RETRY_METADATA:

@@ -5,6 +5,9 @@ sequence number that it has not read. If an earlier item becomes ready, for exam
 is added to `_returned`. `_returned` also decides whether a returned item or an unread item is
 delivered next. Each delivery has its own `Delivery` object, so an item object from an earlier
 delivery cannot settle a later one.
+
+"The lock" is the queue's state lock. An item is *blamed* for a failure if the attempt is attributed
+to it (see attempts.py).
 """
 
 from __future__ import annotations
@@ -182,7 +185,8 @@ class InFlight(Generic[T]):
     def _next_expiry(self, expired: int = 0) -> float:
         """Return the time at which the next lease expires, or infinity. The caller holds the lock.
 
-        Obsolete entries at the top of the heap are discarded, as are those of the item `expired`.
+        The lease of the item whose seq is `expired` is ignored. Obsolete entries at the top of the
+        lease heap are discarded.
         """
         while self._leases:
             due, seq = self._leases[0]
@@ -194,14 +198,13 @@ class InFlight(Generic[T]):
     def _expire(self, seq: int, delivery: Delivery) -> None:
         """Schedule a redelivery after a lease has expired. The caller holds the lock.
 
-        If only this lease has expired, the item is ready at once after its first attempt. After a
-        later attempt it waits for the backoff, so that a job that hangs does not soon occupy every
-        worker.
+        If only this lease has expired, the item is ready at once after its first attempt, or if
+        extend_lease(0) ended the lease. Otherwise it waits for the backoff, so that a job that
+        hangs does not soon occupy every worker.
 
-        If several leases expire together, each item is ready at once after its first or second
-        attempt, and waits for `expiry_backoff()` after a later one. One slow item may have caused
-        all the expiries, so an item with no attempts left is retried alone before it can be
-        dead-lettered.
+        If several leases expire together, the item waits for `expiry_backoff()`. One slow item may
+        have caused all the expiries, so an item with no attempts left is retried alone before it
+        can be dead-lettered.
         """
         if (due := self._next_expiry(expired=seq)) - delivery.due <= _TOGETHER_S:
             self._shared_expiry = due
@@ -295,7 +298,10 @@ class InFlight(Generic[T]):
                 self._returned.add(seq)
 
     def _rank_retry(self, seq: int) -> None:
-        """Order an item after the other ready items if it keeps failing or being delayed.
+        """Demote an item if it has failed twice or more, or has been postponed twice or more.
+
+        It then goes after the other ready items. An item with no attempts left keeps its place, and
+        so does every item if `attempts.may_reorder()` is false.
 
         Call this just before a failed or delayed item becomes ready. The caller holds the lock.
         """
@@ -309,11 +315,11 @@ class InFlight(Generic[T]):
             self._returned.rank_retry(seq)
 
     def _count_postponement(self, seq: int) -> None:
-        """Count a release with a delay. The caller holds the lock.
+        """Count that item `seq` was released with a delay. The caller holds the lock.
 
-        Items that keep being released with a delay must not starve the unread items. A group of
-        unread items is therefore moved ahead of them once per round. A round ends when every retry
-        that was ready at its start has been delivered.
+        Items that are postponed repeatedly must not starve the unread items. From an item's second
+        postponement on, this method therefore calls `_let_others_go_first()`, but only once per
+        round. A round ends when every retry that was ready at its start has been delivered.
         """
         times = self.queue._postponements[seq] = self.queue._postponements.get(seq, 0) + 1
         if attempts.failed_repeatedly(self.queue, times):
@@ -455,13 +461,12 @@ class InFlight(Generic[T]):
 
         The item stays in flight, so the caller must return it to the queue.
 
-        The item is normally blamed for the failure. Pass false for `cause_known` if another item
-        may have caused it. An item that has no attempts left is then retried alone instead of being
-        dead-lettered, unless it was already alone in flight.
+        Pass false for `cause_known` if another item may have caused the failure. That matters only
+        on the item's last attempt. Unless the item was alone in flight, it is then not blamed, and
+        is retried alone instead of being dead-lettered.
 
-        If the item has failed repeatedly, up to OTHERS_PER_FAILURE unread items may go before all
-        the items that keep failing. This method does not change the item's own place in the
-        delivery order; `_rank_retry()` does that.
+        If the item has failed repeatedly, this method also calls `_let_others_go_first()`. It does
+        not change the item's own place in the delivery order; `_rank_retry()` does that.
         """
         queue, count = self.queue, self._in_flight[seq].attempts
         self._returned.note_failure(seq)

@@ -89,10 +89,10 @@ class Isolation:
         return active and bool(self._in_flight) and time.monotonic() < self.until
 
     def resume(self) -> bool:
-        """Return False if deliveries are paused so that one item can be retried alone.
+        """Return whether deliveries may proceed, which is the opposite of `blocks()`.
 
-        Unlike `blocks()`, this method changes the state. It sets `refused` to whether deliveries
-        are paused. If they are not, it also clears `_waiting`.
+        Also set `refused` to whether they are paused. If they may proceed, record that no suspect
+        is waiting for the items in flight any longer.
         """
         self.refused = self.blocks()
         if self.refused:
@@ -101,7 +101,7 @@ class Isolation:
         return True
 
     def take_suspect(self) -> int:
-        """Return the seq of the item last retried to see whether it causes a crash, or 0 if none.
+        """Return the seq of the latest suspect that was delivered, for a warning, or else 0.
 
         After one nonzero result, always return 0, so that the caller logs only one warning.
         """
@@ -110,11 +110,11 @@ class Isolation:
         return seq
 
     def has_other_suspect(self, seq: int = 0) -> bool:
-        """Return whether an item other than `seq` is being retried to see if it causes a crash.
+        """Return whether a suspect other than item `seq` is in flight for its isolated retry.
 
         If so, the other items that were in flight during a crash must wait, so that a new crash has
-        only one possible cause (I3). The result is false once the time limit for all such retries
-        has passed.
+        only one possible cause (I3). The result is false once the total time limit for isolated
+        retries has passed (I6).
         """
         other = self._suspect != seq and self._suspect in self._in_flight
         return other and time.monotonic() < self._exclusion_end
@@ -148,10 +148,11 @@ class Isolation:
 
         A suspect is an item that reached max_attempts through a failure whose cause is unknown.
 
-        A suspect that is alone in flight is delivered. Otherwise it waits up to LIMIT_S for the
-        other items to be settled, and is then delivered anyway. If it fails again while they are
-        still in flight, it is delayed. While a suspect waits or runs, other deliveries are paused,
-        at most until the time `self.until`.
+        - If it is alone in flight, or the total time limit (I6) has passed, it is delivered.
+        - Otherwise it waits up to LIMIT_S for the other items in flight, and is then delivered.
+        - If it fails again while those items are still in flight, it is delayed.
+
+        While a suspect waits or runs, other deliveries are paused, at most until `self.until`.
 
         Args:
             seq: The suspect's sequence number.

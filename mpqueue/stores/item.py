@@ -176,7 +176,8 @@ class StoreItem(Generic[T]):
         """Return the stored entry, and record that the application has read the item.
 
         If the consumer closes before the item is read, the delivery does not count as an attempt.
-        After this call it does count, except in an orderly shutdown such as Ctrl-C.
+        After this call it does count, except in an orderly shutdown such as Ctrl-C. `entering` is
+        true if the call comes from the start of a `with item:` block.
         """
         if (delivery := self._delivery) is not None:
             if not delivery.started:

@@ -21,11 +21,12 @@ from mpqueue.stores.item import StoreItem
 def peek_after_retry(consumer: stores.role.Role[Any], seq: int) -> Iterator[StoreItem[Any]] | None:
     """Return the items that a peek should show after `seq`, without advancing the read position.
 
-    This applies only if `seq` was placed later in the delivery order, for example because it keeps
-    failing, and no other retry is ready except those that await isolation. Otherwise, return None,
-    and the caller continues to peek in the normal way.
+    Return None, so that the caller continues to peek in the normal way, unless both of these hold:
 
-    The caller holds the reserve lock and has just taken `seq` from the ready items.
+    - Item `seq` is demoted.
+    - No other item in the ready list is left, except deferred ones.
+
+    The caller holds the reserve lock and has just taken `seq` from the ready list.
     """
     ready = consumer._returned
     with consumer._lock:

@@ -336,16 +336,16 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         return stored, hashes
 
     def _is_retry(self, seqs: list[int]) -> bool:
-        """Return whether one of `seqs` is the item that the caller is processing."""
+        """Return whether the caller is processing an item whose original seq is in `seqs`."""
         return any(retries.is_current(self._read_id(seq)) for seq in seqs)
 
     def _read_id(self, first: int) -> object:
-        """Return the `Delivery.read_id` of an item in flight, or None.
+        """Return the `Delivery.read_id` of the item in flight that was first put as seq `first`.
 
-        Pass the result to `retries.is_current()` to learn whether the calling thread or task is
-        processing that item. `first` is the sequence number of the item's original put, which is
-        the number that a duplicate put returns. If several items in flight have that put's key,
-        prefer the one that the caller is processing.
+        Return None if no such item is in flight, or the application has not read it. Pass the
+        result to `retries.is_current()` to learn whether the calling thread or task is processing
+        the item. After a redrive, several items can match, and the one that the caller is
+        processing is preferred.
         """
         if (role := self._own_consumer()) is None:
             return None
@@ -399,11 +399,15 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         bounded: bool = True,
         hashes: Sequence[bytes | None] = (),
     ) -> Put:
-        """Put (body, metadata) pairs.
+        """Put (body, metadata) pairs, wait for their commit, and return the finished `Put`.
 
-        To move an item, pass the operations that delete its original as `also`.
-        `enqueued_at` is a Unix time in nanoseconds, and defaults to now. If `bounded` is false, the
-        items are accepted even if the queue is full or sealed.
+        Args:
+            bodies: The pairs.
+            timeout: Seconds to wait for free space, or None to wait indefinitely.
+            also: Further operations for the same commit, which delete a moved item's original.
+            enqueued_at: A Unix time in nanoseconds. The default is now.
+            bounded: If false, accept the items even if the queue is full or sealed.
+            hashes: The hash of each item's deduplication key, or None for an item without a key.
         """
         for body, _ in bodies:
             # Do not check the size of an item that is being moved (`also` deletes its original),
@@ -563,7 +567,11 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     def _commit(
         self, ops: Sequence[Op], durable: bool | None = None, appended: int = 0
     ) -> BaseException | None:
-        """Commit `ops`, and return the error or None. The caller defers signal handlers."""
+        """Commit `ops`, and return the error or None. The caller defers signal handlers.
+
+        If `durable` is None, the durability policy decides. `appended` is the number of items that
+        `ops` put or move. An error whose outcome is unknown also poisons the queue.
+        """
         if durable is None:
             durable = self.durability != "none"
         began = monotonic()

@@ -13,7 +13,10 @@ from mpqueue.stores.entry import ITEMS, KEYS, QUARANTINE, checksum, extension_of
 
 
 def quarantine(store: Store, corrupt: Mapping[bytes, object]) -> Corrupt:
-    """Move the corrupt items out of the queue, and return the exception that reports them."""
+    """Move the corrupt items out of the queue, and return the exception that reports them.
+
+    `corrupt` maps their store keys to their values. If the store is full, no copies are kept.
+    """
     deletions: list[Op] = []
     copies: list[Op] = []
     for key, value in corrupt.items():
@@ -39,7 +42,10 @@ def quarantine(store: Store, corrupt: Mapping[bytes, object]) -> Corrupt:
 
 
 def _original_key(store: Store, value: bytes) -> bytes | None:
-    """Return the store key of a requeued item's deduplication key, if its metadata is readable."""
+    """Return the store key under which a requeued item's deduplication key is stored.
+
+    `value` is the item's corrupt store value. Return None if its metadata leads to no such key.
+    """
     metadata = extension.unpack(extension_of(value))
     if layout.EXT_REDRIVEN in metadata:  # The key was released when the item was dead-lettered.
         return None

@@ -307,7 +307,10 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             return consumer
 
     def _role_wait(self, deadline: float) -> float | None:
-        """Return the seconds to wait for the previous consumer, or None if it has finished."""
+        """Return the seconds to wait for the previous consumer, or None if it has finished.
+
+        The result is 0 if that consumer is still open at `deadline`.
+        """
         if (previous := self._role_ref()) is None:
             return None
         previous._close_if_dropped()

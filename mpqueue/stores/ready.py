@@ -158,19 +158,19 @@ class ReadyItems:
         return len(self._sorted) - self._find((_DEFERRED_RANK, 0))
 
     def end_deferral(self) -> None:
-        """Let the items that rank_deferred() placed last go before the items that keep failing."""
+        """Move the deferred items from the end of the order to just ahead of the failing items."""
         for _ in range(self.count_deferred()):
             seq = self._sorted.pop()[1]
             self._ranks[seq] = 1
             self.add(seq)
 
     def pop_deferred(self) -> int | None:
-        """Remove and return the first seq that rank_deferred() has placed last, or return None."""
+        """Remove the first deferred item and return its seq, or return None if there is none."""
         count = self.count_deferred()
         return self._sorted.pop(-count)[1] if count else None
 
     def has_rank(self, seq: int) -> bool:
-        """Return whether an item was placed later in the order since its last delivery."""
+        """Return whether a rank_*() method has demoted item `seq` since its last delivery."""
         return seq in self._ranks
 
     def clear_rank(self, seq: int) -> None:
@@ -206,10 +206,10 @@ class ReadyItems:
             self._next_pass_turn = read_seq + OTHERS_PER_FAILURE
 
     def end_pass(self) -> None:
-        """Finish a call of drain(). If its last item failed, cancel the priority of failing items.
+        """Finish a call of drain(), and make failing items not overdue if its last item failed.
 
-        Items that keep failing normally get priority in the next drain() once enough other items
-        have overtaken them. This method restarts that count, so that they go last again (I4).
+        The failing items then go last in the next drain(), and the count of the items that have
+        overtaken them restarts at 0 (I4).
         """
         if self._pass_failed:
             self._next_pass_turn = self.shared_turn = 0
@@ -224,19 +224,20 @@ class ReadyItems:
             self._pass_turn = 0
 
     def note_failure(self, seq: int) -> None:
-        """If the failed item `seq` is the one that drain() delivered last, note its failure.
+        """Record that item `seq` has failed, if it is the item that drain() delivered last.
 
-        end_pass() then makes the items that keep failing go last in the next drain() (I4).
+        If drain() delivers no further item, end_pass() makes the failing items go last in the next
+        drain() (I4).
         """
         self._pass_failed |= seq == self._pass_seq
 
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:
-        """Remove and return the next sequence number that drain() should deliver, or None.
+        """Like pop(), but for a pass, which is one call of drain().
 
-        A pass is one call of drain(), and `seqs` is the range of sequence numbers that it has not
-        visited yet. Items that keep failing come at the end of the pass, unless OTHERS_PER_FAILURE
-        items have already overtaken them (I4). The pass skips the items that rank_deferred() has
-        placed last, and failing items that became ready after it began.
+        `seqs` is the range of sequence numbers that the pass has not visited yet. Failing items
+        come at the end of the pass, unless OTHERS_PER_FAILURE items have already overtaken them
+        (I4). Deferred items are skipped, and so are failing items that became ready after the pass
+        began.
         """
         index = self._find((0, seqs.start))
         if index < len(self._sorted) and self._sorted[index] < (0, seqs.stop):

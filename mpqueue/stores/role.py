@@ -4,7 +4,8 @@ A StoreConsumer is a thin wrapper around a `Role` object. Items refer only to th
 not keep the StoreConsumer alive. The queue can therefore detect that the application has dropped
 the StoreConsumer, and allows a new one as soon as every item is settled.
 
-This module reserves items, and settle.py settles them.
+This module reserves items, and settle.py settles them. "The lock" is the queue's state lock. A
+*retry* is a queued item that has been delivered before. See ready.py for the delivery order.
 """
 
 from __future__ import annotations
@@ -128,7 +129,7 @@ class Role(SettleMixin[T], Generic[T]):
     def _check_sealed(self, ignored: int = 0) -> None:
         """Raise Sealed if the queue is sealed or shut down, and is drained.
 
-        `ignored` is the number of remaining items that do not count. After an immediate shutdown,
+        The queue counts as drained if exactly `ignored` items remain. After an immediate shutdown,
         raise even if the queue is not drained. The caller holds the lock.
         """
         queue = self.queue
@@ -139,10 +140,9 @@ class Role(SettleMixin[T], Generic[T]):
             raise Sealed(f"{queue.path}: the queue is sealed and drained")
 
     def _has_deliverable(self) -> bool:
-        """Return whether one of the ready items in `_returned` can be delivered now.
+        """Return whether `_returned`, the ready items that were read before, has one to deliver.
 
-        Items that may have caused a crash do not count while they wait for another item's retry in
-        isolation.
+        Deferred items do not count while a suspect is being retried in isolation.
         """
         withheld = self._returned.count_deferred() if self._isolation.has_other_suspect() else 0
         return len(self._returned) > withheld
@@ -181,14 +181,18 @@ class Role(SettleMixin[T], Generic[T]):
         previous: StoreItem[T] | None = None,
         cutoff: float = math.inf,
     ) -> StoreItem[T] | None:
-        """Put the next ready item in flight and return it, or return None.
+        """Put the next ready item in flight and return it, or return None if none is available.
 
-        If `deliver` is false, no attempt is counted and the caller must make the item ready again.
-        The same applies to an item that is larger than `max_bytes`, or that must not share a batch
-        with `previous`, the batch's last item so far. In these cases, the returned item's
-        `_delivery` is None.
-        During drain(), `seqs` is the range of sequence numbers that drain() has yet to visit.
-        The search gives up at the monotonic time `cutoff`.
+        An item that is only examined, not delivered, has a `_delivery` of None. No attempt is
+        counted for it, and the caller must make it ready again.
+
+        Args:
+            deliver: If false, only examine the item, as for a peek.
+            seqs: During drain(), the range of sequence numbers that drain() has yet to visit.
+            max_bytes: If the item's body is larger than this, only examine the item.
+            previous: The last item so far in a batch. If `_ends_batch()` ends the batch there, only
+                examine the item.
+            cutoff: The monotonic time at which to give up the search and return None.
         """
         with self._reserve_lock:
             while True:
@@ -247,8 +251,9 @@ class Role(SettleMixin[T], Generic[T]):
         *,
         inherited: bool,
     ) -> StoreItem[T] | None:
-        """Load a reserved item from the store, and count its delivery if `deliver` is true.
+        """Load a reserved item from the store, and return it.
 
+        The delivery is counted only if `deliver` is true and the body fits in `max_bytes`.
         Return None if the item is missing or must not be delivered now. The item is then no longer
         in flight: it was skipped, dead-lettered, delayed or made ready again. `inherited` is true
         if this consumer has not read the item before.
@@ -277,7 +282,11 @@ class Role(SettleMixin[T], Generic[T]):
         return StoreItem(self, seq, entry, before, None)
 
     def _is_demoted(self, seq: int, count: int, due_ns: int) -> bool:
-        """Return whether unread items must go before a retry that an earlier consumer left."""
+        """Return whether unread items must go before a retry that an earlier consumer left.
+
+        `count` is the retry's number of attempts, and `due_ns` is its due time in Unix nanoseconds,
+        or 0 if it has none.
+        """
         queue = self.queue
         # A requeued item has no entry in `_counts`. It is already at the end of the queue, so it
         # need not be placed any later.
@@ -293,12 +302,13 @@ class Role(SettleMixin[T], Generic[T]):
         return count >= 2 or due_ns > self._find_unread()[1]
 
     def _inherit(self, seq: int, count: int, due_ns: int, turn: int) -> None:
-        """Return a retry from an earlier consumer to the queue, behind some of the unread items.
+        """Make an earlier consumer's retry ready, behind the unread items below the seq `turn`.
 
-        Unread items with sequence numbers below `turn` go first. For an item that has failed
-        repeatedly, `turn` is saved in the store, and the next consumer uses the saved value instead
-        of computing a later one. Otherwise, frequent restarts could postpone the item forever. The
-        caller holds the lock.
+        `count` and `due_ns` are as for `_is_demoted()`. The caller holds the lock.
+
+        For an item with two or more attempts, `turn` is saved in the store. If an earlier consumer
+        has saved such a value, that value replaces `turn`. Otherwise, each restart would choose a
+        higher one, and frequent restarts could keep the item waiting forever.
         """
         if count >= 2 and self._inherited_turn:
             turn = self._inherited_turn
@@ -325,10 +335,11 @@ class Role(SettleMixin[T], Generic[T]):
         return self._oldest_unread
 
     def _must_wait(self, seq: int, count: int, deliver: bool) -> bool:
-        """Decide whether an item must wait because its latest attempt may have caused a crash.
+        """Return whether an item that may have caused a crash cannot be delivered yet.
 
-        If the item must be retried alone or after other items, return it to the queue, possibly
-        with a delay, and return True. `count` is its number of attempts so far.
+        The item may have to wait for other items, or until it can be retried alone. In that case,
+        this method returns it from flight to the queue, possibly with a delay. `count` is its
+        number of attempts so far, and `deliver` is false for a peek.
         """
         queue = self.queue
         with self._lock:
@@ -706,9 +717,11 @@ class Role(SettleMixin[T], Generic[T]):
 
 
 def _deadlines(timeout: float | None) -> tuple[float, float]:
-    """Validate `timeout`, and return the monotonic times at which to stop waiting and searching.
+    """Validate `timeout`, and return two monotonic times, (deadline, cutoff).
 
-    As on a `Queue`, a call with a timeout of 0 searches until it finds an item or none is left.
+    A call stops waiting for an item at the deadline. At the slightly later cutoff, it also stops
+    searching through items that cannot be delivered. As on a `Queue`, the cutoff is infinite if
+    `timeout` is 0 or None.
     """
     check_timeout(timeout)
     deadline = deadline_after(timeout)

@@ -119,10 +119,10 @@ class SettleMixin(InFlight[T], Generic[T]):
         return ops
 
     def _index_if_moved(self, item: StoreItem[T]) -> None:
-        """If a move has given an item a new seq, record which old seq it replaces.
+        """If a moved item has a deduplication key, map its original seq to its new one.
 
-        The item's deduplication key still refers to the old seq. A put with the same key uses
-        `_moved_to` to find the item under its new seq. The caller holds the lock.
+        The key still refers to the original seq. A put with the same key uses the map, `_moved_to`,
+        to find the item. The caller holds the lock.
         """
         dedup = self.queue._dedup
         if item._extension and len(dedup) and (key := item._metadata().get(layout.EXT_KEY)):
@@ -304,9 +304,9 @@ class SettleMixin(InFlight[T], Generic[T]):
     def _note_release(self, seq: int) -> bool:
         """Count a release, and return whether the application seems to release items endlessly.
 
-        Releases are counted for only one item at a time. Once that item has been released
-        RELEASE_LOOP times, this method returns true for a release of any item, until the counted
-        item is neither ready nor in flight.
+        This method counts the releases of one tracked item at a time. Once that item has been
+        released RELEASE_LOOP times, the result is true for the release of any item. When the
+        tracked item is no longer ready or in flight, counting starts again with another item.
         """
         with self._lock:
             watched, count, others = self._released

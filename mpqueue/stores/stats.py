@@ -39,7 +39,8 @@ class Counters(defaultdict[str, int]):
 def _oldest_age(queue: stores.StoreQueue[Any], found: tuple[int, bytes] | None) -> int:
     """Return the age in nanoseconds of the first item that is not delayed, or 0 if there is none.
 
-    The search starts at `found`, which is an item's sequence number and store value.
+    The search starts at `found`, which is an item's sequence number and store value. If the item
+    has a due time, its age is measured from that time.
     """
     while found is not None:
         seq, value = found

@@ -77,9 +77,11 @@ class Witness:
             self._problem = error.strerror
 
     def check(self, store: Store, depth: int, dead_depth: int) -> int | None:
-        """If commits were lost, warn and return the estimated number of lost items, or else None.
+        """Detect lost commits, and then reset the witness file to the database's totals.
 
-        `depth` and `dead_depth` are the numbers of items and dead letters in the store.
+        Return None if no commits were lost. Otherwise, log a warning and return the estimated
+        number of lost items, which can be 0. `depth` and `dead_depth` are the numbers of items and
+        dead letters in the store.
         """
         if not self._file:
             warn(
@@ -144,7 +146,12 @@ class Witness:
             self._update(growth, dead_growth, durable or getattr(store, "_always_durable", False))
 
     def _update(self, growth: int, dead_growth: int, durable: bool) -> None:
-        """Record a commit's changes to the depths, and also the totals if they are `durable`."""
+        """Update the witness record after a commit.
+
+        `growth` and `dead_growth` are the changes in the numbers of items and dead letters. The
+        totals of commits and puts are copied only if the commit was `durable`. The file is written
+        if the commit was durable or reduced the number of stored items.
+        """
         with self._lock:
             assert self._record is not None
             uuid, commits, puts, _, depth, dead_depth = self._record
