@@ -31,6 +31,8 @@ from mpqueue.exceptions import UnsettledItem
 _TRANSACTIONS = {"atomic", "begin", "transaction"}
 # These calls return an item, a batch, or the context manager of `otel.Traced` that acks an item.
 _ITEM_CALLS = {"reserve", "reserve_buffer", "reserve_array", "process"}
+# These calls can complete a write to a file or a connection, but not an enclosing transaction.
+_FINISHERS = {"flush", "close", "once", "once_many", *_TRANSACTIONS}
 _FUNCTIONS = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef
 
 
@@ -100,12 +102,11 @@ def _nestings(
         inner = entry.context_expr
         may_be_item = isinstance(inner, ast.Name | ast.Attribute) or _calls(inner, _ITEM_CALLS)
         if may_be_item and isinstance(node, ast.With) and not _contains(node, {"ack", "commit"}):
-            # Flushing completes a write to a file, but does not commit a transaction.
-            outers = transactions + ([] if _contains(node, {"flush", "close"}) else adjacent)
+            outers = transactions + ([] if _contains(node, _FINISHERS) else adjacent)
             yield from ((node, _Nesting(outer, inner, node.end_lineno or 0)) for outer in outers)
         if _calls(inner, _TRANSACTIONS):
             transactions = [*transactions, entry]
-        else:
+        elif not _calls(inner, {"closing"}):  # contextlib.closing() never commits.
             adjacent = [*adjacent, entry]
     for child in node.body:
         yield from _nestings(child, transactions, adjacent if len(node.body) == 1 else [])

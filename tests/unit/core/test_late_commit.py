@@ -13,7 +13,7 @@ from mpqueue.otel import Traced
 from mpqueue.stores import MemoryStore, StoreQueue
 
 PROGRAM = """
-import contextlib, io, threading, types
+import contextlib, io, sqlite3, threading, types
 
 async def main(consumer, traced, db, path):
     @contextlib.contextmanager
@@ -57,6 +57,8 @@ ACCEPTED = [
     RESERVE + "with item:\n with db, lock: save()",
     RESERVE + "with lock, item: store()",
     RESERVE + "with db, item: save(); db.commit()",
+    RESERVE + "with db, item:\n with atomic(): save()",
+    RESERVE + "with contextlib.closing(sqlite3.connect(path)) as other, item: store()",
     RESERVE + "with open(path) as file, item: store()",
     RESERVE + "with io.StringIO() as file, item: store()",
     RESERVE + "with open(path, 'a') as file, item: print(store(), file=file, flush=True)",
