@@ -237,7 +237,10 @@ class Report(NamedTuple):
         return self._replace(advice=_OVERTAKEN)
 
     def recounted(self) -> Report:
-        """Return a copy with the advice for lost records that an earlier run already counted."""
+        """Return a copy of this report whose advice says that some records are counted twice.
+
+        An earlier run counted them as lost while the sink had them under a former name or UUID.
+        """
         return self._replace(advice=_RECOUNTED)
 
     def warned(self) -> Report:

@@ -231,8 +231,9 @@ def with_due(entry: Entry, due: int) -> Entry:
 def moved(entry: Entry, origin: bytes, metadata: Mapping[int, bytes]) -> Entry:
     """Return a copy of a stored item, to requeue it or move it to or from the dead-letter queue.
 
-    The copy's delay and failure metadata are replaced by `metadata`. `origin` is the item's packed
-    ID, which the copy keeps. It is stored unless an earlier move has already stored the ID.
+    The copy's delay and failure metadata are replaced by `metadata`. The copy keeps the item's
+    original ID, which is `origin` in packed form. If `entry` already records that ID from an
+    earlier move, `origin` is ignored.
     """
     kept = extension.unpack(entry.extension)
     for kind in _RETRY_METADATA:

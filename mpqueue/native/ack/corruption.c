@@ -373,10 +373,11 @@ static void release_keys(struct mpq_consumer *consumer, const struct mpq_segment
 
 /* Returns the generation of the missing file that held the items of `range`, or 0 if it is unknown.
  *
- * The range may start in a generation that never had a file. If a rebuild finds that items are
- * missing at the end of the log, it leaves one generation unused, so that the consumer finds a file
- * missing there and reports the loss. An unused generation has no ring entry, and the segment after
- * it starts a new epoch. */
+ * This is normally the generation in which the range starts. However, a rebuild that finds items
+ * missing at the end of the log leaves one generation unused, so that the consumer reports the
+ * loss. That generation never had a file or a ring entry, and the next segment starts a new epoch.
+ * For such a range, the result is control->missing_generation if the latest rebuild found the loss,
+ * and 0 otherwise. */
 static uint64_t missing_generation(struct mpq_queue *queue, const struct lost_range *range)
 {
     const uint64_t generation = MPQ_POSITION_GEN(range->from);

@@ -37,8 +37,9 @@ void mpq_fairness_begin_pass(struct mpq_consumer *consumer);
  * nor the next consumer treats the demoted items as overdue (see I7 in fairness.c). */
 void mpq_fairness_restart_wait(struct mpq_consumer *consumer);
 
-/* Calls mpq_fairness_restart_wait() if the last item that drain() delivered has failed, or is still
- * in flight with its attempt counted. Call this when the consumer closes. */
+/* Call this when the consumer closes. If the last item that drain() delivered has failed, or is
+ * still in flight with its attempt counted, this resets the count of items that have overtaken the
+ * demoted items. The next consumer then does not treat the demoted items as overdue. */
 void mpq_fairness_close(struct mpq_consumer *consumer);
 
 /* Called when an item is redelivered. `attempt` is the number of the attempt that is beginning.
