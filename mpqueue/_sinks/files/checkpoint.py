@@ -88,7 +88,7 @@ class CheckpointFile:
             # Name the data file in the error, because that is the path that the user gave.
             raise OSError(error.errno, error.strerror, path) from error
         self.file = descriptors.Descriptor(fd, self._path)
-        self._written: tuple[int, bytes] | None = None  # The last slot's offset and contents.
+        self._written: dict[int, bytes] = {}  # The contents of each written slot, by its offset.
 
     def lock(self) -> None:
         """Lock the file, or raise BlockingIOError if it is still in use after `_LOCK_WAIT_S`."""
@@ -104,13 +104,14 @@ class CheckpointFile:
 
     def is_stale(self) -> bool:
         """Return whether the file was changed, replaced or deleted since the last `write()`."""
-        if self._written is None:
+        if not self._written:
             return False
-        fd, (offset, slot) = self.file.fileno(), self._written
-        named = descriptors.stat_first(self._path)
+        fd, named = self.file.fileno(), descriptors.stat_first(self._path)
         if named is None or not os.path.samestat(named, os.fstat(fd)):
             return True
-        return os.pread(fd, len(slot), offset) != slot
+        # Compare both slots, because a single batch changes only the older one.
+        found = os.pread(fd, 2 * SLOT, 0)
+        return not all(found.startswith(slot, offset) for offset, slot in self._written.items())
 
     def modified_ns(self) -> int:
         """Return the file's modification time."""
@@ -136,8 +137,9 @@ class CheckpointFile:
         offset, slot = SLOT * (saved.turn % 2), sector_record.pack(values)
         try:
             # Forget the slot's contents first, because a failed write can change part of them.
-            fd, self._written = self.file.fileno(), None
-            self._written = offset, slot[: os.pwrite(fd, slot, offset)]
+            fd = self.file.fileno()
+            self._written.pop(offset, None)
+            self._written[offset] = slot[: os.pwrite(fd, slot, offset)]
             if flush:
                 os.fdatasync(fd)
         except OSError as error:
