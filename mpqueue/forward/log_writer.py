@@ -71,7 +71,7 @@ from mpqueue.forward.forwarder import Forwarder
 from mpqueue.forward.probe import address_of
 from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.record import Record, Records, Source
-from mpqueue.forward.sink import BaseSink, RecordRefused, SinkChanged, SinkRefused
+from mpqueue.forward.sink import BaseSink, RecordRefused, SinkChanged, SinkRefused, WriteConflict
 from mpqueue.pipeline import ONCE_ID
 
 _COMPARED_RECORDS = 8  # This many consecutive records are compared with the end of a log.
@@ -155,6 +155,12 @@ class LogFile(BaseSink):
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`. An OSError such as a full disk is not retried."""
         assert self._file is not None
+        try:
+            self._file._require_checkpoint()
+        except OSError as error:
+            # Report that nothing was written. If the machine was reverted to a snapshot of its
+            # memory, the checkpoint can describe other records with this batch's offsets.
+            raise WriteConflict(error.strerror) from error
         # An empty body marks an item that could not be decoded. Write only the records before it.
         entries = list(map(_OFFSET_AND_BODY, takewhile(_BODY, batch)))
         if not entries:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -16,6 +17,7 @@ from brokers import Broker
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once
 from mpqueue.forward import Forwarder, Record, SinkRefused, SinkUnavailable, open_sink
+from mpqueue.forward.log_writer import LogFile, LogWriter
 
 pytestmark = pytest.mark.exhaustive
 
@@ -120,38 +122,72 @@ def test_the_last_item_before_a_nats_gap_is_compared(
     assert len(q) == 4
 
 
-@pytest.mark.parametrize("event", ["none", "first batch", "file removed", "I/O error"])
-def test_a_file_that_was_not_reverted_does_not_confirm_new_items(
-    tmp_path: Path, open_queue: OpenQueue, forward_once: ForwardOnce, event: str
-) -> None:
-    """The output is on another machine's disk. A child process stands in for the lost history."""
+def revert_before_a_write(sink: Any, batches: int, event: str) -> None:
+    """Make the sink's next write find other items, which were written before a revert.
+
+    The output is on another machine's disk. A child process stands in for the lost history.
+    """
 
     def revert_and_write(batch: Sequence[Record]) -> int:
         sink.write = write
         if not (child := os.fork()):
             try:
-                for record in batch[:2]:
-                    write([before_the_revert(record)])
+                for record in batch[:batches]:
+                    write([before_the_revert(record)._replace(body=b"old\n")])
             finally:
                 os._exit(0)
         os.waitpid(child, 0)
         if event == "file removed":
-            output.rename(tmp_path / "shipped")
-        if event != "I/O error":
-            return write(batch)
-        with mock.patch("os.pread", side_effect=OSError(errno.EIO, "the lock was lost")):
+            os.rename(output := sink.name.removeprefix("file "), Path(output).with_name("shipped"))
+        failure = mock.patch("os.pread", side_effect=OSError(errno.EIO, "the lock was lost"))
+        with failure if event == "I/O error" else nullcontext():
             return write(batch)
 
+    write: Callable[[Sequence[Record]], int] = sink.write
+    sink.write = revert_and_write
+
+
+@pytest.mark.parametrize("batches", [1, 2])
+@pytest.mark.parametrize("event", ["none", "first batch", "file removed", "I/O error"])
+def test_a_file_that_was_not_reverted_does_not_confirm_new_items(
+    tmp_path: Path, open_queue: OpenQueue, forward_once: ForwardOnce, event: str, batches: int
+) -> None:
     q, output = open_queue(), tmp_path / "output"
     if event != "first batch":
         q.put(b"1")
         forward_once(f"file:{output}")
     q.put_many([b"2", b"3", b"4"])
-    sink: Any = open_sink(f"file:{output}")
-    write: Callable[[Sequence[Record]], int] = sink.write
-    sink.write = revert_and_write
+    revert_before_a_write(sink := open_sink(f"file:{output}"), batches, event)
     with pytest.raises(SinkRefused, match="never sent that item"):
         Forwarder(q, sink, on_warning=print).run(once=True)
     assert "never sent that item" in forward_once(f"file:{output}", code=7)
     assert len(q) == 3
     assert "3 sent" in forward_once(f"file:{tmp_path}/new", "--acked=resend")
+
+
+@pytest.mark.parametrize("batches", [1, 2, 3])
+@pytest.mark.parametrize("event", ["none", "first batch", "file removed", "I/O error", "bad item"])
+def test_a_log_that_was_not_reverted_does_not_confirm_new_records(
+    tmp_path: Path, open_queue: OpenQueue, event: str, batches: int
+) -> None:
+    def line(item: Any) -> bytes:
+        if item.value == b"bad":
+            raise mpqueue.CodecError("the item cannot be decoded")
+        return b"%b\n" % item.value
+
+    def run(batches: int = 0) -> None:
+        file = LogFile(str(log), q.uuid, synced=False, on_warning=print)
+        if batches:
+            revert_before_a_write(file, batches, event)
+        LogWriter(q, file, line, on_warning=print).run(once=True)
+
+    q, log = open_queue(), tmp_path / "log"
+    if event != "first batch":
+        q.put(b"1")
+        run()
+    q.put_many([b"bad"] * (event == "bad item") + [b"2", b"3", b"4"])
+    with suppress(OSError):
+        run(batches)
+    run()
+    assert log.read_text().split()[-3:] == ["2", "3", "4"]
+    assert len(q) == 0
