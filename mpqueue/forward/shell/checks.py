@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise, takewhile
 
-from mpqueue.forward.shell.simulation import DISABLES_ERREXIT, find_hidden_failure
+from mpqueue.forward.shell.simulation import DISABLES_ERREXIT, RUNS_EVAL, find_hidden_failure
 from mpqueue.forward.shell.syntax import Node, parse
 
 _RETURNS_STATUS = ("exit", "exit $?", "return", "return $?", 'exit "$?"', 'return "$?"')
@@ -41,6 +41,7 @@ _UNREADABLE_STATUS = (
     "the shell stops at the first failure, before the command can read '$?'. Write "
     "'status=0; A || status=$?', and end with 'exit $status'"
 )
+_EVAL = "a failure inside 'eval' could go unnoticed. Write the commands without 'eval'"
 _RETRIES_WITHOUT_INPUT = (
     "'until A' would retry A with empty input, because the first attempt reads the batch. Run A "
     "once, because the forwarder retries it"
@@ -102,6 +103,8 @@ def _sequence_problems(node: Node) -> Iterator[str]:
 
 def _problems(tree: Node) -> Iterator[str]:
     checked = _with_errexit(tree)
+    if any(RUNS_EVAL.match(each.text) for each in checked.walk()):
+        yield _EVAL
     if _waits_for_several(checked):
         yield _WAITS_FOR_SEVERAL
     if failing := find_hidden_failure(tree):

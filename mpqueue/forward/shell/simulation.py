@@ -44,6 +44,7 @@ _UTILITY = re.compile(
 )
 _ENABLES_ERREXIT = re.compile(r"set (?:.* )?-(?:\w*e|o errexit)")
 DISABLES_ERREXIT = re.compile(r"set .*\+(?:\w*e|o errexit)")
+RUNS_EVAL = re.compile(rf"{_ASSIGNED}(?:(?:builtin|command|time) )*eval ")
 
 
 class _State(NamedTuple):

@@ -240,6 +240,9 @@ def test_a_pipeline_is_refused_if_no_shell_has_pipefail(
         ("trap 'set +e; kill $a $b' INT; send & a=$!; send & b=$!; wait $a $b", "process A"),
         ("set +e; send https://host/?a=1&b=2", "background"),
         ("set -e; until send; do sleep 1; done", "empty input"),
+        ("eval 'send && date; date'", "inside 'eval'"),
+        ('A=1 command eval "$SEND"', "inside 'eval'"),
+        ("sh -ec 'while read l; do eval $SEND; done'", "inside 'eval'"),
     ],
 )
 def test_a_failure_that_errexit_would_miss_is_refused(command: str, cause: str) -> None:
@@ -296,6 +299,8 @@ def test_a_failure_that_errexit_would_miss_is_refused(command: str, cause: str) 
         'send & all="$all $!"; send & all="$all $!"; for p in $all; do wait $p; done',
         "set +e; (send || touch bad) & a=$!; date & b=$!; wait $a $b; [ ! -e bad ]",
         "set +e; for i in 1 2; do (send || touch bad) & done; wait; [ ! -e bad ]",
+        'set +e; eval "$SETUP" && send',
+        "yq eval . | send",
     ],
 )
 def test_a_command_that_works_with_errexit_is_accepted(command: str) -> None:
