@@ -204,6 +204,7 @@ _REFUSALS = (
     "pg_hba.conf rejects",
     "FATAL: role",
     "FATAL: database",
+    "no such database",
 )
 """Connection errors that retrying cannot fix. They have no SQLSTATE, so their text is matched."""
 _IN_MAINTENANCE = re.compile("is not currently accepting connections|is disabled")
@@ -732,7 +733,7 @@ class PostgresTables(BaseSink):
                 remedy = "to create the tables, connect directly or set pool_mode to transaction"
                 raise SinkRefused(f"{text}; {remedy}") from error
             if any(words in text for words in _REFUSALS) and not _IN_MAINTENANCE.search(text):
-                kind = SinkRefused if "FATAL: database" in text else LoginFailed
+                kind = SinkRefused if re.search("(FATAL:|no such) database", text) else LoginFailed
                 raise kind(f"{text}; check the URL's user, password and database") from error
             if any(words in text for words in _READ_ONLY):
                 text = (

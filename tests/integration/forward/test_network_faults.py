@@ -184,6 +184,17 @@ def test_tables_cannot_be_created_in_statement_mode(link: Link) -> None:
 
 
 @only("postgres")
+def test_a_database_that_the_pooler_does_not_know_is_refused(link: Link) -> None:
+    failure = pytest.importorskip("psycopg").OperationalError("FATAL:  no such database: typo")
+    with (
+        mock.patch("mpqueue.forward.postgres.hosts.connect", side_effect=failure),
+        pytest.raises(SinkRefused, match="no such database: typo; check the URL") as refused,
+    ):
+        link.sink.open(Source("5" * 32, "spool", "host", None))
+    assert refused.type is SinkRefused  # LoginFailed would imply that no record was lost.
+
+
+@only("postgres")
 def test_notices_do_not_extend_the_timeout_forever(link: Link) -> None:
     (sink := link.sink).open(Source("6" * 32, "spool", "host", None))
     sink._watchdog.close()
