@@ -56,6 +56,7 @@ Kind = Literal[
     "failed",
     "still_running",  # The job failed only because it left an asyncio task running.
     "skipped",  # The job did not run, because an earlier job in this worker failed.
+    "signaled",  # The job returned, but a termination signal may have stopped its subprocess.
     "retry",
     "needs_restart",  # The job needs newer code than the pool has loaded.
     "rejected",

@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 
 _CAUSE_MAX = 300
 _DETAILS_MAX = 50_000
+# The job that was running when a termination signal last arrived while the worker had a subprocess.
+_signaled_job: object = None
 
 
 @dataclass(frozen=True)
@@ -234,6 +236,8 @@ def _run_jobs(
         end.end_output()
         if report is not None:
             end.send(report)
+        elif _signaled_job is fields:
+            end.send(Report("signaled", position))
         job.running = None
 
 
@@ -438,4 +442,8 @@ def _restore_signals() -> None:
 
 
 def _ignore(number: int, frame: object) -> None:
-    pass
+    """Disregard a signal, but record whether it may also have reached a job's subprocess."""
+    global _signaled_job
+    with contextlib.suppress(ChildProcessError):  # The worker has no subprocess.
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        _signaled_job = job.running

@@ -245,7 +245,8 @@ class Scheduler(Supervisor):
                     worker.channel.refuse_put(report.position)
             elif report.kind == "finished":
                 self._finish_batch(worker)
-            else:
+            # Without a shutdown, the job may have sent the signal itself, and would always do so.
+            elif report.kind != "signaled" or self.shutdown.signal:
                 self._ack(worker, report.position)
                 (item,) = worker.take(report.position + 1)
                 self.monitor.show_failed(worker.outputs(1))
@@ -287,6 +288,12 @@ class Scheduler(Supervisor):
             self.monitor.report(
                 f"replacing worker {worker.pid}, because a failed job left a database connection "
                 "or session unusable; to avoid this, roll back or reconnect when a job fails"
+            )
+        elif report.kind == "signaled":  # A script that traps the signal can exit with status 0.
+            self.deliveries.release([item])
+            self.monitor.report(
+                f"item {item.id}: not acked, because the shutdown signal may have interrupted a "
+                "subprocess; signal only the supervisor, as with KillMode=mixed in a systemd unit"
             )
         elif report.kind == "missing_key":
             self.deliveries.release([item])

@@ -52,6 +52,11 @@ def block_and_run(directory: str, name: str, command: str) -> None:
         raise
 
 
+def run_while_blocked(directory: str, name: str) -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE):
+        block(directory, name)
+
+
 def raise_invalid_status(*_: object) -> None:
     raise subprocess.CalledProcessError(b"convert", 1)  # The arguments are swapped.
 
@@ -137,6 +142,7 @@ ACTIONS: dict[str, Any] = {
     "ok": lambda *_: None,
     "block": block,
     "block and run": block_and_run,
+    "run while blocked": run_while_blocked,
     "invalid status": raise_invalid_status,
     "fail": fail,
     "retry": retry_once,

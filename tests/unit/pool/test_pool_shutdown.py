@@ -526,3 +526,20 @@ def test_a_returncode_that_is_not_an_integer_does_not_crash_the_worker(rig: Rig)
     rig.put("invalid status")
     rig.run(max_attempts=1)
     assert rig.dead()[0].last_failure.startswith("CalledProcessError")
+
+
+@pytest.mark.parametrize("signaled", ["both", "supervisor", "worker"])
+def test_a_job_is_not_acked_if_the_shutdown_signal_may_have_reached_its_subprocess(
+    rig: Rig, signaled: str
+) -> None:
+    rig.put("run while blocked")
+    process = rig.start("-j", 1, "--until-empty")
+    with rig.blocked():
+        if signaled != "worker":
+            process.terminate()
+            assert "waiting for 1 job" in process.stderr.readline()
+        if signaled != "supervisor":
+            os.kill(rig.runs()[-1]["pid"], signal.SIGTERM)
+    assert ("not acked" in process.stderr.read()) == (signaled == "both")
+    process.wait()
+    assert rig.charged() == ({0: 0} if signaled == "both" else {})
