@@ -7,7 +7,7 @@ following modules detects one sign of incomplete work:
 - `interrupts`: The application has caught a Ctrl-C or another signal that interrupted the work.
 - `yield_check` and `task_flow`: A generator has passed the item to its caller.
 - `background_work`: The block only passes the work to a thread, task or process.
-- `late_commit`: An enclosing `with` statement commits the work only after the ack.
+- `late_commit`: The work is in a database transaction that is not committed.
 - `uncommitted`: A put that the work started is unfinished.
 - `unawaited`: The work was a call of a coroutine function without `await`.
 - `executors`: An executor has rejected the work because Python is exiting.

@@ -1,142 +1,188 @@
-"""Refuse to enter a `with item:` block whose work would be committed only after the ack.
+"""Refuse to ack an item whose work is in a database transaction that commits later.
 
 Python leaves nested blocks from the inside out. In `with db, item:`, the item is therefore acked
-before the transaction commits, and a crash or a failed commit would lose the work.
+before the transaction commits, and a crash or a failed commit would lose the work. The same happens
+in `with item, db.transaction():` if a transaction is already open, because psycopg then creates
+only a savepoint.
 
-An enclosing `with` statement in the same function commits too late in two cases:
-
-- It begins a transaction with a call such as `atomic()`. Nothing inside it can commit earlier.
-- It enters a database connection or a file that is open for writing, and contains nothing but the
-  item's block. If it contains more, such as a loop, it may only be keeping the resource open.
-
-A block is accepted if it commits the transaction, flushes the file or acks the item by itself.
+When a `with item:` block starts, this module finds the database connections that the `with`
+statements around and inside it refer to. The ack is refused if one of them has uncommitted writes
+when the block ends. SQLite and PostgreSQL are supported, directly or through SQLAlchemy or Django.
 """
 
 from __future__ import annotations
 
 import ast
 import dis
-import inspect
-import io
+import sys
+import threading
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from functools import partial
+from itertools import takewhile
 from types import CodeType, FrameType
+from typing import Any, NamedTuple
 
-from mpqueue._checks import source
+from mpqueue._checks import source, uncommitted
+from mpqueue._checks.call_stack import running_loop
 from mpqueue._checks.code_cache import code_cache
-from mpqueue.exceptions import UnsettledItem
 
-# Django, peewee, SQLAlchemy, psycopg, asyncpg and LMDB begin a transaction with these calls.
-_TRANSACTIONS = {"atomic", "begin", "transaction"}
-# These calls return an item, a batch, or the context manager of `otel.Traced` that acks an item.
-_ITEM_CALLS = {"reserve", "reserve_buffer", "reserve_array", "process"}
-# These calls can complete a write to a file or a connection, but not an enclosing transaction.
-_FINISHERS = {"flush", "close", "once", "once_many", *_TRANSACTIONS}
-_FUNCTIONS = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef
-
-
-@dataclass(frozen=True)
-class _Nesting:
-    """A context manager that may be an item, inside one that may commit the item's work."""
-
-    outer: ast.withitem
-    inner: ast.expr
-    last_line: int  # The last line of the inner block.
+_IN_TRANSACTION = 2  # This is PQTRANS_INTRANS in libpq.
+_ITEM_METHODS = "reserve", "process"  # These are prefixes. See `Consumer` and `otel.Traced`.
+_SQLITE = ("sqlite3.Connection",)
+_POSTGRES = "psycopg.Connection", "psycopg2.extensions.connection"
+_ENGINE_CONNECTION = ("sqlalchemy.engine.Connection",)
+_SESSION = ("sqlalchemy.orm.Session",)
+_DATABASES = _SQLITE + _POSTGRES + _ENGINE_CONNECTION + _SESSION
 
 
-def refuse_late_commit(frame: FrameType) -> None:
-    """Raise UnsettledItem if `frame` is entering an item inside the block that commits its work."""
-    if not (candidates := nested_blocks(frame.f_code)):
+class _Block(NamedTuple):
+    """A `with` statement, and the dotted names in the context managers that are related to it."""
+
+    outer: list[str]  # The names in the enclosing statements of the same function.
+    own: list[str]  # The names in the statement itself, in order.
+    inner: list[str]  # The names in the statement and in those that it contains.
+    last_line: int
+
+
+def watch_transactions(frame: FrameType) -> None:
+    """Make the ack of the item that `frame` is entering depend on the related transactions."""
+    if not (blocks := nested_blocks(frame.f_code)):
         return
-    for nesting in candidates.get(frame.f_lineno, ()):
-        if _is_item(frame, nesting.inner) and _commits(frame, nesting.outer):
-            outer = ast.unparse(nesting.outer.context_expr)
-            raise UnsettledItem(
-                f"the item's `with` block at {frame.f_code.co_filename}:{frame.f_lineno} is inside "
-                f"`with {outer}:`, so it would ack the item before its work is committed or "
-                f"flushed. Nothing was acked. Enter the item first, as in `with item, {outer}:`, "
-                "or call ack() after the outer block has ended"
-            )
+    block = blocks.get(line := frame.f_lineno)
+    values = _related_values(frame, block) if block else []
+    databases = [each for value in values for each in _databases_of(value)]
+    if databases:
+        changes = {id(each): _total_changes(each) for each in databases}
+        uncommitted.record_transaction(partial(_any_has_writes, databases, changes))
+        return
     # Looking up the names is slow, so accept this block from now on without checking it. The blocks
     # around it have already been entered, so they need no check either.
-    for line, nestings in candidates.copy().items():
-        if line <= frame.f_lineno <= nestings[0].last_line:
-            candidates.pop(line, None)
+    for first_line, each in blocks.copy().items():
+        if first_line <= line <= each.last_line:
+            blocks.pop(first_line, None)
+
+
+def _related_values(frame: FrameType, block: _Block) -> list[object]:
+    """Return the values of the block's names that could have a transaction with the item's work.
+
+    A connection that is entered after the item is normally released before the ack, and another
+    thread or task could then begin a transaction of its own. Such connections are included only if
+    the program runs no concurrent code.
+    """
+    if threading.active_count() == 1 and not running_loop() and "gevent" not in sys.modules:
+        own = block.inner
+    else:
+        own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
+    return [source.look_up(frame, name) for name in dict.fromkeys(block.outer + own)]
+
+
+def _is_item(frame: FrameType, name: str) -> bool:
+    """Return whether the name refers to an item, or to a method whose call enters one."""
+    method = name.rpartition(".")[2].startswith(_ITEM_METHODS)
+    return method or hasattr(type(source.look_up(frame, name)), "nack")
 
 
 @code_cache
-def nested_blocks(code: CodeType) -> dict[int, list[_Nesting]]:
-    """Find the `with` statements that may enter an item inside a block that commits later.
+def nested_blocks(code: CodeType) -> dict[int, _Block]:
+    """Find the `with` statements of `code` that may enter an item.
 
     The keys are line numbers. The result is empty if the source code is unavailable.
     """
-    found: dict[int, list[_Nesting]] = {}
     # Parsing is slow, so first check that the code enters at least two context managers.
     if code.co_code[::2].count(dis.opmap["WITH_EXCEPT_START"]) > 1:
         lines = {line for _, _, line in code.co_lines()}
         with suppress(*source.UNREADABLE):
-            for statement, nesting in _nestings(source.parse(code), [], []):
-                # Which of these two lines enters the block depends on the version of Python.
-                for line in {statement.lineno, nesting.inner.lineno} & lines:
-                    found.setdefault(line or 0, []).append(nesting)
-    return found
+            found = _blocks_in(source.parse(code), [])
+            return {line: block for line, block in found if line in lines}
+    return {}
 
 
-def _nestings(
-    node: ast.AST, transactions: list[ast.withitem], adjacent: list[ast.withitem]
-) -> Iterator[tuple[ast.With, _Nesting]]:
-    """Yield `(statement, nesting)` for each `_Nesting` in `node`.
+def _blocks_in(node: ast.AST, outer: list[str]) -> Iterator[tuple[int, _Block]]:
+    """Yield the blocks in `node` with their lines. `outer` is as in `_Block`."""
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+        outer = []
+    own: list[str] = []
+    if isinstance(node, ast.With | ast.AsyncWith):
+        own = [name for entry in node.items for name in _names_in(entry)]
+    children = (each for each in ast.iter_child_nodes(node) if not isinstance(each, ast.expr))
+    for child in children:
+        yield from _blocks_in(child, outer + own)
+    if isinstance(node, ast.With) and any(map(_may_be_item, node.items)):
+        entries = (each for each in ast.walk(node) if isinstance(each, ast.withitem))
+        inner = [name for entry in entries for name in _names_in(entry)]
+        # Which of these lines enters the item depends on the version of Python.
+        for line in node.lineno, *(entry.context_expr.lineno for entry in node.items):
+            yield line, _Block(outer, own, inner, node.end_lineno or line)
 
-    `statement` is the `with` statement that enters `nesting.inner`. The other two arguments list
-    context managers that enclose `node`. Those in `transactions` begin a transaction. Those in
-    `adjacent` do not, and their blocks contain nothing but `node`.
+
+def _may_be_item(entry: ast.withitem) -> bool:
+    call = entry.context_expr
+    return not isinstance(call, ast.Call) or source.called_name(call).startswith(_ITEM_METHODS)
+
+
+def _names_in(entry: ast.withitem) -> list[str]:
+    """Return the names in a context manager: "t", "db.begin" and "db" for `db.begin() as t`."""
+    nodes = [entry.context_expr, entry.optional_vars]
+    if isinstance(call := entry.context_expr, ast.Call):
+        nodes += call.func, getattr(call.func, "value", None)
+    return [ast.unparse(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)]
+
+
+def _is_instance(value: object, classes: tuple[str, ...]) -> bool:
+    """Like isinstance(), but take the classes by name and import nothing."""
+    parts = (name.rpartition(".") for name in classes)
+    loaded = tuple(getattr(sys.modules.get(module), name, ()) for module, _, name in parts)
+    return issubclass(type(value), loaded)
+
+
+def _databases_of(value: object) -> list[Any]:
+    """Return the connections or sessions whose transactions `value` controls."""
+    if value is getattr(sys.modules.get("django.db.transaction"), "atomic", ...):
+        wrappers = sys.modules["django.db"].connections.all(initialized_only=True)
+        return [each.connection for each in wrappers if each.in_atomic_block]
+    return [value] if _is_instance(value, _DATABASES) else []
+
+
+def _total_changes(database: Any) -> int | None:
+    """Return the number of rows that a SQLite connection has changed, or None for anything else."""
+    with suppress(Exception):  # The connection may be closed.
+        if _is_instance(database, _ENGINE_CONNECTION):
+            database = database.connection.dbapi_connection
+        return int(database.total_changes)
+    return None
+
+
+def _any_has_writes(databases: list[Any], changes: dict[int, int | None]) -> bool:
+    """Return whether any of the databases has uncommitted writes.
+
+    `changes` maps the id() of each database to its `_total_changes()` when the block began.
     """
-    if isinstance(node, _FUNCTIONS):
-        transactions = []
-    if not isinstance(node, ast.With | ast.AsyncWith):
-        for child in ast.iter_child_nodes(node):
-            yield from _nestings(child, transactions, [])
-        return
-    for entry in node.items:
-        inner = entry.context_expr
-        may_be_item = isinstance(inner, ast.Name | ast.Attribute) or _calls(inner, _ITEM_CALLS)
-        if may_be_item and isinstance(node, ast.With) and not _contains(node, {"ack", "commit"}):
-            outers = transactions + ([] if _contains(node, _FINISHERS) else adjacent)
-            yield from ((node, _Nesting(outer, inner, node.end_lineno or 0)) for outer in outers)
-        if _calls(inner, _TRANSACTIONS):
-            transactions = [*transactions, entry]
-        elif not _calls(inner, {"closing"}):  # contextlib.closing() never commits.
-            adjacent = [*adjacent, entry]
-    for child in node.body:
-        yield from _nestings(child, transactions, adjacent if len(node.body) == 1 else [])
+    for database in databases:
+        with suppress(Exception):  # A closed connection has nothing to commit.
+            if _has_writes(database, changes[id(database)]):
+                return True
+    return False
 
 
-def _calls(node: ast.AST, names: set[str]) -> bool:
-    return isinstance(node, ast.Call) and source.called_name(node) in names
-
-
-def _contains(block: ast.With, names: set[str]) -> bool:
-    """Return whether the block has a call, or a keyword such as `flush=`, with one of the names."""
-    return any(
-        _calls(node, names) or (isinstance(node, ast.keyword) and node.arg in names)
-        for node in ast.walk(block)
-    )
-
-
-def _has(value: object, *methods: str) -> bool:
-    return all(inspect.getattr_static(value, name, None) for name in methods)
-
-
-def _is_item(frame: FrameType, node: ast.expr) -> bool:
-    return isinstance(node, ast.Call) or _has(source.look_up(frame, ast.unparse(node)), "nack")
-
-
-def _commits(frame: FrameType, entry: ast.withitem) -> bool:
-    """Return whether leaving the context manager commits a transaction or flushes a file."""
-    if _calls(entry.context_expr, _TRANSACTIONS):
-        return True
-    value = source.look_up(frame, ast.unparse(entry.optional_vars or entry.context_expr))
-    if type(value) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-        return any(letter in getattr(value, "mode", "") for letter in "wax+")
-    return _has(value, "cursor", "commit", "rollback")  # These identify a DB-API connection.
+def _has_writes(database: Any, earlier_changes: int | None) -> bool:
+    """Return whether a connection or session has uncommitted writes. Reads need no commit."""
+    if _is_instance(database, _SESSION):
+        if database.new or database.deleted or any(map(database.is_modified, database.dirty)):
+            return True
+        return database.in_transaction() and _has_writes(database.connection(), None)
+    if _is_instance(database, _ENGINE_CONNECTION):
+        return _has_writes(database.connection.dbapi_connection, earlier_changes)
+    if _is_instance(database, _SQLITE):
+        if not database.in_transaction or database.total_changes == earlier_changes:
+            return False
+        # An in-memory database has no file, and a commit would not make it durable. Use a plain
+        # cursor, which ignores the connection's `row_factory`.
+        rows = sys.modules["sqlite3"].Cursor(database).execute("PRAGMA database_list").fetchall()
+        return any(file for _, _, file in rows)
+    if not _is_instance(database, _POSTGRES) or database.info.transaction_status != _IN_TRANSACTION:
+        return False
+    with database.cursor() as cursor:
+        # The application may have changed the type of the rows, so count them instead.
+        cursor.execute("SELECT WHERE txid_current_if_assigned() IS NOT NULL")
+        return bool(cursor.rowcount)

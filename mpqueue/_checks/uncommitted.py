@@ -68,6 +68,8 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     # finishes, later acks are not refused, because the exception could discard the put and so lose
     # the output of the item that is already acked.
     unfinished_at_ack: object = 0
+    # The serial number and the argument of the last record_transaction() call.
+    transaction: tuple[int, Callable[[], bool]] | None = None
 
     def state(self, key: object) -> object:
         """Return a false value if the put is finished or unknown, else _ABANDONED or True."""
@@ -279,6 +281,15 @@ def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:
     `connection_id` is the id() of the database connection.
     """
     _record(connection_id, is_uncommitted, _IN_TRANSACTION)
+
+
+def record_transaction(has_writes: Callable[[], bool]) -> None:
+    """Refuse the ack of the item that the caller is entering if `has_writes()` is then true.
+
+    Unlike the test of an unfinished put, this function can query a database. It is therefore called
+    only once, at the ack.
+    """
+    _own_puts().transaction = count_put(), has_writes
 
 
 def _record(key: int, is_unfinished: Callable[[], object], advice: tuple[str, str]) -> None:
@@ -495,6 +506,14 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     executors.refuse_rejected(before)
     if (puts := _own_puts()).checks_suspended():
         return
+    if (transaction := puts.transaction) and transaction[0] > before:
+        puts.transaction = None
+        if transaction[1]():
+            raise UnsettledItem(
+                "the item's `with` block ended while a database transaction had uncommitted "
+                "writes, so an ack could lose the work. Nothing was acked. Commit inside the "
+                "block, as in `with item, db:`, or call ack() after the commit"
+            )
     # The loop below copies the whole dictionary, including the finished puts. Lower the pruning
     # threshold a little on every call. Otherwise, the entries left by one burst of puts might never
     # be pruned, and would slow down every later ack.

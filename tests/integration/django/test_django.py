@@ -464,3 +464,24 @@ def test_workers_take_a_codec_with_keys_from_the_settings(site: Site, option: st
     """)
     site.python("echo.enqueue('secret')")
     assert site.work(option) == [[["secret"], {}]]
+
+
+def test_an_item_is_not_acked_inside_an_atomic_block_that_has_written(site: Site) -> None:
+    assert site.python("""
+        import mpqueue
+        from django.db import connection, transaction
+        connection.cursor().execute("CREATE TABLE effects (n)")
+
+        def consume(item, sql):
+            with transaction.atomic(), item:
+                connection.cursor().execute(sql)
+
+        with mpqueue.Queue("plain") as q, q.consumer() as consumer:
+            for sql in "SELECT * FROM effects", "INSERT INTO effects VALUES (1)":
+                q.put(b"1")
+                try:
+                    consume(consumer.reserve(), sql)
+                except mpqueue.UnsettledItem:
+                    pass
+                print(len(q))
+        """) == [0, 1]

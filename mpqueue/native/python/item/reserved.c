@@ -459,10 +459,12 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
         return NULL;
     if (refuse_settled(self, "enter"))
         return NULL;
+    /* Take the counts first, because the check may record a transaction to test at the ack. */
+    const struct block_events events = block_events(self->role->state);
     if (block_entry_check(self->role->state) < 0)
         return block_fail(object, settle_on_exit);
     if (self->blocks++ == 0)
-        self->entered = block_events(self->role->state);
+        self->entered = events;
     return Py_NewRef(object);
 }
 

@@ -1,0 +1,131 @@
+"""An item is not acked while the transaction of an enclosing block has uncommitted writes."""
+
+import contextlib
+import runpy
+import textwrap
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from conftest import RunPython
+from databases import Backend
+from mpqueue.otel import Traced
+from mpqueue.stores import MemoryStore, StoreQueue
+
+PROGRAM = """
+import contextlib, sqlite3, tempfile, threading, types
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+INSERT = "INSERT INTO effects VALUES (1)"
+
+class Base(orm.DeclarativeBase):
+    pass
+
+class Effect(Base):
+    __tablename__ = "effects"
+    n = sa.Column(sa.Integer, primary_key=True, autoincrement=False)
+
+def main(consumer, traced, db, engine):
+    @contextlib.contextmanager
+    def scope():
+        with orm.Session(engine) as session, session.begin():
+            yield session
+
+    def save():
+        db.execute(INSERT)
+
+    def store():
+        save()
+        db.commit()
+
+    self = types.SimpleNamespace(db=db)
+    lock = threading.Lock()
+{}
+"""
+RESERVE = "item = consumer.reserve()\n"
+REFUSED = [
+    RESERVE + "with db, item: save()",
+    RESERVE + "with (\n self.db,\n lock,\n item,\n): save()",
+    RESERVE + "with db, traced.process(item): save()",
+    RESERVE + "with contextlib.closing(db.cursor()), db:\n with item: store(); save()",
+    RESERVE + "with engine.begin() as connection, item: connection.execute(sa.text(INSERT))",
+    RESERVE + "with scope() as session, item: session.add(Effect(n=1))",
+    RESERVE + "with scope() as session, item: session.add(Effect(n=1)); session.flush()",
+    RESERVE + "with orm.Session(engine) as s, s.begin(), item: s.execute(sa.text(INSERT))",
+    "with db, consumer.reserve() as item: save()",
+    "with db, consumer.reserve_buffer(1) as batch: save()",
+    "with db:\n for item in consumer.drain():\n  with item: save()",
+]
+ACCEPTED = [
+    RESERVE + "with item, db: save()",
+    RESERVE + "with item, db, lock: save()",
+    RESERVE + "with item:\n with db, lock: save()",
+    RESERVE + "with lock, item: store()",
+    RESERVE + "with db, item: store(); db.execute('SELECT * FROM effects').fetchall()",
+    RESERVE + "with scope() as session, item: store(); session.get(Effect, 1).n = 1",
+    RESERVE + "with engine.begin() as c, item: store(); c.execute(sa.text('SELECT 1'))",
+    RESERVE + "with tempfile.TemporaryFile() as file, item: store(); file.write(b'1')",
+    RESERVE + "with contextlib.closing(sqlite3.connect(':memory:')) as m, m, item:\n"
+    " store(); m.execute('CREATE TABLE effects (n)'); m.execute(INSERT)",
+    RESERVE + "with db: save()\nwith item: pass",
+    "with db:\n for item in consumer.drain():\n  with item: store()",
+    "with db:\n for item in consumer.drain():\n  with item: save(); item.ack()",
+]
+
+
+@pytest.mark.parametrize("kind", ["queue", "store"])
+def test_a_block_is_refused_only_if_it_leaves_writes_to_an_outer_transaction(
+    backend: Backend, tmp_path: Path, kind: str
+) -> None:
+    sqlalchemy = pytest.importorskip("sqlalchemy")
+    url = "sqlite://" if backend.kind == "sqlite" else "postgresql+psycopg://"
+    engine = sqlalchemy.create_engine(url, creator=backend.connect, poolclass=sqlalchemy.NullPool)
+    q: Any = mpqueue.Queue(tmp_path / "q") if kind == "queue" else StoreQueue(MemoryStore())
+    with contextlib.closing(q), q.consumer() as consumer:
+        for number, block in enumerate(REFUSED + ACCEPTED):
+            if kind == "store" and "reserve_buffer" in block:
+                continue
+            script = tmp_path / f"program{number}.py"
+            script.write_text(PROGRAM.format(textwrap.indent(block, "    ")))
+            q.put(b"1")
+            main, refusal = runpy.run_path(str(script))["main"], ""
+            try:
+                main(consumer, Traced(q), backend.connect(), engine)
+            except mpqueue.UnsettledItem as error:
+                refusal = str(error)
+            if block in REFUSED:
+                assert ("uncommitted writes" in refusal, len(q)) == (True, 1), block
+                consumer.reserve().ack()
+            else:
+                assert (refusal, backend.effects(), len(q)) == ("", [1], 0), block
+            backend.admin.execute("DELETE FROM effects")
+            backend.admin.commit()
+
+
+@pytest.mark.parametrize("threads", [1, 2])
+def test_a_savepoint_is_not_taken_for_a_commit(
+    postgres: Backend, run_python: RunPython, tmp_path: Path, threads: int
+) -> None:
+    """With a second thread, the open transaction could be that thread's, so the item is acked."""
+    (script := tmp_path / "program.py").write_text(
+        textwrap.dedent(f"""
+            import threading, mpqueue, psycopg
+            if {threads} > 1:
+                threading.Thread(target=threading.Event().wait, daemon=True).start()
+            db = psycopg.connect({postgres.place!r})
+            db.execute("SELECT 1")
+            with mpqueue.Queue({str(tmp_path / "q")!r}) as q, q.consumer() as consumer:
+                q.put(b"1")
+                try:
+                    with consumer.reserve(), db.transaction():
+                        db.execute("INSERT INTO effects VALUES (1)")
+                except mpqueue.UnsettledItem:
+                    pass
+                print(len(q))
+            db.close()
+            """)
+    )
+    assert run_python(f"import runpy; runpy.run_path({str(script)!r})") == f"{2 - threads}\n"
