@@ -29,6 +29,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from mpqueue._pool.channel import BATCH_MAX, Report
+from mpqueue._pool.deliveries import describe
 from mpqueue._pool.handler import Application
 from mpqueue._pool.monitor import Monitor
 from mpqueue._pool.policy import Policy
@@ -292,8 +293,8 @@ class Scheduler(Supervisor):
         elif report.kind == "signaled":  # A script that traps the signal can exit with status 0.
             self.deliveries.release([item])
             self.monitor.report(
-                f"item {item.id}: not acked, because the shutdown signal may have interrupted a "
-                "subprocess; signal only the supervisor, as with KillMode=mixed in a systemd unit"
+                f"{describe([item])}: not acked, because the shutdown signal may have interrupted "
+                "a subprocess; signal only the supervisor, as with KillMode=mixed in a systemd unit"
             )
         elif report.kind == "missing_key":
             self.deliveries.release([item])
