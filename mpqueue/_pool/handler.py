@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 _CAUSE_MAX = 300
 _DETAILS_MAX = 50_000
-# The job that was running when a termination signal last arrived while the worker had a subprocess.
+# The job that was running when a termination signal last arrived, if jobs have run subprocesses.
 _signaled_job: object = None
 
 
@@ -133,6 +133,7 @@ def _serve(
         end.end_output()
         for path in output.truncated_files() - preloaded:
             end.send(Report("truncated", cause=path))
+        subprocesses.forget_ended()
         end.send(Report("ready"))
         pid = os.getpid()
         retries.job_id = lambda: job.running[1] if job.running else ""
@@ -444,6 +445,5 @@ def _restore_signals() -> None:
 def _ignore(number: int, frame: object) -> None:
     """Disregard a signal, but record whether it may also have reached a job's subprocess."""
     global _signaled_job
-    with contextlib.suppress(ChildProcessError):  # The worker has no subprocess.
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    if subprocesses.were_used():
         _signaled_job = job.running

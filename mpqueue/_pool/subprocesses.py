@@ -1,4 +1,4 @@
-"""Wait for the subprocesses that a job has started and then abandoned.
+"""Track the subprocesses of jobs, and wait for those that a job has abandoned.
 
 When a worker crashes or times out, the supervisor kills its subprocesses too. If a job were
 acked while its subprocess was running, the failure of a later job could thus destroy its work.
@@ -7,6 +7,7 @@ acked while its subprocess was running, the failure of a later job could thus de
 from __future__ import annotations
 
 import os
+import resource
 import subprocess
 import time
 from typing import Any
@@ -19,6 +20,7 @@ discarded: list[subprocess.Popen[Any]] = vars(subprocess)["_active"]
 
 The standard library keeps this list so that it can reap them later.
 """
+_earlier_usage: object = None  # The resource usage of the subprocesses at forget_ended().
 
 
 def wait_for_discarded(earlier: list[subprocess.Popen[Any]]) -> None:
@@ -58,3 +60,22 @@ def _belongs_to_job(process: subprocess.Popen[Any]) -> bool:
         return os.getsid(process.pid) == os.getsid(0)
     except ProcessLookupError:
         return False
+
+
+def forget_ended() -> None:
+    """Make were_used() ignore the subprocesses that have ended so far."""
+    global _earlier_usage
+    _earlier_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+
+
+def were_used() -> bool:
+    """Return whether this process has a subprocess, or has waited for one since forget_ended().
+
+    Ended subprocesses count because Python runs signal handlers late. A signal can therefore end a
+    subprocess, and the job can wait for it, before this process handles the same signal.
+    """
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return resource.getrusage(resource.RUSAGE_CHILDREN) != _earlier_usage
+    return True

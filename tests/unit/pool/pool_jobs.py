@@ -52,8 +52,10 @@ def block_and_run(directory: str, name: str, command: str) -> None:
         raise
 
 
-def run_while_blocked(directory: str, name: str) -> None:
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE):
+def run_while_blocked(directory: str, name: str, ended: bool) -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        if ended:
+            process.communicate()
         block(directory, name)
 
 

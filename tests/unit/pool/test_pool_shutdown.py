@@ -528,11 +528,14 @@ def test_a_returncode_that_is_not_an_integer_does_not_crash_the_worker(rig: Rig)
     assert rig.dead()[0].last_failure.startswith("CalledProcessError")
 
 
-@pytest.mark.parametrize("signaled", ["both", "supervisor", "worker"])
+@pytest.mark.parametrize(
+    ("signaled", "ended"),
+    [("both", False), ("both", True), ("supervisor", False), ("worker", False)],
+)
 def test_a_job_is_not_acked_if_the_shutdown_signal_may_have_reached_its_subprocess(
-    rig: Rig, signaled: str
+    rig: Rig, signaled: str, ended: bool
 ) -> None:
-    rig.put("run while blocked")
+    rig.put("run while blocked", argument=ended)
     process = rig.start("-j", 1, "--until-empty")
     with rig.blocked():
         if signaled != "worker":
