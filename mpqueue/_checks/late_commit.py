@@ -29,6 +29,13 @@ from mpqueue._checks.code_cache import code_cache
 
 _IN_TRANSACTION = 2  # This is PQTRANS_INTRANS in libpq.
 _ITEM_METHODS = "reserve", "process"  # These are prefixes. See `Consumer` and `otel.Traced`.
+# A transaction ID alone does not prove a write. Row locks, sequences and temporary tables also need
+# one, and so does a write that was rolled back to a savepoint.
+_WRITTEN_TABLES = """
+    SELECT FROM pg_locks JOIN pg_class ON pg_class.oid = relation
+    WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg_backend_pid()
+    AND mode = 'RowExclusiveLock' AND relkind = 'r' AND relpersistence <> 't'
+"""
 _SQLITE = ("sqlite3.Connection",)
 _POSTGRES = "psycopg.Connection", "psycopg2.extensions.connection"
 _ENGINE_CONNECTION = ("sqlalchemy.engine.Connection",)
@@ -125,7 +132,9 @@ def _names_in(entry: ast.withitem) -> list[str]:
     """Return the names in a context manager: "t", "db.begin" and "db" for `db.begin() as t`."""
     nodes = [entry.context_expr, entry.optional_vars]
     if isinstance(call := entry.context_expr, ast.Call):
-        nodes += call.func, getattr(call.func, "value", None)
+        nodes.append(call.func)
+        if source.called_name(call) in ("begin", "transaction"):
+            nodes.append(getattr(call.func, "value", None))
     return [ast.unparse(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)]
 
 
@@ -182,7 +191,9 @@ def _has_writes(database: Any, earlier_changes: int | None) -> bool:
         return any(file for _, _, file in rows)
     if not _is_instance(database, _POSTGRES) or database.info.transaction_status != _IN_TRANSACTION:
         return False
+    if getattr(database.info, "pipeline_status", 0):  # A query would disturb the pipeline.
+        return False
     with database.cursor() as cursor:
         # The application may have changed the type of the rows, so count them instead.
-        cursor.execute("SELECT WHERE txid_current_if_assigned() IS NOT NULL")
-        return bool(cursor.rowcount)
+        cursor.execute(_WRITTEN_TABLES)
+        return bool(cursor.rowcount > 0)

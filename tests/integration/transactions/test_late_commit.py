@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import mpqueue
-from conftest import RunPython
+from conftest import OpenQueue, RunPython
 from databases import Backend
 from mpqueue.otel import Traced
 from mpqueue.stores import MemoryStore, StoreQueue
@@ -129,3 +129,44 @@ def test_a_savepoint_is_not_taken_for_a_commit(
             """)
     )
     assert run_python(f"import runpy; runpy.run_path({str(script)!r})") == f"{2 - threads}\n"
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT * FROM effects FOR UPDATE",
+        "SAVEPOINT s; INSERT INTO effects VALUES (2); ROLLBACK TO s",
+        "INSERT INTO scratch VALUES (nextval('numbers'))",
+    ],
+)
+def test_locks_and_scratch_data_need_no_commit(
+    postgres: Backend, open_queue: OpenQueue, sql: str
+) -> None:
+    db, q = postgres.connect(), open_queue()
+    db.execute("CREATE TEMP TABLE scratch (n int); CREATE SEQUENCE numbers")
+    db.execute("INSERT INTO effects VALUES (1)")
+    db.commit()
+    q.put(b"1")
+    with q.consumer() as consumer, db, consumer.reserve():
+        db.execute(sql)
+    assert len(q) == 0
+
+
+def test_a_read_in_a_pipeline_needs_no_commit(postgres: Backend, open_queue: OpenQueue) -> None:
+    db, q = postgres.connect(), open_queue()
+    q.put(b"1")
+    with q.consumer() as consumer, db, db.pipeline(), consumer.reserve():
+        db.execute("SELECT 1").fetchall()
+    assert len(q) == 0
+
+
+def test_a_cursor_does_not_control_the_transaction(
+    postgres: Backend, open_queue: OpenQueue
+) -> None:
+    """Threads can share a connection, so its open transaction may belong to another item."""
+    db, q = postgres.connect(), open_queue()
+    q.put(b"1")
+    with q.consumer() as consumer, db.cursor(), consumer.reserve():
+        db.execute("INSERT INTO effects VALUES (1)")
+    db.rollback()
+    assert len(q) == 0
