@@ -18,7 +18,6 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from itertools import takewhile
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
@@ -56,17 +55,19 @@ def watch_transactions(frame: FrameType) -> None:
     """Make the ack of the item that `frame` is entering depend on the related transactions."""
     if not (blocks := nested_blocks(frame.f_code)):
         return
-    block = blocks.get(line := frame.f_lineno)
-    values = _related_values(frame, block) if block else []
-    databases = [each for value in values for each in _databases_of(value)]
-    if databases:
-        changes = {id(each): _total_changes(each) for each in databases}
-        uncommitted.record_transaction(partial(_any_has_writes, databases, changes))
+    if (block := blocks.get(line := frame.f_lineno)) is None:
         return
-    # Looking up the names is slow, so accept this block from now on without checking it. The blocks
-    # around it have already been entered, so they need no check either.
+    databases = [each for value in _related_values(frame, block) for each in _databases_of(value)]
+    if databases:
+        changes = list(map(_total_changes, databases))
+        uncommitted.record_transaction(lambda: any(map(_has_writes, databases, changes)))
+        return
+    # Looking up the names is slow, so accept this block from now on without checking it. Do the
+    # same for the blocks around and inside it, and for those that cannot be entering an item.
     for first_line, each in blocks.copy().items():
-        if first_line <= line <= each.last_line:
+        overlaps = first_line <= block.last_line and line <= each.last_line
+        unknown = any(source.look_up(frame, name) is None for name in each.own)
+        if overlaps or not (unknown or any(_is_item(frame, name) for name in each.own)):
             blocks.pop(first_line, None)
 
 
@@ -155,43 +156,41 @@ def _databases_of(value: object) -> list[Any]:
 
 def _total_changes(database: Any) -> int | None:
     """Return the number of rows that a SQLite connection has changed, or None for anything else."""
-    with suppress(Exception):  # The connection may be closed.
-        if _is_instance(database, _ENGINE_CONNECTION):
-            database = database.connection.dbapi_connection
-        return int(database.total_changes)
+    if _is_instance(database, _ENGINE_CONNECTION) and database.in_transaction():
+        database = database.connection.dbapi_connection
+    if _is_instance(database, _SQLITE):
+        with suppress(database.ProgrammingError):  # The connection is closed.
+            return int(database.total_changes)
     return None
 
 
-def _any_has_writes(databases: list[Any], changes: dict[int, int | None]) -> bool:
-    """Return whether any of the databases has uncommitted writes.
-
-    `changes` maps the id() of each database to its `_total_changes()` when the block began.
-    """
-    for database in databases:
-        with suppress(Exception):  # A closed connection has nothing to commit.
-            if _has_writes(database, changes[id(database)]):
-                return True
-    return False
-
-
 def _has_writes(database: Any, earlier_changes: int | None) -> bool:
-    """Return whether a connection or session has uncommitted writes. Reads need no commit."""
+    """Return whether a connection or session has uncommitted writes. Reads need no commit.
+
+    `earlier_changes` is the result of `_total_changes()` when the block began. If the connection
+    has failed, its error propagates and prevents the ack.
+    """
     if _is_instance(database, _SESSION):
         if database.new or database.deleted or any(map(database.is_modified, database.dirty)):
             return True
-        return database.in_transaction() and _has_writes(database.connection(), None)
+        # A session without `bind` can use several databases, and connection() would raise.
+        connected = database.bind is not None and database.in_transaction()
+        return connected and _has_writes(database.connection(), None)
     if _is_instance(database, _ENGINE_CONNECTION):
-        return _has_writes(database.connection.dbapi_connection, earlier_changes)
+        driver = database.in_transaction() and database.connection.dbapi_connection
+        return _has_writes(driver, earlier_changes)
     if _is_instance(database, _SQLITE):
-        if not database.in_transaction or database.total_changes == earlier_changes:
-            return False
-        # An in-memory database has no file, and a commit would not make it durable. Use a plain
-        # cursor, which ignores the connection's `row_factory`.
-        rows = sys.modules["sqlite3"].Cursor(database).execute("PRAGMA database_list").fetchall()
-        return any(file for _, _, file in rows)
-    if not _is_instance(database, _POSTGRES) or database.info.transaction_status != _IN_TRANSACTION:
+        with suppress(database.ProgrammingError):  # The connection is closed.
+            if database.in_transaction and database.total_changes != earlier_changes:
+                # An in-memory database has no file, and a commit would not make it durable. Use a
+                # plain cursor, which ignores the connection's `row_factory`.
+                cursor = sys.modules["sqlite3"].Cursor(database)
+                return any(row[2] for row in cursor.execute("PRAGMA database_list").fetchall())
+    if not _is_instance(database, _POSTGRES) or database.closed:
         return False
-    if getattr(database.info, "pipeline_status", 0):  # A query would disturb the pipeline.
+    # A query would disturb a pipeline.
+    info = database.info
+    if info.transaction_status != _IN_TRANSACTION or getattr(info, "pipeline_status", 0):
         return False
     with database.cursor() as cursor:
         # The application may have changed the type of the rows, so count them instead.

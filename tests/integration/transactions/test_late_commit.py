@@ -71,6 +71,9 @@ ACCEPTED = [
     RESERVE + "with contextlib.closing(sqlite3.connect(':memory:')) as m, m, item:\n"
     " store(); m.execute('CREATE TABLE effects (n)'); m.execute(INSERT)",
     RESERVE + "with db: save()\nwith item: pass",
+    RESERVE + "with item, contextlib.closing(db) as db: store()",
+    RESERVE + "with engine.begin() as c: pass\nwith item, engine.begin() as c: store()",
+    RESERVE + "with orm.Session(binds={Base: engine}) as s, item: store(); s.get(Effect, 1)",
     "with db:\n for item in consumer.drain():\n  with item: store()",
     "with db:\n for item in consumer.drain():\n  with item: save(); item.ack()",
 ]
@@ -170,3 +173,18 @@ def test_a_cursor_does_not_control_the_transaction(
         db.execute("INSERT INTO effects VALUES (1)")
     db.rollback()
     assert len(q) == 0
+
+
+def test_an_item_is_not_acked_if_its_transaction_was_disconnected(
+    postgres: Backend, open_queue: OpenQueue
+) -> None:
+    def consume(item: Any) -> None:
+        with db, item:
+            db.execute("INSERT INTO effects VALUES (1)")
+            postgres.admin.execute("SELECT pg_terminate_backend(%s, 60000)", [db.info.backend_pid])
+
+    db, q = postgres.connect(), open_queue()
+    q.put(b"1")
+    with q.consumer() as consumer, pytest.raises(db.OperationalError):
+        consume(consumer.reserve())
+    assert len(q) == 1
