@@ -72,21 +72,24 @@ static int has_marker(struct mpq_queue *queue, const struct mpq_member *member)
                                   mpq_member_marker(queue, mpq_load(member->incarnation)));
 }
 
-/* Returns true if /proc shows that the member's process may still be running. A process in another
- * PID namespace cannot be looked up, so the result for it is false. */
-static bool may_be_running(struct mpq_queue *queue, const struct mpq_member *member)
+enum process_status { PROCESS_GONE, PROCESS_RUNNING, PROCESS_UNKNOWN };
+
+/* Looks up the member's process in /proc. The result is PROCESS_UNKNOWN after an inconclusive error
+ * (I3). A process in another PID namespace cannot be looked up, so it counts as gone. */
+static enum process_status find_process(struct mpq_queue *queue, const struct mpq_member *member)
 {
     const uint64_t pid_namespace = mpq_process_pid_namespace(queue->io);
     if (mpq_load(member->pid_namespace) != pid_namespace)
-        /* If the lookup failed inconclusively, assume that the member is alive (I3). */
-        return pid_namespace == 0 && mpq_errno_is_inconclusive(errno);
+        return pid_namespace == 0 && mpq_errno_is_inconclusive(errno) ? PROCESS_UNKNOWN
+                                                                      : PROCESS_GONE;
     char state = 'X';
     /* If the next call returns 0 without setting errno, treat the process as gone. */
     errno = ENOENT;
     uint64_t started = mpq_process_start_time(queue->io, mpq_load(member->pid), &state);
     if (started == 0)
-        return mpq_errno_is_inconclusive(errno);
-    return started == mpq_load(member->start_time) && state != 'Z' && state != 'X';
+        return mpq_errno_is_inconclusive(errno) ? PROCESS_UNKNOWN : PROCESS_GONE;
+    const bool running = started == mpq_load(member->start_time) && state != 'Z' && state != 'X';
+    return running ? PROCESS_RUNNING : PROCESS_GONE;
 }
 
 /* Returns true if the control file `fd` was created for this meta file during the current boot. A
@@ -109,7 +112,7 @@ static bool listed_member_is_open(struct mpq_queue *queue, int fd, const struct 
 {
     const int marker = has_marker(queue, member);
     if (marker < 0 && errno == EACCES)
-        return control_is_current(queue, fd) && may_be_running(queue, member);
+        return control_is_current(queue, fd) && find_process(queue, member) != PROCESS_GONE;
     return marker == 1;
 }
 
@@ -141,9 +144,12 @@ bool mpq_weak_member_exists(struct mpq_queue *queue, uint32_t role)
 static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
 {
     struct mpq_member *member = member_find(queue, incarnation);
+    if (member == NULL || mpq_load(member->weak) == 0)
+        return false;
+    const enum process_status status = find_process(queue, member);
     /* A process that has called exec() keeps its ID and start time, but loses the marker. */
-    return member != NULL && mpq_load(member->weak) != 0 && may_be_running(queue, member) &&
-           has_marker(queue, member) != 0;
+    return status == PROCESS_UNKNOWN ||
+           (status == PROCESS_RUNNING && has_marker(queue, member) != 0);
 }
 
 bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation)
