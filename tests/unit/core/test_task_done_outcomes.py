@@ -336,6 +336,7 @@ def test_the_cost_of_get_in_a_thread_does_not_grow_with_the_batch(q: Any) -> Non
         ("sys.exit(0)", 0),
         ("if not q.path: sys.exit(1)", 0),
         ("print('exit', 1)", 0),
+        ("exit = threading.Event(); exit.set()", 0),
     ],
 )
 def test_an_except_clause_that_exits_with_an_error_has_failed(
@@ -343,5 +344,5 @@ def test_an_except_clause_that_exits_with_an_error_has_failed(
 ) -> None:
     code = f"q.get()\ntry: raise KeyError\nexcept KeyError:\n q.task_done()\n {statement}"
     with suppress(SystemExit):
-        exec(code, {"q": q, "sys": sys, "exit": sys.exit})
+        exec(code, {"q": q, "sys": sys, "threading": threading, "exit": sys.exit})
     assert left(q) == (2, dead)
