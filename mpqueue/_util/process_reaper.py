@@ -32,9 +32,8 @@ _COMMAND_ID_VARIABLE = b"_MPQUEUE_COMMAND_ID"
 # is not visible yet.
 _SCRIPT = """
 import _signal as signal, sys
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # See was_terminated().
-for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-    signal.signal(number, signal.SIG_IGN)
+# Ignoring the signals would discard a pending SIGTERM, which was_terminated() must be able to see.
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 sessions, registered = {}, 0
 for line in sys.stdin.buffer:
     session, start_time = map(int, line.split())
