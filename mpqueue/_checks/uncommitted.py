@@ -286,8 +286,7 @@ def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:
 def record_transaction(has_writes: Callable[[], bool]) -> None:
     """Refuse the ack of the item that the caller is entering if `has_writes()` is then true.
 
-    Unlike the test of an unfinished put, this function can query a database. It is therefore called
-    only once, at the ack.
+    `has_writes` can query a database, so it is called only once, at the ack.
     """
     _own_puts().transaction = count_put(), has_writes
 
