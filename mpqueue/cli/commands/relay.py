@@ -120,11 +120,11 @@ def _connect(psycopg: Any, conninfo: str) -> Any:
     try:
         return psycopg.connect(conninfo, autocommit=True)
     except psycopg.Error as error:
-        from mpqueue.forward.postgres.sink import _parse, _without_quotes
+        from mpqueue.forward.postgres.url import parse, without_quotes
 
         if conninfo.startswith(("postgresql://", "postgres://")):
             with exit_codes.as_usage_error(ValueError, prefix="--postgres: "):
-                _parse(conninfo)
+                parse(conninfo)
         if isinstance(error, psycopg.ProgrammingError):
-            raise type(error)(_without_quotes(str(error))) from None
+            raise type(error)(without_quotes(str(error))) from None
         raise

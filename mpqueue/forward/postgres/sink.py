@@ -47,8 +47,7 @@ from itertools import takewhile
 from typing import Any
 
 import psycopg
-from psycopg import errors, pq, sql
-from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg import errors, sql
 
 from mpqueue._model.forward_messages import Doubt
 from mpqueue._model.ledger import Position, offset_of
@@ -57,6 +56,7 @@ from mpqueue._sinks.sql.database import WeakDurability
 from mpqueue._sinks.sql.database import text as as_text
 from mpqueue._sinks.sql.postgres import Postgres
 from mpqueue.forward.postgres import last_write, readback, requirements, rows
+from mpqueue.forward.postgres.connection_errors import one_line, to_sink_error
 from mpqueue.forward.postgres.copy import COLUMNS, Copy
 from mpqueue.forward.postgres.corruption import CORRUPT, is_corruption, read_newest_row
 from mpqueue.forward.postgres.hosts import (
@@ -78,18 +78,18 @@ from mpqueue.forward.postgres.receipt import (
     is_former_primary,
     renew,
 )
+from mpqueue.forward.postgres.url import parse
 from mpqueue.forward.record import Record, Source, batches, total_size
 from mpqueue.forward.sink import (
     IN_DOUBT,
     BaseSink,
-    LoginFailed,
     RecordRefused,
     SinkOptions,
     SinkRefused,
     SinkUnavailable,
     WriteConflict,
 )
-from mpqueue.forward.url import check, concealing, is_ambiguous
+from mpqueue.forward.url import concealing, is_ambiguous
 from mpqueue.forward.watchdog import Watchdog
 
 CHANNEL = "mpqueue"
@@ -196,24 +196,6 @@ _BODY_MAX = (1 << 30) - (1 << 20)
 _NON_ROW_ERRORS = re.compile("0[38ABFLPZ]|2200H|2[4568BD]|3[4BDF]|4[02]|5[3578]|72|F0|HV|XX")
 """SQLSTATEs for server, session, schema and sequence errors. Any other may be caused by a row."""
 _OVERFLOWS = ("22001", "22003", "22008")  # A string, number or time does not fit its type.
-_NOWHERE = "/dev/null/nowhere"
-_REFUSALS = (
-    "authentication failed",
-    "no password supplied",
-    "no pg_hba.conf entry",
-    "pg_hba.conf rejects",
-    "FATAL: role",
-    "FATAL: database",
-    "no such database",
-)
-"""Connection errors that retrying cannot fix. They have no SQLSTATE, so their text is matched."""
-_IN_MAINTENANCE = re.compile("is not currently accepting connections|is disabled")
-_NO_GREETING = (
-    "connection timeout expired",
-    "received invalid response",
-    "expected authentication",
-)
-_READ_ONLY = ("session is read-only", "server is in hot standby mode", "make a writable connection")
 
 
 class PostgresTables(BaseSink):
@@ -224,7 +206,7 @@ class PostgresTables(BaseSink):
     _may_prepare = True  # False once a session has lost a prepared statement.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
-        given = _parse(url)
+        given = parse(url)
         place = [f"{key}={given[key]}" for key in ("host", "port", "dbname") if key in given]
         self.name = "postgresql" if is_ambiguous(url) else " ".join(["postgresql", *place])
         # `address` includes the user and the options, because they can select a different schema.
@@ -544,7 +526,7 @@ class PostgresTables(BaseSink):
                     elif error.diag.source_function == "ExecFindPartition":
                         # No partition accepts the row. That is the table's fault, not the row's.
                         raise SinkUnavailable(
-                            f"{_line(error)}; create that partition or a default partition"
+                            f"{one_line(error)}; create that partition or a default partition"
                         ) from error
                     else:
                         with self._watchdog.limit():
@@ -553,7 +535,7 @@ class PostgresTables(BaseSink):
                             self._copy([], set())
                             requirements.check_tables(self._session, self._options.allow_weak)
                         self._check_overflow(batch[0], error)
-                        raise RecordRefused(_line(error)) from error
+                        raise RecordRefused(one_line(error)) from error
 
     def close(self) -> None:
         """Implement `Sink.close`."""
@@ -611,7 +593,7 @@ class PostgresTables(BaseSink):
                 raise
             if control.sqlstate == error.sqlstate:
                 raise SinkUnavailable(
-                    f"{_line(error)}, even for an empty item; widen the column that overflows, "
+                    f"{one_line(error)}, even for an empty item; widen the column that overflows, "
                     "which is an extra column of mpq_message or one that a trigger writes"
                 ) from error
 
@@ -637,7 +619,9 @@ class PostgresTables(BaseSink):
             absent = len(new) - self._send(offset, new, verify, batch)
         except errors.InvalidSqlStatementName as error:
             self._may_prepare = False
-            raise SinkUnavailable(f"{_line(error)}, so statements will not be prepared") from error
+            raise SinkUnavailable(
+                f"{one_line(error)}, so statements will not be prepared"
+            ) from error
         except psycopg.Error as error:
             if error.sqlstate == requirements.TABLE_ALTERED or _MOVED in str(error):
                 requirements.check_tables(self._session, self._options.allow_weak)
@@ -710,91 +694,20 @@ class PostgresTables(BaseSink):
         except errors.UndefinedTable as error:
             if not re.search("mpq_(message|source)", error.diag.message_primary or ""):
                 remedy = "create that table, or correct the trigger or function that uses it"
-                raise SinkRefused(f"{_line(error)}; {remedy}") from error
+                raise SinkRefused(f"{one_line(error)}; {remedy}") from error
             with suppress(psycopg.Error, SinkUnavailable), self._watchdog.limit():
                 requirements.check_schema_usage(self._session)
-            refusal = SinkRefused(f"{_line(error)}; pass --create to create the tables")
+            refusal = SinkRefused(f"{one_line(error)}; pass --create to create the tables")
             raise refusal._with_offset(None) from error
         except (errors.ProgrammingError, errors.IntegrityError) as error:
-            raise SinkRefused(_line(error)) from error
+            raise SinkRefused(one_line(error)) from error
         except psycopg.Error as error:
             if is_corruption(error):
                 # This call makes the forwarder remember that rows may be lost, so that it still
                 # requires --acked after the database has been repaired.
                 self._acked(Doubt.STORAGE)
-                raise SinkRefused(f"{_line(error)}; {CORRUPT}") from error
-            # After several attempts, psycopg reports the last error and then lists all of them.
-            text = _line(error).rpartition("All failures were: - ")[2]
-            for word in re.findall(r"(?:^|\s)(?:-c\s*)?(?:[\w.-]+=)?((?:\\.|\S)+)", hidden):
-                word = " ".join(re.sub(r"\\(.?)", r"\1", word).split()) or word  # Remove escapes.
-                text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
-                error.args = (text,)  # A traceback also shows the message of the cause.
-            if "in statement pooling mode" in text:
-                remedy = "to create the tables, connect directly or set pool_mode to transaction"
-                raise SinkRefused(f"{text}; {remedy}") from error
-            if any(words in text for words in _REFUSALS) and not _IN_MAINTENANCE.search(text):
-                kind = SinkRefused if re.search("(FATAL:|no such) database", text) else LoginFailed
-                raise kind(f"{text}; check the URL's user, password and database") from error
-            if any(words in text for words in _READ_ONLY):
-                text = (
-                    "no host in the URL accepts writes; promote a standby, or add the primary to "
-                    f"the URL's list of hosts ({text})"
-                )
-            elif any(words in text for words in _NO_GREETING):
-                text += "; check that the server is running and that the URL has a PostgreSQL port"
-            raise SinkUnavailable(text) from error
-
-
-def _parse(url: str) -> dict[str, Any]:
-    """Return the URL's parameters, or raise a ValueError that quotes no part of the URL."""
-    check(url)
-    # If an option contains @ and the URL has no path, libpq misreads the text before the @ as the
-    # user and password, and the rest as the host.
-    if re.match(r"[^/]*//[^/@]*\?[^/@]*=[^/@]*@", url):
-        raise ValueError(
-            "the URL is ambiguous; in an option, write @ as %40, and in a password, write ? as %3F"
-        )
-    try:
-        given = conninfo_to_dict(url)
-    except psycopg.ProgrammingError as error:
-        raise ValueError(
-            f"the PostgreSQL URL is invalid ({_without_quotes(_line(error))}); use the form "
-            "postgresql://USER@HOST/DATABASE?NAME=VALUE&NAME=VALUE, and percent-encode special "
-            "characters in the values, for example = as %3D"
-        ) from None
-    if "@" in str(given.get("host"))[1:] and "/" not in str(given["host"]):
-        raise ValueError("the URL's host contains @; in the password of a URL, write @ as %40")
-    for key, value in given.items():
-        numeric = key.startswith(("port", "keepalives", "tcp_user_timeout"))
-        if numeric and not re.fullmatch("[0-9,]*", str(value)):
-            raise ValueError(f"the URL's {key} must be a number")
-        # Reject a connection string that was given as an option's value, because error messages
-        # could quote it with its password. Options whose values are never shown are exempt.
-        hidden = key.endswith(("password", "options", "application_name"))
-        if not (hidden or key.startswith("oauth")) and re.search(
-            r"://|^[^/]*:.*@|password\s*=", str(value)
-        ):
-            raise ValueError(
-                f"the URL's {key} looks like a connection string; use a single URL of the form "
-                "postgresql://USER:PASSWORD@HOST/DATABASE"
-            )
-    # libpq validates values only when it connects, so try a socket path that cannot exist.
-    nowhere = make_conninfo(url, host=_NOWHERE, hostaddr="", port=1)
-    trial = pq.PGconn.connect_start(nowhere.encode())
-    message = trial.error_message.decode(errors="replace").strip()
-    trial.finish()
-    if message and _NOWHERE not in message:
-        raise ValueError(_without_quotes(message))
-    return given
-
-
-def _without_quotes(message: str) -> str:
-    """Return a message of libpq without the parts of the URL that it quotes."""
-    return re.sub('".*"', "...", message, flags=re.DOTALL)
-
-
-def _line(error: Exception) -> str:
-    return " ".join(str(error).split())
+                raise SinkRefused(f"{one_line(error)}; {CORRUPT}") from error
+            raise to_sink_error(error, hidden) from error
 
 
 make = PostgresTables

@@ -184,11 +184,20 @@ def test_tables_cannot_be_created_in_statement_mode(link: Link) -> None:
 
 
 @only("postgres")
-def test_a_database_that_the_pooler_does_not_know_is_refused(link: Link) -> None:
-    failure = pytest.importorskip("psycopg").OperationalError("FATAL:  no such database: typo")
+@pytest.mark.parametrize(
+    ("problem", "remedy"),
+    [
+        ("no such database: typo", "check the URL"),
+        ("unsupported startup parameter: options", "the connection pooler rejects"),
+    ],
+)
+def test_a_connection_that_the_pooler_rejects_is_not_retried(
+    link: Link, problem: str, remedy: str
+) -> None:
+    failure = pytest.importorskip("psycopg").OperationalError(f"FATAL:  {problem}")
     with (
         mock.patch("mpqueue.forward.postgres.hosts.connect", side_effect=failure),
-        pytest.raises(SinkRefused, match="no such database: typo; check the URL") as refused,
+        pytest.raises(SinkRefused, match=f"{problem}; {remedy}") as refused,
     ):
         link.sink.open(Source("5" * 32, "spool", "host", None))
     assert refused.type is SinkRefused  # LoginFailed would imply that no record was lost.

@@ -1,0 +1,63 @@
+"""Explain why a PostgreSQL connection failed, and decide whether retrying can help."""
+
+from __future__ import annotations
+
+import re
+
+from mpqueue.forward.sink import LoginFailed, SinkError, SinkRefused, SinkUnavailable
+
+_REFUSALS = (
+    "authentication failed",
+    "no password supplied",
+    "no pg_hba.conf entry",
+    "pg_hba.conf rejects",
+    "FATAL: role",
+    "FATAL: database",
+    "no such database",
+)
+"""Connection errors that retrying cannot fix. They have no SQLSTATE, so their text is matched."""
+_IN_MAINTENANCE = re.compile("is not currently accepting connections|is disabled")
+_NO_GREETING = (
+    "connection timeout expired",
+    "received invalid response",
+    "expected authentication",
+)
+_READ_ONLY = ("session is read-only", "server is in hot standby mode", "make a writable connection")
+
+
+def to_sink_error(error: Exception, hidden: str) -> SinkError:
+    """Return the sink error for a failed connection. Only SinkUnavailable is retried.
+
+    `hidden` is the URL's `options` parameter. Its values may be secret, so they are removed from
+    the result and from the message of `error`.
+    """
+    # After several attempts, psycopg reports the last error and then lists all of them.
+    text = one_line(error).rpartition("All failures were: - ")[2]
+    for word in re.findall(r"(?:^|\s)(?:-c\s*)?(?:[\w.-]+=)?((?:\\.|\S)+)", hidden):
+        word = " ".join(re.sub(r"\\(.?)", r"\1", word).split()) or word  # Remove escapes.
+        text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
+        error.args = (text,)  # A traceback also shows the message of the cause.
+    if "in statement pooling mode" in text:
+        remedy = "to create the tables, connect directly or set pool_mode to transaction"
+        return SinkRefused(f"{text}; {remedy}")
+    if "unsupported startup parameter" in text:
+        return SinkRefused(
+            f"{text}; the connection pooler rejects that parameter, so remove it from the URL or "
+            "PGOPTIONS, and set it with ALTER ROLE instead"
+        )
+    if any(words in text for words in _REFUSALS) and not _IN_MAINTENANCE.search(text):
+        kind = SinkRefused if re.search("(FATAL:|no such) database", text) else LoginFailed
+        return kind(f"{text}; check the URL's user, password and database")
+    if any(words in text for words in _READ_ONLY):
+        text = (
+            "no host in the URL accepts writes; promote a standby, or add the primary to "
+            f"the URL's list of hosts ({text})"
+        )
+    elif any(words in text for words in _NO_GREETING):
+        text += "; check that the server is running and that the URL has a PostgreSQL port"
+    return SinkUnavailable(text)
+
+
+def one_line(error: Exception) -> str:
+    """Return the message of an exception without line breaks."""
+    return " ".join(str(error).split())
