@@ -12,6 +12,7 @@ _NO_FALL_THROUGH = (
     *("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_VALUE", "RETURN_CONST"),
     *("RAISE_VARARGS", "RERAISE"),
 )
+_CALL_STEPS = "PUSH_NULL", "PRECALL", "CALL"
 
 
 class ControlFlow:
@@ -102,6 +103,20 @@ class ControlFlow:
             if argument.opname.startswith("LOAD_") and argument.argval not in (0, None)
             if argument.opname not in ("LOAD_ATTR", "LOAD_METHOD")  # Exclude `exit.set()`.
         }
+
+    def successful_exits(self) -> set[int]:
+        """Return an offset in each `raise SystemExit` whose status is absent, 0 or None."""
+        found, start = set(), None
+        for each in self.instructions.values():
+            if each.opname in ("LOAD_GLOBAL", "LOAD_NAME") and each.argval == "SystemExit":
+                start = each.offset
+            elif each.opname == "RAISE_VARARGS" and start is not None:
+                found.add(start)
+            elif each.opname not in _CALL_STEPS and not (
+                each.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and each.argval in (0, None)
+            ):
+                start = None
+        return found
 
     def except_clauses(self, names: Container[str]) -> set[int]:
         """Return an offset at the start of each `except` clause that lists one of `names`."""

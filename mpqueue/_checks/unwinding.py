@@ -294,6 +294,7 @@ def _propagates(code: CodeType, offset: int, level: int) -> bool | None:
 
     A `finally` block and the exit of a `with` block lead to RERAISE. An `except` block leads to
     POP_EXCEPT, unless it always raises or ends the program with an error, as in `sys.exit(1)`.
+    `raise SystemExit` without an error status counts as handling the exception, like `sys.exit()`.
     """
     flow = ControlFlow(code)
     exits, starts = flow.named("POP_EXCEPT"), {flow.at(offset)}
@@ -308,7 +309,7 @@ def _propagates(code: CodeType, offset: int, level: int) -> bool | None:
         return None
     for _ in range(level + 1):
         reached = flow.reachable(starts, exits | flow.failing_exits())
-        starts = reached & exits
+        starts = reached & (exits | flow.successful_exits())
     return bool(reached & flow.named("RERAISE")) or not starts
 
 
