@@ -1,9 +1,9 @@
 """Keep the output of acked jobs from being lost in a worker's buffers.
 
-After every successful job, stdout and the regular files from open() are flushed to the operating
-system, including files that were opened before the job. The remaining output is written when the
-worker exits. `multiprocessing` ends a forked process with `os._exit()`, so this module performs the
-steps of a normal exit, but only for the worker's own objects. Finalizing the whole interpreter
+After every successful job, stdout and the regular files and named pipes from open() are flushed to
+the operating system, even if they were opened before the job. The remaining output is written when
+the worker exits. `multiprocessing` ends a forked process with `os._exit()`, so this module performs
+the steps of a normal exit, but only for the worker's own objects. Finalizing the whole interpreter
 would also close connections and delete files that belong to the supervisor.
 """
 
@@ -97,11 +97,16 @@ def _may_be_nonblocking(file: Any) -> bool:
 
 
 def _is_output(file: Any) -> bool:
-    """Return whether `file` writes to a regular file or to stdout.
+    """Return whether `file` writes to a regular file, a named pipe or stdout.
 
-    Other pipes and sockets are excluded, because flushing them could block.
+    Other pipes and sockets are excluded. They often belong to a library or a subprocess, and
+    flushing them could block.
     """
-    return _is_plain(file) and _is_output_descriptor(file.fileno())
+    return _is_plain(file) and (_is_output_descriptor(file.fileno()) or _is_named_pipe(file))
+
+
+def _is_named_pipe(file: Any) -> bool:
+    return _is_stream(file) and not isinstance(file.name, int)
 
 
 def _is_output_descriptor(descriptor: int) -> bool:
@@ -110,7 +115,7 @@ def _is_output_descriptor(descriptor: int) -> bool:
 
 
 def output_files() -> Files:
-    """Return this process's file objects that write to a regular file or to stdout."""
+    """Return this process's file objects that write to a regular file, a named pipe or stdout."""
     return [weakref.ref(file) for file in _find_files(_is_output)]
 
 
@@ -158,7 +163,7 @@ class _RecordingOpen:
 
 
 class OpenFiles:
-    """The regular files and the wrappers of stdout that a worker has open for writing.
+    """The regular files, named pipes and wrappers of stdout that a worker has open for writing.
 
     Searching the heap after every job would be too slow, so open() is wrapped to record new files.
     Creating an instance replaces open() throughout the process, and installs hooks that detect
@@ -528,7 +533,7 @@ def before_fork() -> tuple[Files, list[Any]]:
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
             if _is_stateful(type(_layers(file)[-1])):
                 shared.append(file)
-            elif _needs_flush(file):
+            elif _needs_flush(file) and not _is_named_pipe(file):
                 file.flush()
                 flushed.append(weakref.ref(file))
             elif _is_stream(file):

@@ -332,6 +332,28 @@ def test_a_job_can_write_to_an_inherited_pipe(open_queue: OpenQueue, text: bool)
         assert (summary.exit_code, received.read()) == (0, b"header01")
 
 
+@pytest.mark.parametrize("in_initializer", [False, True])
+def test_a_named_pipe_is_flushed_before_the_ack(
+    open_queue: OpenQueue, tmp_path: Path, in_initializer: bool
+) -> None:
+    os.mkfifo(fifo := tmp_path / "fifo")
+    pipes: list[Any] = []
+
+    def connect() -> None:
+        pipes.append(fifo.open("w"))
+
+    def handle(job: bytes) -> None:
+        if job == b"2":
+            os._exit(1)
+        if not pipes:
+            connect()
+        pipes[0].write(job.decode())
+
+    with open(os.open(fifo, os.O_RDONLY | os.O_NONBLOCK), "rb") as received:
+        summary = work(open_queue(), handle, 3, initializer=connect if in_initializer else None)
+        assert (summary.dead_lettered, received.read()) == (1, b"01")
+
+
 def test_a_job_cannot_write_to_a_buffer_of_an_inherited_compressor(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
