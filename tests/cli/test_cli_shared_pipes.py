@@ -30,6 +30,11 @@ import os
 from mpqueue._util import linux
 linux.descriptor_path = lambda _: os.readlink("")
 """
+WITHOUT_CHMOD = """
+import os
+chmod = os.fchmod
+os.fchmod = lambda descriptor, mode: chmod(-1 if descriptor == 1 else descriptor, mode)
+"""
 TERMINATED_AFTER_WRITE = """
 import signal
 from mpqueue.cli.support.pipe_sharing import WriteLock
@@ -96,18 +101,42 @@ def test_a_truncated_item_is_never_stored(tmp_path: Path) -> None:
             assert len(queue) == depth
 
 
-def test_a_truncated_item_in_a_named_pipe_is_not_stored(tmp_path: Path) -> None:
+@pytest.mark.extended
+@pytest.mark.parametrize("command", OPTIONS)
+@pytest.mark.parametrize("reopened", [False, True])
+def test_a_truncated_item_affects_a_named_pipe_only_until_it_is_closed(
+    tmp_path: Path, command: str, reopened: bool
+) -> None:
     os.mkfifo(fifo := tmp_path / "fifo")
+    mode, pipe = fifo.stat().st_mode, os.open(fifo, os.O_RDWR)
+    with start(command, tmp_path / "a", b"a" * LARGE, pipe) as writer:
+        select.select([pipe], [], [])
+        writer.kill()
+    assert set(os.read(pipe, LARGE)) == {ord("a")}
+    if reopened:
+        os.close(pipe)
+        pipe = os.open(fifo, os.O_RDWR)
+    with start(command, tmp_path / "b", b"b" * LARGE, pipe), open(pipe, "rb") as reader:
+        first = reader.readline()
+        second = reader.readline() if first == b"\n" else first
+    assert (first == b"\n", second) == (not reopened, b"b" * LARGE + b"\n")
+    assert fifo.stat().st_mode == mode
+
+
+@pytest.mark.parametrize("owner", [True, False])
+def test_a_truncated_item_in_a_named_pipe_is_not_stored(tmp_path: Path, owner: bool) -> None:
+    os.mkfifo(fifo := tmp_path / "fifo")
+    setup = "" if owner else WITHOUT_CHMOD
     with open(os.open(fifo, os.O_RDONLY | os.O_NONBLOCK), "rb") as reading:
         with (
             open(fifo, "wb") as writing,
-            start("get", tmp_path / "a", b"a" * LARGE, writing.fileno()) as writer,
+            start("get", tmp_path / "a", b"a" * LARGE, writing.fileno(), setup) as writer,
         ):
             select.select([reading], [], [])
             writer.kill()
         put = forked.run([*MPQUEUE, "put", tmp_path / "b"], stdin=reading, capture_output=True)
     assert put.returncode == 2
-    assert b"exactly fills the pipe" in put.stderr
+    assert (b"ends inside an item" if owner else b"exactly fills the pipe") in put.stderr
     for name, depth in {"a": 1, "b": 0}.items():
         with mpqueue.Queue(tmp_path / name) as queue:
             assert len(queue) == depth

@@ -5,15 +5,18 @@ on the pipe while it writes an item.
 
 A command can also be killed in the middle of an item, which releases the lock. To let the next
 writer and the reader detect this, the pipe's sticky bit is set while an item is incomplete. The
-kernel ignores that bit on pipes. The bit is not used on a named pipe. It would stay set on the file
-after the pipe was closed and its data discarded, and the next writer would wrongly detect an
-incomplete item.
+kernel ignores that bit on pipes.
+
+A named pipe keeps the bit after every process has closed it, although its data is then discarded.
+Its capacity, however, returns to the default. A writer therefore enlarges a named pipe before it
+sets the bit, and the bit is stale if the pipe has the default capacity.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
+import mmap
 import os
 import select
 import stat
@@ -23,10 +26,22 @@ from mpqueue._util import linux
 from mpqueue.cli.support import pipe_format
 from mpqueue.cli.support.exit_codes import UsageError
 
+_DEFAULT_CAPACITY = 16 * mmap.PAGESIZE  # See pipe(7).
+
 
 def ends_inside_item(descriptor: int) -> bool:
     """Return whether the last item that a command wrote to the pipe may be incomplete."""
-    return bool(os.fstat(descriptor).st_mode & stat.S_ISVTX) and _is_anonymous(descriptor)
+    return _is_flagged(descriptor) and not _may_be_reopened(descriptor)
+
+
+def _is_flagged(descriptor: int) -> bool:
+    mode = os.fstat(descriptor).st_mode
+    return stat.S_ISFIFO(mode) and bool(mode & stat.S_ISVTX)
+
+
+def _may_be_reopened(pipe: int) -> bool:
+    """Return whether the pipe is named and has not been enlarged since it was opened."""
+    return linux.pipe_size(pipe) <= _DEFAULT_CAPACITY and not _is_anonymous(pipe)
 
 
 def _is_anonymous(descriptor: int) -> bool:
@@ -42,6 +57,9 @@ class WriteLock:
         self._descriptor = descriptor
         self._report = report
         self._held = self._incomplete = False
+        # Clear a stale bit now, because it would look valid once the pipe is enlarged.
+        if _is_flagged(descriptor) and _may_be_reopened(descriptor):
+            self._set_flag(False)
 
     def acquire(self, separator: bytes | None, *, wait: bool) -> bool:
         """Take the lock and return True. Return False if it is held elsewhere and `wait` is false.
@@ -62,17 +80,22 @@ class WriteLock:
             self._report(f"warning: {problem}; the reader receives a truncated copy of that item")
             select.select([], [self._descriptor], [])  # The pipe may be non-blocking.
             os.write(self._descriptor, separator)
-            self._incomplete = True
-            self.set_incomplete(False)
+            self._set_flag(False)
         return True
 
     def set_incomplete(self, incomplete: bool) -> None:
         """Record whether the pipe would end inside an item if this process were killed."""
-        if incomplete != self._incomplete and _is_anonymous(self._descriptor):
-            self._incomplete = incomplete
-            mode = os.fstat(self._descriptor).st_mode & 0o777
-            with contextlib.suppress(OSError):  # Only the user who created the pipe may change it.
-                os.fchmod(self._descriptor, mode | (stat.S_ISVTX if incomplete else 0))
+        if incomplete != self._incomplete:
+            self._set_flag(incomplete)
+
+    def _set_flag(self, incomplete: bool) -> None:
+        self._incomplete = incomplete
+        if not stat.S_ISFIFO(mode := os.fstat(self._descriptor).st_mode):
+            return
+        with contextlib.suppress(OSError):  # Only the owner of the pipe may change its mode.
+            if incomplete and _may_be_reopened(self._descriptor):
+                linux.resize_pipe(self._descriptor, 2 * _DEFAULT_CAPACITY)
+            os.fchmod(self._descriptor, mode & 0o777 | (stat.S_ISVTX if incomplete else 0))
 
     def release(self) -> None:
         """Release the lock after an item has been written completely."""
