@@ -130,10 +130,12 @@ static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struc
 
 static MPQ_NOINLINE void resolve_mark(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    /* Marking the item as resolved overwrites the attempt count in its header, so the count is
-     * backed up until the next commit. All held items share one backup field (I2 in attempts.c), so
-     * first commit the resolution of any earlier item. write_record() wakes no waiters, but
-     * record_changed stays set, so the next mpq_resolve_commit() wakes them. */
+    /* Before a held item is resolved, commit the resolution of any earlier item. The resolved mark
+     * overwrites the attempt count in the item's header, so that count must stay backed up until
+     * the next commit, and all held items share one backup field (I2 in attempts.c).
+     *
+     * write_record() commits without waking waiting producers. It leaves record_changed set, so the
+     * next mpq_resolve_commit() wakes them. */
     if (entry->held && consumer->record_changed)
         write_record(consumer);
     mpq_attempts_save(consumer, entry);

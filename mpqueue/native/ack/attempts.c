@@ -3,13 +3,16 @@
  * The first attempt of an ordinary item is stored in the attempts table of the control file, which
  * leaves its frame unchanged. Later attempts are stored in a mark, which also survives a reboot.
  *
- * An attempt is "attributed" if the item itself, and not another item, is to blame for its failure.
- * That is so in each of these cases:
+ * An attempt is "attributed" if its failure is blamed on the item itself, and not on another item.
+ * An item that reaches max_attempts is dead-lettered at once only if its last attempt is
+ * attributed. An attempt is attributed in each of these cases:
  * - The item was nacked, and the nack did not report a failure of several items at once.
- * - Its lease expired, and no other lease expired at the same time.
- * - This was its last allowed attempt, and nothing else was in flight.
- * - The item has attempts left, and its delivery ended without a crash or a failure of the
- *   consumer. Blame does not matter then, because the item is retried in any case.
+ * - The item's lease expired, and no other lease expired at the same time.
+ * - This was the item's last allowed attempt, and nothing else was in flight.
+ *
+ * While an item has attempts left, it is retried no matter which item is to blame. Such an attempt
+ * is therefore also flagged as attributed, unless it ends because the consumer crashes or closes
+ * with an error.
  *
  * If the consumer dies with several items in flight, their attempts remain unattributed (see
  * ack/fairness.c and retry/isolation.c).
@@ -75,10 +78,10 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
         mpq_atomic_max(&consumer->queue->control->delayed_end,
                        entry->position + (entry->extent >> 5));
         consumer->cursor_dirty = true;
-        /* The next consumer assumes that a delayed item was itself to blame for its last failure,
-         * because a mark can store a due time only together with the `attributed` flag. If another
-         * item may have been the cause, store a count below max_attempts. The next consumer then
-         * retries this item instead of dead-lettering it. */
+        /* Keep the next consumer from dead-lettering this item for a failure that another item may
+         * have caused. A mark can store a due time only together with the `attributed` flag, so the
+         * next consumer will blame this item for its last failure. If the attempt is not really
+         * attributed, store a count below max_attempts, so that the item is retried. */
         const uint32_t limit = mpq_attempts_limit(consumer);
         if (!entry->attributed && limit != 0)
             attempts = (uint16_t)mpq_min64(attempts, limit - 1);

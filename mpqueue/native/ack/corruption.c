@@ -5,17 +5,19 @@
  * the skipped numbers look like lost items. A "long range" is a range of missing numbers that may
  * contain an earlier jump: it starts before the latest jump and is larger than the ack window.
  *
- * I1. Losses are counted by sequence number. Numbers that were already resolved or never issued do
- *     not count. For a long range, the count is limited to the number of items that are not
- *     accounted for elsewhere, or to 1 if there are none. For example, if 100 items were put, 60
- *     are resolved and 30 are still readable, the range has lost 10. If there are several long
- *     ranges, each one after the first is assumed to have lost one item.
+ * I1. Each missing sequence number counts as one lost item, unless it was already resolved or was
+ *     never issued. In a long range, it is not known which numbers were issued, so the count is
+ *     limited to the number of items that are not accounted for elsewhere (but at least 1). For
+ *     example, if 100 items were put, 60 are resolved and 30 are still readable, the range has lost
+ *     10. If there are several long ranges, each one after the first is assumed to have lost one
+ *     item.
  * I2. The window start does not pass the start of a lost range until the whole range is counted.
  * I3. Corrupt bytes are quarantined (copied to corrupt/), if space allows, before the consumer
  *     skips them.
- * I4. A lost item stays unresolved until the consumer reports it. Lost items in a long range or at
- *     the end of the log cannot be counted from the sequence numbers around them. The only record
- *     of such items is that the queue's totals still count them as unresolved. */
+ * I4. A lost item stays unresolved until the consumer reports it, because the queue's totals may be
+ *     the only evidence of the loss. If items are lost in a long range or at the end of the log,
+ *     the sequence numbers around them do not show how many there were. Only the difference between
+ *     the number of unresolved items and the number of readable items does. */
 #include "ack/corruption.h"
 
 #include "base/error.h"
@@ -345,9 +347,11 @@ void mpq_recount(struct mpq_consumer *consumer)
     struct mpq_totals *totals = &consumer->record.totals;
     const struct backlog found = count_backlog(consumer, &tail);
     const uint64_t resolved = mpq_excess(tail.items, found.items);
-    /* `resolved` is too high if count_backlog() missed items. That can happen if it could not map a
-     * segment, in which case the total is left unchanged. It can also happen if it counted a lost
-     * range of unknown size as a single item, in which case the total may only decrease. */
+    /* `resolved` is too high if count_backlog() missed unresolved items, which can happen in two
+     * ways:
+     * - It could not map a segment. Leave resolved_items unchanged in that case.
+     * - It counted a lost range of unknown size as a single item. `resolved` is then only an upper
+     *   bound, so use it to lower resolved_items but never to raise it. */
     if (!found.incomplete && (!found.has_long_range || resolved < totals->resolved_items))
         totals->resolved_items = resolved;
     totals->resolved_bytes = mpq_excess(tail.bytes, found.bytes);
@@ -372,12 +376,14 @@ static void release_keys(struct mpq_consumer *consumer, const struct mpq_segment
 }
 
 /* Returns the generation of the missing file that held the items of `range`, or 0 if it is unknown.
+ * This is normally the generation in which the range starts.
  *
- * This is normally the generation in which the range starts. However, a rebuild that finds items
- * missing at the end of the log leaves one generation unused, so that the consumer reports the
- * loss. That generation never had a file or a ring entry, and the next segment starts a new epoch.
- * For such a range, the result is control->missing_generation if the latest rebuild found the loss,
- * and 0 otherwise. */
+ * The exception is a range that starts in a placeholder generation. A rebuild that finds items
+ * missing at the end of the log skips one generation, so that the consumer finds a file missing
+ * there and reports the loss. That placeholder never had a file or a ring entry, and the segment
+ * after it starts a new epoch. If the latest rebuild created the placeholder, the result is the
+ * generation that the rebuild saved in control->missing_generation. If an earlier rebuild did, the
+ * result is 0. */
 static uint64_t missing_generation(struct mpq_queue *queue, const struct lost_range *range)
 {
     const uint64_t generation = MPQ_POSITION_GEN(range->from);

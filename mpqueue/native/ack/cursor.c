@@ -186,9 +186,9 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
         if (head->number >= consumer->cursor_number) {
             consumer->cursor_number = head->number;
             consumer->moves_flushed = head->moved_items;
-            /* To detect that the clock was set back, timer.c needs to know when previous consumers
-             * last stored a retry delay. If no delivery, nack or lease expiry has happened since
-             * this slot was written, no delay is newer than the slot, so use the slot's timestamp.
+            /* Find a time by which previous consumers had stored all their retry delays. timer.c
+             * uses that time to detect that the clock was set back. The slot's timestamp is such a
+             * time if no delivery, nack or lease expiry has happened since the slot was written.
              * Otherwise the time is unknown (0). */
             const bool current =
                 head->delivered_items + head->nacked_items + head->expired_leases ==

@@ -45,12 +45,15 @@
  * I5. A bad item cannot make the same batch fail forever. A batch of demoted items ends at a
  *     position that varies from one attempt to the next.
  * I6. No item is demoted after mpq_keep_order(), or if `backoff` is empty or ends with 0.
- * I7. A pass ignores the limit and delivers demoted items last. A program that stops at its first
- *     error has then already finished the healthy items. However, a program that always leaves its
- *     loop early would never reach the demoted items. Once OTHERS_PER_FAILURE items have overtaken
- *     them, they are therefore "overdue", and the next pass delivers them before any unread item.
- *     If the last item of a pass fails, the program has stopped at an error and not early, so the
- *     count of overtaking items starts again from zero. */
+ * I7. A pass ignores the limit and normally delivers demoted items last, so that a program that
+ *     stops at its first error has already finished the healthy items. There are two further
+ *     rules:
+ *     - A program that always leaves its loop early would never reach the demoted items. Once
+ *       OTHERS_PER_FAILURE items have overtaken them, they are therefore "overdue", and the next
+ *       pass delivers them before any unread item.
+ *     - If the last item of a pass fails, the program is assumed to have stopped because of that
+ *       error. The count of overtaking items then starts again from zero, so that the next pass
+ *       still delivers the healthy items first. */
 #include "ack/fairness.h"
 
 #include "base/checksum.h"
@@ -176,10 +179,12 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
      * not be demoted. */
     if (due == 0 && mpq_attempts_limit(consumer) != 0)
         return 0;
-    /* A postponed item keeps its place if it became due before the oldest unread item was put.
-     * Otherwise, each of a series of short-lived consumers could demote it again. An item that has
-     * failed twice is demoted regardless: if it went first, its failure could stop every consumer
-     * before any other item is delivered. */
+    /* An item that was only postponed keeps its place if it became due before the oldest unread
+     * item was put. Without this rule, a series of short-lived consumers could each demote the item
+     * again, and it would never be delivered.
+     *
+     * The rule does not apply to an item that has failed twice. If such an item went first, its
+     * failure could stop every consumer before any other item is delivered. */
     if (item->attempts < 2 && due <= consumer->fairness.oldest_unread_at)
         return 0;
     let_others_go_first(consumer, inherited_turn(consumer, item));
@@ -254,10 +259,11 @@ uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_ent
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_releases *releases = &consumer->releases;
     const struct mpq_entry *watched = mpq_entry_of(consumer, releases->seq);
-    /* To detect a release loop (I4), count the releases of one item, `watched`. In a loop over n
-     * items, `watched` is released once in every n releases, and n is at most the number of items
-     * that are ready or in flight. If more than n releases in a row are of other items, `watched`
-     * is not part of a loop, so start to watch `entry` instead. */
+    /* To detect a release loop (I4), count how often one item, `watched`, is released. Start to
+     * watch `entry` instead if `watched` is resolved or delayed, or turns out not to be part of a
+     * loop. A loop has at most n items, where n is the number of items that are ready or in flight.
+     * `watched` is therefore not part of one if more than n releases in a row are of other
+     * items. */
     if (entry->seq == releases->seq) {
         releases->count++;
         releases->others = 0;

@@ -10,8 +10,10 @@
 /* Ready items are delivered in order of their rank in consumer->ready, lowest first. An item's rank
  * is normally its seq. An item that has failed or been postponed at least twice is usually
  * "demoted" (see fairness.c): it gets a rank in one of three higher ranges, which start at the
- * values below. An item that isolation deferred gets a rank in the range of MPQ_RANK_INHERITED once
- * it may be delivered again (see retry/isolation.c). */
+ * values below.
+ *
+ * The first range is also used for items that had to wait while another item was retried alone.
+ * They are moved there when their wait ends (see retry/isolation.c). */
 #define MPQ_RANK_INHERITED (1ULL << 62) /* the first group of retries from earlier consumers */
 #define MPQ_RANK_INHERITED_LAST (2ULL << 62) /* the second group; see I3 in fairness.c */
 #define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */
@@ -28,25 +30,28 @@ bool mpq_fairness_may_reorder(const struct mpq_consumer *consumer);
 /* Initializes consumer->fairness. Call this before the new consumer loads any item. */
 void mpq_fairness_open(struct mpq_consumer *consumer);
 
-/* Called when a drain() begins. Limits the drain() to the demoted items that are ready now, and
- * loads the seq that decides whether they go before or after the unread items (see I7 in
- * fairness.c). */
+/* Called when a drain() begins. Makes two decisions for that drain():
+ * - Items that are demoted from now on are left for a later drain().
+ * - The items that are already demoted go before the unread items if they have waited long enough,
+ *   and otherwise after them (see I7 in fairness.c). */
 void mpq_fairness_begin_pass(struct mpq_consumer *consumer);
 
-/* Resets the count of items that have overtaken the demoted items, so that neither the next drain()
- * nor the next consumer treats the demoted items as overdue (see I7 in fairness.c). */
+/* Restarts the wait of the demoted items. Demoted items become "overdue", and go first, once enough
+ * other items have overtaken them (see I7 in fairness.c). After this call, neither the next drain()
+ * nor the next consumer treats them as overdue. */
 void mpq_fairness_restart_wait(struct mpq_consumer *consumer);
 
-/* Call this when the consumer closes. If the last item that drain() delivered has failed, or is
- * still in flight with its attempt counted, this resets the count of items that have overtaken the
- * demoted items. The next consumer then does not treat the demoted items as overdue. */
+/* Call this when the consumer closes. Calls mpq_fairness_restart_wait() if the program appears to
+ * have stopped at an error. That is so if the last item that drain() delivered has failed, or is
+ * still in flight with its attempt counted. */
 void mpq_fairness_close(struct mpq_consumer *consumer);
 
 /* Called when an item is redelivered. `attempt` is the number of the attempt that is beginning.
- * Inherited items that have failed twice are delivered after the unread items whose seq is below
- * control->retry_turn_seq. A third or later attempt shows that such an item has had its turn, so
- * this function clears retry_turn_seq, and the next consumer chooses a new value (see
- * inherited_turn() in fairness.c). */
+ *
+ * An item that failed twice under earlier consumers must wait until the unread items below
+ * control->retry_turn_seq have been delivered. The start of a third or later attempt is taken as a
+ * sign that this wait is over. The function then clears retry_turn_seq, so that the next consumer
+ * chooses a new value (see inherited_turn() in fairness.c). */
 static inline void mpq_fairness_note_redelivery(struct mpq_consumer *consumer, uint32_t attempt)
 {
     if (attempt > 2)

@@ -250,10 +250,11 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    /* Decide whether the log must be flushed first. That is necessary if it has an unflushed frame
-     * with a mark, or an unflushed delayed put below the window start. The second case arises if a
-     * producer dies while it publishes a batch of delayed items, and the consumer cancels the
-     * batch. Unless that cancellation is on disk, the items could reappear after a power cut. */
+    /* Flush the log first in either of these cases:
+     * - A frame with a mark has not been flushed.
+     * - A delayed put below the window start has not been flushed. Suppose that a producer died
+     *   while it published a batch of delayed items, and the consumer canceled the batch. Unless
+     *   that cancellation is on disk, the items could reappear after a power cut. */
     const uint64_t puts_end =
         mpq_min64(mpq_load(queue->control->delayed_end), consumer->record.window_position);
     const bool unflushed =

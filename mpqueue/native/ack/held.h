@@ -79,10 +79,11 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
  * pointer is valid until a segment is added to or removed from consumer->held. */
 struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation);
 
-/* Like mpq_held_segment(), but creates the state if necessary. Returns NULL on error. If the state
- * is created, `seq` becomes its first_seq, which lookups use to find the segment of an item. `seq`
- * must therefore be higher than the seq of every item in earlier segments, and no higher than that
- * of any item in later segments. */
+/* Like mpq_held_segment(), but creates the state if necessary. Returns NULL on error.
+ *
+ * `seq` must be higher than the seq of every item in earlier segments, and no higher than that of
+ * any item in later segments. The reason is that `seq` becomes the first_seq of a newly created
+ * state, and lookups use first_seq to find the segment that contains an item. */
 struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uint64_t generation,
                                               uint64_t seq, struct mpq_error *error);
 void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);

@@ -84,8 +84,8 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
 }
 
 /* If `iter` has skipped corrupt data where item `seq` was expected, releases that item's
- * deduplication key. Releasing the keys of a range of seqs is not enough, because the key of an
- * item that was moved to the tail is listed under the item's original seq. */
+ * deduplication key. The caller also releases keys by their seq, but that misses an item that was
+ * moved to the tail, whose key is listed under the item's original seq. */
 static void release_corrupt(struct mpq_queue *queue, const struct mpq_frame_iter *iter,
                             uint64_t seq)
 {

@@ -93,8 +93,8 @@ struct mpq_fairness { /* see fairness.c */
     /* The put time of the oldest item that was unread when the consumer opened, or 0. */
     uint64_t oldest_unread_at;
     uint64_t retries; /* a counter that orders demoted items by when they became ready */
-    /* The rank of the first demoted item to become ready after the latest drain() began. drain()
-     * delivers only lower ranks, so it skips the demoted items that become ready while it runs. */
+    /* The lowest rank that the current drain() does not deliver. It is the rank of the first item
+     * to be demoted after that drain() began, so such items are left for a later drain(). */
     uint64_t pass_end;
     /* The seq at which the demoted items have waited long enough. If the first unread item of the
      * current drain() has at least this seq, drain() delivers the demoted items before the unread
@@ -161,10 +161,10 @@ struct mpq_consumer {
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
     bool compacting; /* A thread is copying delayed items out of an old segment to free it. */
-    /* The number of items that compaction has moved to the tail since a reserve last delivered an
-     * item or found none. It limits how long compaction delays a reserve: a reserve of n items
-     * stops compacting once this count reaches n. Each batch of moves counts as BATCH_ITEMS, even
-     * if it was smaller. */
+    /* The number of items that compaction has moved to the tail during the current reserve. A
+     * reserve of n items stops compacting once this count reaches n, which limits its delay. Each
+     * batch of moves adds BATCH_ITEMS, even if the batch was smaller. The count is reset when a
+     * reserve delivers an item or finds none. */
     uint64_t compacted;
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t open_first, open_end; /* bounds on the seqs that can be acked; see deliveries.h */

@@ -54,10 +54,10 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
         return true;
     if (mpq_load(control->durability) != MPQ_DURABILITY_NONE)
         return false;
-    /* Files up to generation large_body_generation count as slow to flush. When this file is
-     * reused, it gets a higher generation but is still slow. Raise large_body_generation to the
-     * highest generation that the file can get, so that the file is deleted if the policy later
-     * changes from `none`. */
+    /* The file will be reused, so make sure that it still counts as slow to flush afterward. It
+     * must be deleted if the policy later changes from `none`. Only files up to generation
+     * large_body_generation count as slow, and reuse gives the file a higher generation. Raise
+     * large_body_generation to the highest generation that the file can get. */
     mpq_atomic_max(&control->large_body_generation, MPQ_POSITION_GEN(mpq_tail_position(control)) +
                                                         mpq_load(control->keep_segments) + 1);
     return true;
@@ -148,10 +148,13 @@ static bool may_retain(struct mpq_queue *queue)
     if (mpq_disk_is_short(queue, 0) || mpq_load(control->wanted_bytes) != 0)
         return false;
     uint64_t needed = MPQ_POSITION_GEN(mpq_tail_position(control)) + 2;
-    /* Keep acked segments only while max_segments leaves room for two more segments after the tail.
-     * If a producer is waiting for space, also require room for one segment beyond those that are
-     * already prepared, because its item may be too large for them. The limits `capacity` and
-     * `max_bytes` are not checked, because acked items do not count toward them. */
+    /* Retain acked segments only while max_segments leaves room for the segments that producers
+     * need. They normally need two more segments after the tail. A producer that is waiting for
+     * space may have an item that is too large for the prepared segments, so it needs one segment
+     * beyond those.
+     *
+     * The limits `capacity` and `max_bytes` are not checked, because acked items do not count
+     * toward them. */
     while (mpq_load(control->space_waiting) != 0 && mpq_ring_ready(queue, needed))
         needed++;
     return mpq_ring_has_space(queue, needed);

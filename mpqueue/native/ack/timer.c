@@ -5,9 +5,9 @@
  * shorten the remaining delay but never extends it.
  *
  * I1. An entry is in consumer->delays if and only if its state is MPQ_ENTRY_DELAYED.
- * I2. The scan compares a deadline with delays_checked_ns, the time at which the delayed items were
- *     last checked, instead of with the current time. A newly scanned item therefore cannot
- *     overtake a delayed item that has the same due time.
+ * I2. A newly scanned item cannot overtake a delayed item that has the same due time. To ensure
+ *     this, the scan treats an item as due only if its deadline had passed by delays_checked_ns,
+ *     the time at which the delayed items were last checked.
  * I3. control->delayed_items is the number of entries that are delayed or being moved. */
 #include "ack/timer.h"
 
