@@ -25,9 +25,9 @@
 bool mpq_copies_may_tie(const struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* An unread copy can have the same due time as this item only if a delayed put set that time,
-     * because the items of a batch put can share a due time. If the item has had an attempt or was
-     * put without a delay, then a nack or a release computed its due time for this item alone. */
+    /* Only items that were put with a delay can share a due time, as the items of one batch do. If
+     * this item has had an attempt or was put without a delay, any due time that it has comes from
+     * a nack or a release. That time was computed for this item alone, so no copy shares it. */
     if (item->attempts != 0 || (item->frame.header.flags & MPQ_FLAG_DELAYED) == 0)
         return false;
     const uint64_t due = mpq_frame_due(item->segment, item->offset, &item->frame.header);
@@ -166,10 +166,10 @@ static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies
 mpq_status mpq_copies_load(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* Skip the search if no copy can exist, which requires both counters to be 0. After a power
-     * cut, moved_items can be 0 although copies have reached the disk. In that case the acks of the
-     * originals were lost too, because they are saved together with moved_items. The originals are
-     * therefore held items again, and held_items is not 0. */
+    /* Skip the search if no copy can exist, which is certain only if both counters are 0. Checking
+     * moved_items is not enough, because a power cut can reset it to 0 although copies have reached
+     * the disk. Such a power cut also loses the acks of the originals, which are saved together
+     * with moved_items. The originals are then held items again, so held_items is not 0. */
     if (mpq_load(consumer->queue->control->moved_items) == 0 && consumer->record.held_items == 0)
         return MPQ_OK;
     struct delayed_copies copies = {0};

@@ -106,10 +106,10 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
     return STEP_CONTINUE;
 }
 
-/* Called when the next unread item has a mark in its header. `acked` is true if the ack window
- * records the item as resolved. After a crash, the mark can disagree with the window, and the
- * window takes precedence. This function corrects the mark, because the mark is the only record of
- * the item's state once the window has moved past the item. */
+/* Corrects the mark of the next unread item if a crash has left it in disagreement with the ack
+ * window. `acked` is true if the window records the item as resolved. The window takes precedence,
+ * but the mark must be right too: once the window has moved past the item, the mark is the only
+ * record of the item's state. */
 static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_result *out, bool acked,
                              struct mpq_error *error)
 {
@@ -318,9 +318,9 @@ struct mpq_entry *mpq_ready_entry(struct mpq_consumer *consumer, const struct mp
         return NULL;
     struct mpq_entry *entry = mpq_window_append(consumer, out, MPQ_ENTRY_READY);
     mpq_tree_set(&consumer->ready, entry, seq);
-    /* An item that compaction copied is ranked by the seq of its original. Reading that seq from
-     * the frame can raise SIGBUS, which would abort this function. The entry is added to the tree
-     * first so that it is not left out in that case. */
+    /* An item that compaction copied must be ranked by the seq of its original. Reading that seq
+     * from the frame can raise SIGBUS and abort this function. The entry was therefore added to the
+     * tree above, under its own seq, so that a SIGBUS cannot leave it out of the tree. */
     if (entry->copied)
         mpq_tree_set(&consumer->ready, entry, mpq_ready_rank(consumer, entry));
     mpq_scan_publish(consumer);

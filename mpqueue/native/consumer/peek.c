@@ -4,11 +4,11 @@
  *
  * I1. Peeking does not count as a delivery attempt.
  * I2. A peek omits the items that have no attempts left, and schedules them to be dead-lettered.
- * I3. A peek must not change what the next reserve returns. A peek stops the scan when a demoted
- *     item is next to be delivered (see ack/fairness.c), because any further item in the ready tree
- *     would overtake the demoted one. A peek also stops the scan at corruption, so that a reserve
- *     reports the loss. In both cases, the peek reads the remaining items without changing their
- *     state. */
+ * I3. A peek must not change what the next reserve returns. It therefore stops advancing the scan
+ *     in two cases, and reads the remaining items without changing their state:
+ *     - A demoted item is next to be delivered (see ack/fairness.c). Any further item that the
+ *       scan added to the ready tree would overtake the demoted one.
+ *     - The scan has reached corruption. Reporting the loss is left to a reserve. */
 #include "base/error.h"
 #include "shm/handle.h"
 #include "log/frame.h"

@@ -92,10 +92,11 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
     return consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed);
 }
 
-/* Returns the first demoted item, that is, one that was placed behind the others because it keeps
- * failing (see ack/fairness.c). Returns NULL if there is none, or if that item was demoted during
- * the current drain(). Also resets the count of items that have overtaken the demoted items, so
- * that the next drain() does not treat the demoted items as overdue (I7 in ack/fairness.c). */
+/* Returns the first demoted item (one that was placed behind the others, see ack/fairness.c).
+ * Returns NULL if there is none, or if that item was demoted during the current drain().
+ *
+ * The demoted items are now getting their turn, so this function also restarts their wait. The next
+ * drain() then does not treat them as overdue (I7 in ack/fairness.c). */
 static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry;
@@ -184,9 +185,9 @@ static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mp
     if (status != MPQ_OK || !mpq_copies_unread(consumer) || !mpq_copies_may_tie(consumer, out))
         return status;
     status = mpq_copies_scan(consumer, error);
-    /* A peek that reads ahead can run into corruption. If the next item is already known and no
-     * unread copy can precede it, a reserve would deliver that item before it reports the
-     * corruption. The peek must therefore return the item too. */
+    /* A peek must return the same item as a reserve would, even if the search for unread copies has
+     * run into corruption. If the next item is already known and no unread copy can precede it, a
+     * reserve would deliver that item before it reports the corruption. */
     if (status == MPQ_CORRUPT && consumer->peeking && next_known(consumer, out, error) == MPQ_OK &&
         !mpq_copies_may_tie(consumer, out))
         return MPQ_OK;
@@ -194,10 +195,11 @@ static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mp
 }
 
 /* Like next_candidate(), but applies max_attempts. An item that has reached the limit is scheduled
- * to be moved to the dead-letter queue, unless it must be retried alone first. After scheduling a
- * move, the function returns MPQ_AGAIN so that the caller performs the move. If `defer_moves` is
- * true, it continues with the next item instead. Returns MPQ_EMPTY if no item is ready, or if
- * delivery is paused to retry an item alone. */
+ * to be moved to the dead-letter queue, unless it must be retried alone first.
+ *
+ * Returns MPQ_AGAIN after scheduling a move, so that the caller performs the move. If `defer_moves`
+ * is true, the move is left for later and the search continues with the next item. Returns
+ * MPQ_EMPTY if no item is ready, or if delivery is paused to retry an item alone. */
 static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct mpq_range *range,
                                           bool defer_moves, struct mpq_scan_result *out,
                                           struct mpq_error *error)

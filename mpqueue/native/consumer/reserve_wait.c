@@ -341,9 +341,9 @@ bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer)
  * has passed, so that the remaining moves are left to later calls. The deadline is ignored in two
  * cases:
  * - The call is non-blocking, as in drain().
- * - The consumer has called mpq_keep_order(), and the step was dead-lettering. An item whose move
- *   fails is delivered again, and would be out of order if later items had been delivered in the
- *   meantime. */
+ * - The consumer has called mpq_keep_order(), and the step was dead-lettering. Such a consumer
+ *   receives an item again if the item cannot be dead-lettered. To keep the order, no later item
+ *   may be delivered until the remaining moves have been tried. */
 static mpq_status check_move_deadline(struct mpq_consumer *consumer, const struct mpq_call *call,
                                       bool dead_lettered)
 {
