@@ -9,13 +9,13 @@
  * never depends on compaction. If a segment cannot be compacted, ack/trim.c frees the disk blocks
  * of its resolved frames instead.
  *
- * I1. Compaction cannot go on forever in an idle queue. A file is selected only if the copies of
- *     its items would take at most half of that file, which can be smaller than segment_size. The
- *     file that receives the copies can therefore be selected in turn only if the tail moves on
- *     while that file is at least half empty. The tail moves on when the next batch of copies does
- *     not fit. Such a batch takes more than half of the receiving file, but at most half of its
- *     source file, so the receiving file is the smaller of the two. Each batch thus leaves at most
- *     one more file to compact, and those files keep getting smaller.
+ * I1. Compaction cannot go on forever in an idle queue, by copying the same items from file to
+ *     file. A file is compacted only if the copies of its items would take at most half of it. For
+ *     the file that receives copies to be compacted in turn, the tail must leave that file while it
+ *     is at least half empty. That happens only if the next batch of copies needs more than half of
+ *     the receiving file. The same batch took at most half of its source file, so the receiving
+ *     file is smaller than the source. (Files can be smaller than segment_size.) Each batch thus
+ *     leaves at most one more file to compact, and those files keep getting smaller.
  * I2. There is space for the copies, because they may use spare segments that producers cannot use.
  * I3. If an item is ready or the reserve is non-blocking, compaction delays the reserve by at most
  *     one batch of moves for every BATCH_ITEMS items that the caller requested. */

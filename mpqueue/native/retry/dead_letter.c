@@ -344,9 +344,9 @@ static mpq_status schedule_if_exhausted(struct mpq_consumer *consumer, uint64_t 
     return status;
 }
 
-/* Cancels the pause that follows a failed move to the dead-letter queue, and wakes a waiting
- * reserve so that it retries the move at once. That reserve, or the next one, also reports the
- * failure. */
+/* If a move to the dead-letter queue has failed, leaves it for a reserve to retry. Cancels the
+ * pause that normally follows such a failure, and wakes a waiting reserve so that it retries at
+ * once. That reserve, or the next one, also reports the failure. */
 static mpq_status pass_to_reserve(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);

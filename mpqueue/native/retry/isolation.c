@@ -16,8 +16,8 @@
  * I2. The time limit doubles with each attempt beyond max_attempts, up to a maximum. If a suspect
  *     runs for a long time and then crashes the consumer, the limit thus grows until the crash
  *     happens while the suspect is still alone.
- * I3. Other items that were in flight during a crash are blocked for longer than the limit of I2.
- *     They wait until the suspect is settled or isolation ends (I6). If one of them ran alongside
+ * I3. The time limit of I2 does not apply to other items that were in flight during a crash. Those
+ *     items wait until the suspect is settled or isolation ends (I6). If one of them ran alongside
  *     the suspect and the consumer crashed again, the cause would still be unknown.
  * I4. Suspects and other items take turns at being delivered, so that the time for which other
  *     items wait does not grow with the number of suspects. The turn of the suspects begins early
@@ -27,11 +27,11 @@
  *     flight can finish. If some do not, the oldest is recorded as a "long job". As long as that
  *     job stays in flight, there is no further pause: suspects are delivered alongside it, and
  *     block other items only briefly.
- * I6. Isolation ends after EXCLUSION_FACTOR times the limit of I2 (one minute at first), however
- *     many suspects remain. They are then delivered like other items, until the next shared
- *     failure. Otherwise, an application that collects 100 items before it acks any would wait 10
- *     seconds for each of 100 suspects. A worker pool settles each item separately, so for a pool
- *     this period restarts with each suspect. */
+ * I6. Isolation as a whole has a time limit too, which is EXCLUSION_FACTOR times the limit of I2
+ *     (one minute at first). The remaining suspects are then delivered like other items, until the
+ *     next shared failure. Without this limit, an application that collects 100 items before it
+ *     acks any would wait 10 seconds for each of 100 suspects. A worker pool settles each item
+ *     separately, so for a pool the isolation period restarts with each suspect. */
 #include "retry/isolation.h"
 
 #include "shm/control.h"

@@ -65,15 +65,14 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     const uint64_t rank = mpq_ready_rank(consumer, entry);
     if (!count_attempt)
         mpq_attempts_refund(entry);
-    /* Normally the item itself is blamed for the failure, by setting `attributed` (see
-     * ack/attempts.c). An item that has reached max_attempts without that flag is a "suspect",
-     * which is retried alone instead of being dead-lettered. There are two exceptions to setting
-     * the flag:
-     * - This was the last allowed attempt, and another item may have caused the failure. The flag
-     *   keeps its value, which is true only if the item was alone in flight. If it was not, the
-     *   item becomes a suspect.
-     * - The item is a suspect, and this delivery does not count as an attempt. The flag
-     *   is cleared, so the item remains a suspect. */
+    /* Decide whether to blame this item for the failure, by setting `attributed` (see
+     * ack/attempts.c). The flag matters for an item that has reached max_attempts: with the flag,
+     * the item is dead-lettered, and without it, the item is a "suspect" and is retried alone. The
+     * flag is set except in two cases:
+     * - The last allowed attempt has failed, and another item may have been the cause. The flag
+     *   keeps its value, which is true only if this item was alone in flight.
+     * - The item is already a suspect, and this delivery does not count as an attempt. The flag is
+     *   cleared, so that the item remains a suspect. */
     if (!exhausted || cause != MPQ_CAUSE_UNKNOWN)
         entry->attributed = !entry->uncounted || !mpq_attempts_exhausted(consumer, entry->attempts);
     else if (!entry->attributed)
