@@ -35,10 +35,10 @@ static bool is_intact(struct mpq_rebuild_state *r, uint64_t generation)
 static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
 {
     uint64_t newest = MPQ_POSITION_GEN(r->scanned);
-    /* The scan may have ended at the start of a generation that never had a file, as happens after
-     * a rebuild that found no items. The absence of that file is no loss, so examine the next
-     * generation instead. If the high-water mark in meta does not show that a file was created for
-     * the next generation, nothing is known to be missing. */
+    /* Handle a scan that ended at the start of a generation without an intact file. A rebuild that
+     * finds no items leaves such a generation, so the absent file is no loss. Examine the next
+     * generation instead, but only if the high-water mark in meta shows that its file was created.
+     * Otherwise nothing is known to be missing. */
     if (MPQ_POSITION_OFF(r->scanned) == 0 && !is_intact(r, newest) &&
         ++newest + MPQ_GENERATION_BLOCK != meta->generation_high_water)
         return false;
@@ -59,8 +59,9 @@ static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq
  * examined. */
 static void quarantine_end(struct mpq_rebuild_state *r)
 {
-    /* A real repair has already flushed the queue and saved the durable watermark in the cursor. A
-     * dry run writes nothing, so it also uses the position from the previous control file. */
+    /* Find the position up to which data was flushed. A real repair has already saved the current
+     * durable watermark in the cursor. A dry run writes nothing, so its cursor may be out of date,
+     * and it must also consult the previous control file. */
     const uint64_t durable = mpq_max64(r->durable, r->options->dry_run ? r->bounds.position : 0);
     /* If the last segment was truncated, the watermark may be at the start of the next one. */
     const uint64_t generation = MPQ_POSITION_GEN(mpq_excess(durable, 1));
@@ -78,9 +79,9 @@ static void quarantine_end(struct mpq_rebuild_state *r)
  * scan can mistake such a range for missing items. The counts then add up to more items than were
  * ever put, and this function subtracts the excess.
  *
- * The number of items ever put is the cursor's claimed_items plus the items put since the cursor
- * was written. Those later items can be counted by their sequence numbers. None of their numbers
- * was skipped, because every rebuild rewrites the cursor. */
+ * The number of items ever put is the cursor's claimed_items, plus the items put since the cursor
+ * was written. Every rebuild rewrites the cursor, so no range has been skipped since then, and each
+ * later sequence number is one item. */
 static void discount_unissued(struct mpq_rebuild_state *r, uint64_t resolved)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];

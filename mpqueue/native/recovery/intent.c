@@ -64,10 +64,10 @@ static mpq_status scan_and_discard(struct mpq_rebuild_state *r, const struct mpq
     r->report->items = r->report->gaps = 0;
     r->discarding = true;
     const mpq_status status = scan(r, found, meta, error);
-    /* Keep the first scan's count of torn items. Before it found that a batch was torn, the first
-     * scan may have changed some of the batch's frames from CLAIMED to READY. When a batch is
-     * discarded, its READY frames count as torn items, so the second scan would wrongly count those
-     * frames too. */
+    /* Use the first scan's count of torn items, because the second scan's can be too high. In a
+     * torn batch, only the READY frames count as torn items. The first scan may have changed some
+     * frames from CLAIMED to READY before it found that their batch was torn, and the second scan
+     * counts those frames too. */
     r->torn = meta->intent.torn_items;
     return status;
 }
@@ -100,10 +100,12 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
     }
     if (status == MPQ_OK && must_discard)
         status = scan_and_discard(r, found, meta, error);
-    /* The item counts and r->bounds.position may come from the old control file. That file becomes
-     * invalid when mpq_rebuild_commit() writes the new epoch to meta, so a crash after that write
-     * would lose them. Put them in the intent record, which the same write saves. The position is
-     * safe to save, because mpq_rebuild_commit() syncs the segments first. */
+    /* Put the item counts and r->bounds.position in the intent record, so that a crash cannot lose
+     * them. They may come from the old control file, which becomes invalid when
+     * mpq_rebuild_commit() writes the new epoch to meta. That same write saves the intent record.
+     *
+     * The saved position asserts that the data before it is on disk. That will be true, because
+     * mpq_rebuild_commit() syncs the segments before it writes meta. */
     if (status == MPQ_OK && (has_losses || r->bounds.position > r->durable)) {
         record_counts(r, &meta->intent);
         meta->intent.position = r->bounds.position;

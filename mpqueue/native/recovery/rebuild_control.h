@@ -38,10 +38,10 @@ struct mpq_rebuild_state {
     int cursor_fd;
     uint64_t cursor_missing_bytes; /* the disk space that the cursor file still needs */
     uint64_t window_start, window_position, durable;
-    /* The sequence number after that of the last frame that a repair has kept. If the repair
-     * discards items after that frame, `next` advances past them but this value does not. The
-     * consumer is told that the log ends at this number, so that it does not count those items as
-     * lost again. */
+    /* The seq that follows the last frame that a repair has kept. The consumer is told that the log
+     * ends at this seq, so that it does not count the items that the repair discarded after that
+     * frame as lost again. `next` cannot be used for this, because it advances past discarded
+     * items. */
     uint64_t kept_end;
     uint64_t next; /* seq expected next */
     uint64_t last_epoch; /* the epoch that this rebuild ends */
@@ -60,9 +60,9 @@ struct mpq_rebuild_state {
      * finding their frames or by counting them as missing. */
     uint64_t accounted;
     /* How many of the numbers in `accounted` may never have belonged to an item. Every rebuild
-     * skips a range of sequence numbers, which can look like missing items. A series of missing
-     * numbers that is longer than the ack window may have been skipped in this way, so only one of
-     * its numbers is taken to be a certain loss (see ack/corruption.c). */
+     * skips a range of sequence numbers, which can look like missing items. If a series of missing
+     * numbers is longer than the ack window, it may be such a range. One of its numbers then counts
+     * as a certain loss, and the others are counted here (see ack/corruption.c). */
     uint64_t uncertain;
     /* The number of items that are missing after the last frame. The consumer reports them as
      * lost. */

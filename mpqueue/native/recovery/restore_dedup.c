@@ -27,13 +27,14 @@
 struct key_entry {
     uint64_t hash[2], seq;
     bool released;
-    /* Set if the key was found only in a frame that has an attempt count and an ID from another
-     * queue. Such a frame may hold an item that was imported and later requeued.
+    /* Set if the key may belong to an item that was imported and later requeued. That is assumed if
+     * the key was found only in a frame that has both an attempt count and an ID from another
+     * queue.
      *
-     * A requeued item's key is normally listed under the seq in its ID, but an imported item's ID
-     * has no seq of this queue. The key can therefore be listed twice. For example, an item that
-     * was imported as seq 5 and requeued as seq 9 is listed under both. restore_key() matches the
-     * two entries by key, and releases the later one if the earlier one is released. */
+     * Such a key can be listed twice. A requeued item's key is normally listed under the original
+     * seq in the item's ID, but an imported item's ID has no seq of this queue. For example, the
+     * key of an item that was imported as seq 5 and requeued as seq 9 is listed under both seqs. If
+     * the entry for 5 is released, restore_key() releases the entry for 9 too. */
     bool imported;
 };
 

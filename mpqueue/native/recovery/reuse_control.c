@@ -212,10 +212,11 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     if (fd >= 0)
         queue->io->close(queue->io, fd);
     queue->io->free(queue->io, slot);
-    /* oldest_generation must not decrease, because the earlier segments were already reclaimed or
-     * detached. If items are held or retained, it must not increase either, because only the
-     * consumer can tell which segments may be deleted. A retention period may have been started
-     * without the `retain` option; see mpq_retain_at_least(). */
+    /* Two rules limit how oldest_generation may change:
+     * - It must not decrease, because the earlier segments were already reclaimed or detached.
+     * - If items are held or retained, it must not increase either, because only the consumer can
+     *   tell which segments may be deleted. Items can be retained without the `retain` option (see
+     *   mpq_retain_at_least()), so also check whether a retention period has started. */
     uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
     const bool keep_ring = *any_held || mpq_load(queue->control->retain_ns) != 0 ||
                            mpq_load(mpq_ring_at(queue, previous_oldest)->freed_at) != 0;

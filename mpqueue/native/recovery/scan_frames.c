@@ -113,11 +113,12 @@ static void drop_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment)
     r->batch_seq = 0;
 }
 
-/* Keeps the intact items of the partly scanned batch. Called when the scan reaches corrupt data or
- * the end of the segment, at a position that a power cut cannot have torn. Unlike a torn write,
- * corruption does not invalidate the rest of a batch. However, if the producer never published the
- * batch, the whole batch is discarded. `upto` is the sequence number at which the batch may
- * continue. */
+/* Keeps the items of a partly scanned batch whose next frame is unreadable. Called when the scan
+ * reaches corrupt data or the end of the segment, at a position that a power cut cannot have torn.
+ *
+ * Unlike a torn write, corruption does not invalidate the rest of a batch, so the intact items are
+ * kept. The batch is discarded only if its producer never published it. `upto` is the sequence
+ * number at which the batch may continue after the corrupt data. */
 static void keep_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t upto)
 {
     if (memchr(r->batch_ready, false, r->batch_count) != NULL) {
@@ -183,11 +184,11 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
 }
 
 /* Estimates the sequence number of the first unflushed item from the counts in the cursor file.
- * Torn items are counted from this number on, so that the numbers that the last rebuild skipped are
- * not mistaken for items.
+ * Only numbers from there on can be torn items. Missing numbers below it may have been skipped by
+ * the last rebuild, and must not be counted as torn.
  *
- * The roll record has the exact value, so use the estimate only if that record is unreadable. The
- * estimate is too high if a put was still in progress when later items were flushed. */
+ * Use this estimate only if the segment's roll record, which has the exact value, is unreadable.
+ * The estimate is too high if a put was still in progress when later items were flushed. */
 static uint64_t first_unflushed_seq(const struct mpq_rebuild_state *r)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
@@ -212,9 +213,10 @@ static uint64_t first_torn_seq(const struct mpq_rebuild_state *r, const struct m
 }
 
 /* Counts the unresolved items with sequence numbers in [first, upto) as missing, and returns how
- * many it counted. `guaranteed` means that a power cut cannot explain their absence. A repair then
- * counts them as lost, and normal recovery leaves them for the consumer to report. Without
- * `guaranteed`, they count as torn writes, up to a limit of MPQ_SEQ_BLOCK items. */
+ * many it counted.
+ * - If `guaranteed` is true, a power cut cannot explain their absence. A repair counts them as
+ *   lost, and normal recovery leaves them for the consumer to report.
+ * - Otherwise they count as torn items, up to a limit of MPQ_SEQ_BLOCK. */
 static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t first,
                               uint64_t upto)
 {
@@ -248,9 +250,9 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
         keep_batch(r, segment, upto);
     else
         drop_batch(r, segment);
-    /* The frame after the corrupt bytes is normally assumed to belong to the same batch as the
-     * frames before them. Drop that assumption if the frame is unpublished or may be torn, because
-     * the frame may then belong to another, incomplete batch. */
+    /* keep_batch() lets the interrupted batch continue with the frame after the corrupt bytes. Do
+     * not allow that if this frame is unpublished or may be torn, because it may then belong to
+     * another, incomplete batch. */
     struct mpq_frame_info after;
     if (mpq_frame_read(r->queue, segment, to, upto, &after) == MPQ_FRAME_VALID &&
         (after.code == MPQ_CLAIMED || !is_guaranteed(r, segment->generation, to)))
@@ -666,10 +668,9 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
         /* The items from r->next up to `ended` are missing. Normally their segment file has
          * disappeared. A power cut cannot cause that, so they count as lost rather than torn.
          *
-         * The exception is a rebuild that follows one that found no items. The earlier rebuild
-         * placed the window start in a generation that has no file. `here` is true if this segment
-         * directly follows that generation. In that case, the missing items were at the start of
-         * this segment, and a power cut may have torn them. */
+         * The exception (`here`) applies if the previous rebuild found no items, and placed the
+         * window start in a generation without a file, directly before this segment. The missing
+         * items were then at the start of this segment, and a power cut may have torn them. */
         const bool here = r->last == 0 && r->window_position == MPQ_POSITION(found->list[i] - 1, 0);
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
         const uint64_t first = here ? first_torn_seq(r, segment, ended) : r->next;

@@ -114,10 +114,10 @@ static mpq_status load_control(struct mpq_rebuild_state *r, const char *boot_id,
         status = mpq_fail_errno(error, "%s: cannot read the control file", queue->path);
     } else if (record != NULL) {
         update_slot(r, &old, record);
-        /* Clear the MPQ_ATTEMPTS_ATTRIBUTED bit, which had another meaning in format 1. It now
-         * means that no other item can have caused the failure. That is not known for these
-         * attempts, because the consumer may have crashed with several items in flight. The caller
-         * sets the bit again for the attempts that the cursor lists. */
+        /* Flag these attempts as unattributed, because the consumer may have crashed with several
+         * items in flight. The bit MPQ_ATTEMPTS_ATTRIBUTED had another meaning in format 1, so its
+         * old value cannot be kept. The caller sets the bit again for the attempts that the cursor
+         * lists. */
         for (uint64_t i = 0; i < items; i++)
             mpq_store(queue->attempts[i], mpq_load(queue->attempts[i]) & ~MPQ_ATTEMPTS_ATTRIBUTED);
         r->has_old_attempts = true;
