@@ -129,10 +129,13 @@ static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segm
 /* Scans one segment from *position on, and advances *position past the range read. Adds the frames
  * that are claimed but not yet published to *unpublished and *unpublished_bytes.
  *
- * The durable watermark must not pass an unpublished frame, so the position of the first one is
- * stored in snap->complete. *contiguous is true until that frame is found. An unpublished frame
- * whose producer has died would hold back the watermark forever, so while *contiguous is true, such
- * a frame is turned into a gap instead. */
+ * The durable watermark must not pass an unpublished frame, so this function also finds the first
+ * one. While *contiguous is true, none has been found, and an unpublished frame is handled as
+ * follows:
+ * - If its producer has died, the frame is turned into a gap. It would otherwise hold back the
+ *   watermark forever.
+ * - If its producer is alive, its position is stored in snap->complete, and *contiguous is
+ *   cleared. */
 static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t *position,
                          const struct mpq_tail_snapshot *tail, struct snapshot *snap,
                          bool *contiguous, uint64_t *unpublished, uint64_t *unpublished_bytes)
@@ -469,9 +472,9 @@ static bool is_contended(struct mpq_queue *queue)
         mpq_load(control->flush_last_waiters[1]) != me) {
         mpq_store(control->flush_last_waiters[mpq_load(control->flush_started) & 1], me);
         /* flush_last_waiters lists two handles that recently waited for a flush, and this handle
-         * was not one of them. If it has waited before, other producers must have displaced it, so
-         * at least three are probably active. If this is its first wait, it could not have been
-         * listed, so draw no conclusion. */
+         * was not among them. If this handle has waited before, other producers must have displaced
+         * it from the list, so at least three are probably active. If this is the handle's first
+         * wait, its absence from the list means nothing. */
         if (mpq_load(queue->fork->flushed)) {
             mpq_store(control->flush_contention, CONTENTION_PUTS);
             return true;
@@ -524,10 +527,10 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
         } else if (!contention) {
             status = flush_unless_done(queue, ticket, error);
         } else if (slept) {
-            /* This thread has woken up, but must keep waiting. Check for signals here rather than
-             * directly after waking, because the check has to acquire Python's global interpreter
-             * lock (GIL). A check directly after waking could delay a thread that is about to lead
-             * the next flush, and so delay every put that waits for that flush. */
+            /* This thread has woken up, but must keep waiting, so check for signals. The check is
+             * made only here, and not after every wakeup, because it has to acquire Python's global
+             * interpreter lock (GIL). That could delay a thread that is about to lead the next
+             * flush, and with it every put that waits for that flush. */
             slept = false;
             status = mpq_call_check(queue, call, error);
         } else {
@@ -727,8 +730,9 @@ mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call, struc
 }
 
 /* Flushes puts but not acks. Use this to make the copy of an item durable before removing the
- * original. mpq_flush would also fail if unrelated acks could not be saved. The caller would then
- * keep the original although the copy exists, and each retry would add another copy. */
+ * original. mpq_flush() is unsuitable for that, because it also fails if unrelated acks cannot be
+ * saved. The caller would then keep the original although the copy exists, and each retry would add
+ * another copy. */
 mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
                           struct mpq_error *error)
 {

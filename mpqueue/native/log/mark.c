@@ -3,10 +3,9 @@
  * A mark is one aligned word, so neither a crash nor a power cut can tear it. The frame's checksums
  * do not cover it, so it has its own check bits.
  *
- * I1. A single-bit error in a mark never turns a resolved item into a held (unresolved) one. Such
- *     an error can turn a held item into a resolved one, but only while the consumer is resolving
- *     the item anyway: after writing the MPQ_MARK_RESOLVED mark, and before committing the mark's
- *     number.
+ * I1. A single-bit error in a mark never turns a resolved item into a held (unresolved) one. The
+ *     reverse can happen only to an item that is being resolved anyway, that is, one whose
+ *     MPQ_MARK_RESOLVED mark is written but whose mark number is not yet committed.
  * I2. If the check bits do not match, the attempts and the due time are ignored. A held item is
  *     then delivered early instead of being delayed indefinitely or dead-lettered. */
 #include "log/mark.h"

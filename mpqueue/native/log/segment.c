@@ -416,11 +416,11 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
         if (status != MPQ_OK)
             return status;
     }
-    /* If the file was used for an earlier segment, estimate whether its pages are still dirty in
-     * the page cache. A store to a dirty page causes no page fault. In contrast, the first store to
-     * a page that the kernel has written to disk does cause one, so such pages should be prefaulted
-     * again. Assume that the pages are on disk if the earlier segment was flushed, or is more than
-     * BACKLOG_SEGMENTS generations old. */
+    /* If the file was used for an earlier segment, decide whether its pages must be prefaulted
+     * again. That is unnecessary while they are still dirty in the page cache, because a store to a
+     * dirty page causes no page fault. Once the kernel has written a page to disk, the next store
+     * does cause one. Assume that the pages were written if the earlier segment was flushed, or is
+     * more than BACKLOG_SEGMENTS generations old. */
     const bool dirty =
         mapping_reused &&
         MPQ_POSITION_GEN(mpq_load(queue->control->durable_position)) < segment->generation &&

@@ -181,10 +181,11 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
  * file with that name.
  *
  * If this process is slow, other processes may already have created, used and reclaimed the same
- * segment. The new file is then obsolete, and *installed_bytes is 0. An obsolete file is always
- * deleted, even if reclamation runs concurrently. This function links the file and then checks
- * oldest_generation, whereas reclamation advances oldest_generation and then looks for the file. At
- * least one of them therefore notices the file and deletes it. */
+ * segment. The new file is then obsolete, and *installed_bytes is 0.
+ *
+ * An obsolete file is always deleted, even if reclamation runs concurrently. This function links
+ * the file and then checks oldest_generation, whereas reclamation advances oldest_generation and
+ * then looks for the file. At least one of the two therefore notices that the file is obsolete. */
 static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generation, uint64_t bytes,
                                const char *name, uint64_t *installed_bytes, struct mpq_error *error)
 {
