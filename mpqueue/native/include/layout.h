@@ -297,8 +297,8 @@ struct mpq_rebuild_intent {
     uint64_t active; /* 1 during such a rebuild; otherwise all fields are 0 */
     uint64_t torn_items; /* the number of torn items that the rebuild discards */
     uint64_t torn_before; /* the lifetime count of torn items before the rebuild */
-    /* The lifetime count of accepted items, or 0 if unknown. It is `resolved_before` plus the items
-     * that the rebuild found intact or counted as lost. */
+    /* The number of items that the queue has ever accepted, or 0 if unknown. It is the sum of
+     * `resolved_before`, the intact unresolved items, and the items that the rebuild found lost. */
     uint64_t accepted;
     uint64_t position; /* A power cut cannot have torn the data before this position. */
     uint64_t resolved_before; /* the lifetime count of resolved items before the rebuild */
@@ -654,9 +654,9 @@ struct mpq_control {
      * are reclaimed. A trimmed segment contributes only its trimmed_bytes. The total is rounded up,
      * so it is 0 only if no segment is detached. */
     _Atomic uint64_t held_segments;
-    /* Recovery can shorten a segment file that is mostly unused (see recovery/shorten_segment.c).
-     * This is the total space by which the files in the ring fall short of segment_size, rounded
-     * down to whole segments. The queue may use this many segments beyond max_segments. */
+    /* The number of segments that the queue may use beyond max_segments, to make up for files that
+     * are smaller than segment_size (see recovery/shorten_segment.c). For example, four half-size
+     * files in the ring allow two extra segments. The value is rounded down. */
     _Atomic uint64_t extra_segments;
     /* The generation of a segment that the last rebuild found missing at the log's end, or 0. */
     _Atomic uint64_t missing_generation;
@@ -678,7 +678,7 @@ struct mpq_control {
     _Atomic uint32_t backoff_count;
     _Atomic uint64_t backoff_ns[MPQ_BACKOFF_MAX];
     _Atomic uint32_t backoff_jitter;
-    /* The consumer's state and counters. */
+    /* The consumer's state and counters. A "gauge" is a current value, not a running total. */
     _Alignas(MPQ_LINE) _Atomic uint64_t consumer_select;
     _Atomic uint64_t consumer; /* incarnation of the latest consumer; 0 after a clean close */
     _Atomic uint64_t consumer_opens; /* number of times that the consumer role was acquired */
@@ -732,9 +732,9 @@ struct mpq_control {
     _Atomic uint64_t flush_recent_ns; /* moving average of the flush duration */
     _Atomic uint64_t flushed_at_ns; /* monotonic time at which the latest flush ended */
     _Atomic uint64_t torn_items; /* incomplete writes that recovery found */
-    /* An estimate of how many items the last crash can have lost. It is the number of torn items
-     * that the last rebuild found, or interval_items if that is higher and the policy is
-     * `interval`. */
+    /* An estimate of the most items that the last crash can have lost. It is the number of torn
+     * items that the last rebuild found. Under the policy `interval`, it is at least the option
+     * interval_items. */
     _Atomic uint64_t recovered_at_most;
     _Atomic uint64_t recoveries;
     /* Each *_event field is a futex word. Waiters set the matching *_waiting flag before they sleep
@@ -772,9 +772,9 @@ struct mpq_control {
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;
     _Atomic uint32_t segment_waiting;
-    /* No segment with a higher generation than this has had a large body written to it with
-     * pwrite(). Flushing small items is slow in a file that was written that way, so reclamation
-     * avoids reusing the files up to this generation (see producer/body.c). */
+    /* An upper bound on the generations of the segments into which a large body was written with
+     * pwrite(). Such a file is slow to flush (see producer/body.c), so the files up to this
+     * generation are reused only under the policy `none`. */
     _Atomic uint64_t large_body_generation;
     /* Fields that change only on rare events, such as a member joining. */
     _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */

@@ -230,9 +230,9 @@ MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
                                               const uint8_t dedup_mask[MPQ_DEDUP_MASK],
                                               const struct mpq_call *call, struct mpq_error *error);
 
-/* Stops the clock for the `retain` option at wall_ns, a time in ns since 1970, or restarts it if
- * wall_ns is 0. This handle's consumer keeps every acked segment that would expire after that time,
- * unless producers need the space. This may be called before the consumer is opened. */
+/* Makes this handle's consumer keep every acked segment whose `retain` period ends after wall_ns
+ * (in ns since 1970), even once that period is over, unless producers need the space. A wall_ns of
+ * 0 restores normal expiry. This may be called before the consumer is opened. */
 void mpq_limit_retention(struct mpq_queue *queue, uint64_t wall_ns);
 /* Makes this handle's consumer treat the `retain` option as at least `ns`. */
 void mpq_retain_at_least(struct mpq_queue *queue, uint64_t ns);
@@ -372,9 +372,9 @@ MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call 
                                  struct mpq_error *error);
 MPQ_CHECKED mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
                                       struct mpq_error *error);
-/* Configures this thread's next blocking put. If `repeat` is true, the put is a retry and does not
- * increment the `full` statistic again, but it can still wait for space. If `yields` is true, the
- * put leaves free space to a larger put that is waiting (see producer/starvation.c). */
+/* Configures this thread's next blocking put, for a caller that retries a put on a full queue. With
+ * `repeat`, the put does not increment the `full` statistic again. With `yields`, it counts as
+ * already waiting, so it leaves free space to a larger put (see producer/starvation.c). */
 void mpq_put_set_repeat(bool repeat, bool yields);
 /* Increments the `full` statistic. */
 void mpq_count_full(struct mpq_queue *queue);
@@ -458,11 +458,11 @@ MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
  * Include an item in `count` before acking it, or other processes may briefly think it is done. */
 MPQ_CHECKED mpq_status mpq_set_unfinished(struct mpq_consumer *consumer, uint64_t count,
                                           struct mpq_error *error);
-/* Reserves up to `count` items whose bodies total at most max_bytes (0 means no limit), and sets
- * *taken to their number. Copies the items into `buffer` if they fit. Returns MPQ_OK if at least
- * one item was reserved. The first item of a batch may exceed max_bytes. Set `continued` to add to
- * a batch that an earlier call began. The result is then MPQ_TOO_LARGE if the next item cannot join
- * that batch, because of its size or its earlier failures (see ack/fairness.c). */
+/* Reserves up to `count` items, sets *taken to their number, and copies them into `buffer` if they
+ * fit. Returns MPQ_OK if it reserved at least one. max_bytes, unless 0, limits the total size of
+ * the bodies, but a batch's first item may exceed it. Set `continued` to extend a batch that an
+ * earlier call began. Such a call returns MPQ_TOO_LARGE if the next item cannot join the batch,
+ * because of its size or its earlier failures (see ack/fairness.c). */
 MPQ_CHECKED mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer,
                                              struct mpq_buffer *buffer, struct mpq_item *items,
                                              uint32_t count, uint64_t max_bytes, bool continued,
@@ -497,9 +497,9 @@ uint64_t mpq_take_expiry(struct mpq_consumer *consumer);
  * Only one call per consumer returns a seq, and all later calls return 0. The result is always 0
  * after mpq_supervise or mpq_keep_order. */
 uint64_t mpq_take_suspect(struct mpq_consumer *consumer);
-/* Returns true if the delivery has ended and an expired lease may be the reason. Call this only for
- * a delivery that the application has not settled. The core does not always remember how a delivery
- * ended, so the result can also be true after an ack or a nack. */
+/* Returns true if an expired lease appears to have ended the delivery. Call this only for a
+ * delivery that the application has not settled. The core does not always remember how a delivery
+ * ended, so it could mistake an ack or a nack for an expired lease. */
 bool mpq_lease_is_lost(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Makes the caller responsible for counting attempts. This is for a caller that knows when the
  * processing of each item starts and ends, such as a worker pool's supervisor.
@@ -607,10 +607,10 @@ enum mpq_nack_cause {
  * waits for the disk, so it can be called from a finalizer or for a whole batch. */
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    enum mpq_nack_cause cause, struct mpq_error *error);
-/* Dead-letters a nacked item at once if it has no attempts left. Errors are ignored, because a
- * later reserve retries the move. `item` is NULL or the item's contents. If it is given, the item's
- * deduplication key is released before the call returns, even if the move fails or is still running
- * in another thread. May block. */
+/* If the nacked item `seq` has no attempts left, dead-letters it at once. Errors are ignored,
+ * because a later reserve retries the move. If `item` (the item's contents) is not NULL, the
+ * deduplication key is released first, so that it can be put again even if the move fails or is
+ * still running in another thread. May block. */
 void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
                                   const struct mpq_item_in *item);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. If
@@ -732,12 +732,12 @@ bool mpq_is_joined(const struct mpq_queue *queue);
 MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct mpq_call *call,
                                          struct mpq_error *error);
 void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats);
-/* Like mpq_stats_get(), but sets delays_unknown if counting delayed items takes a long scan. */
+/* Like mpq_stats_get(), but sets delays_unknown if the delayed-item scan exceeds 4,096 frames. */
 void mpq_stats_get_bounded(struct mpq_queue *queue, struct mpq_stats *stats);
 uint64_t mpq_depth(struct mpq_queue *queue);
-/* A put that fails after claiming its frames leaves them in the queue. They count toward the depth
- * until the consumer skips them. Returns the number of such frames with a seq below `end`. The
- * result can be too low, because only part of the queue is searched. */
+/* Counts the frames with a seq below `end` that failed puts have left in the queue. Such frames
+ * count toward the depth until the consumer skips them. The result can be too low, because only
+ * part of the queue is searched. */
 uint64_t mpq_abandoned_items(struct mpq_queue *queue, uint64_t end);
 /* Returns MPQ_REMOVED if the directory, the meta file or the control file was deleted or replaced
  * since opening. Also fails if the control file was truncated or its identity was overwritten.
