@@ -50,9 +50,10 @@ static int reserve_standard_streams(void)
 }
 
 /* Gives a new file the owner and group of the queue, so that the queue's other users can access the
- * file. If `inside_queue` is true and the meta file exists, they are copied from that file.
- * Otherwise they may be copied from the directory, as explained below. Only root can change the
- * owner, and other users can only choose a group that they belong to. */
+ * file. They are copied from the meta file or, failing that, from the directory `dirfd`.
+ * `inside_queue` is false if `dirfd` is the queue's parent directory, which has no meta file to
+ * copy from. Only root can change the owner, and other users can only choose one of their
+ * groups. */
 static void inherit_owner(int fd, int dirfd, bool inside_queue)
 {
     struct stat model;
@@ -60,13 +61,12 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
     if (!inside_queue || fstatat(dirfd, "meta", &model, AT_SYMLINK_NOFOLLOW) != 0) {
         if (fstat(dirfd, &model) != 0)
             return;
-        /* There is no meta file to copy from, so use the directory's owner and group, but only if
-         * that group probably shares the queue. Assume that it does not in two cases:
+        /* There is no meta file, so copy the directory's owner and group. Do not copy them if the
+         * directory's group is unlikely to share the queue, which is assumed in two cases:
          * - The directory is world-writable, like /tmp.
-         * - The directory is the queue's parent, and the group cannot write to it.
+         * - The directory is the queue's parent, and its group cannot write to it.
          *
-         * If root creates the file in another user's directory, copy the owner and group even in
-         * those cases. */
+         * Root ignores those two cases if the directory belongs to another user. */
         const bool shared =
             (model.st_mode & S_IWOTH) == 0 && (inside_queue || (model.st_mode & S_IWGRP) != 0);
         if (!shared && !(root && model.st_uid != 0))
