@@ -105,9 +105,13 @@ static bool control_is_current(struct mpq_queue *queue, int fd)
            io->boot_id(io, boot_id) == 0 && strncmp(stored, boot_id, sizeof stored) == 0;
 }
 
-/* Returns true if a member that is listed in the control file `fd` still has this queue open. The
- * file may be stale or corrupt, so the proof is normally the member's marker. However, the kernel
- * hides the marker of another user's process, and of a process that has called setuid(). */
+/* Returns true if a member that is listed in the control file `fd` still has this queue open. Being
+ * listed is not enough, because the file may be stale or corrupt, so look for the member's marker
+ * (see base/linux.h).
+ *
+ * The kernel hides the marker of another user's process, and of a process that has called setuid().
+ * Such a member counts as open if the control file is current and the process may still be
+ * running. */
 static bool listed_member_is_open(struct mpq_queue *queue, int fd, const struct mpq_member *member)
 {
     const int marker = has_marker(queue, member);

@@ -16,10 +16,10 @@
  * I4. A member with a weak lock also has a marker (see base/linux.h), which close() cannot remove.
  *     While that marker is visible, no other handle can acquire the exclusive lock. If the member
  *     is the consumer, no other handle can acquire the consumer role either.
- * I5. Locks on overlayfs are always weak, because a mapping there refers to a different open file
- *     description. The test in I1 cannot reliably detect that. vfork() and posix_spawn() do not
- *     wait as fork() does (I2), so a child's copy of the descriptor could keep the lock alive
- *     during the test. */
+ * I5. Locks on overlayfs are always weak, without trying a mapping first. A mapping there refers to
+ *     a different open file description, so it does not keep the lock alive. The test in I1 could
+ *     nevertheless pass, if a child that another thread has just started keeps the lock alive with
+ *     its copy of the descriptor. I2 prevents that for fork(), but not vfork() or posix_spawn(). */
 #include "shm/file_lock.h"
 
 #include <errno.h>
@@ -149,10 +149,12 @@ static void weak_lock_release(struct mpq_file_lock *file_lock)
     pthread_rwlock_unlock(&fork_lock);
 }
 
-/* Returns the byte to test in order to confirm the lock on byte `offset` (I1). No other handle
- * competes for a member's byte, or for the exclusive lock, which is taken only under the open lock.
- * Handles do compete for the other locks, so each attempt also locks a pseudorandom byte through
- * the same descriptor, and that byte is tested. */
+/* Returns the byte to test in order to confirm that this handle holds its lock on byte `offset`. No
+ * other handle may compete for the tested byte (I1).
+ * - For a member's lock or the exclusive lock, the result is `offset` itself. Each member has its
+ *   own byte, and the exclusive lock is taken only under the open lock.
+ * - For any other lock, the result is a pseudorandom byte. The caller locks that byte through the
+ *   same descriptor as `offset`, so that the two locks are kept or lost together. */
 static uint64_t byte_to_test(mpq_io *io, uint64_t offset)
 {
     if (offset >= MPQ_BYTE_MEMBERS)

@@ -130,8 +130,9 @@ struct mpq_queue {
      * again. */
     _Atomic bool replaced;
     _Atomic bool replacement_reported; /* a call has already failed because `replaced` is set */
-    /* A put or flush has already told the application that the queue is removed or poisoned, so
-     * mpq_close need not. A background thread that finds the failure does not set this flag. */
+    /* Set once a put or flush has told the application that the queue is removed or poisoned, so
+     * that mpq_close need not report the failure again. A background thread that finds the failure
+     * does not set this flag. */
     _Atomic bool failure_reported;
     _Atomic uint32_t control_truncated; /* set if the control file was truncated; see sigbus.c */
     /* The value of control->consumer_select that this handle last wrote, or 0. See progress.h. */

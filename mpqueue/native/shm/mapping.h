@@ -15,19 +15,20 @@ struct mpq_segment {
     uint64_t bytes;
     uint64_t inode, device; /* identify the file, so that a reused file can keep its mapping */
     _Atomic uint32_t references;
-    /* Set once a flush through this mapping has succeeded. Until then, a flush first marks the
-     * unflushed pages dirty again. An earlier attempt to write those pages to disk may have failed,
-     * and the kernel does not report such an earlier failure through a new mapping. */
+    /* Set once a flush through this mapping has succeeded. Until then, each flush first marks the
+     * unflushed pages dirty again, so that the kernel writes them again. The reason is that a write
+     * of those pages may have failed before this mapping existed, and the kernel would not report
+     * that failure through this mapping. */
     bool flushed_before;
     /* True if the file appeared to be newly created when it was mapped: its last page had never
      * been written, and producers had not moved on to a later segment. */
     bool is_new_file;
     uint64_t mapped_at_ns; /* monotonic time at which the mapping got its current generation */
-    /* If this file was recently used for an earlier segment, its pages are probably still in the
-     * page cache until this monotonic time. Otherwise the value is 0. */
+    /* The monotonic time until which the file's pages are assumed to be in the page cache, because
+     * the file was recently used for an earlier segment. It is 0 for any other file. */
     uint64_t cached_until_ns;
-    /* The frames that already existed when this handle mapped the file end at or before this
-     * offset. The first flush writes them again if they are not yet durable. */
+    /* An upper bound on the end offset of the frames that existed when this handle mapped the file.
+     * The first flush rewrites those that are not yet durable (see `flushed_before`). */
     uint64_t inherited_end;
     uint64_t prefetched; /* The consumer has asked the kernel to read ahead up to this offset. */
     uint64_t read_ahead; /* The consumer asks for more pages when it reaches this offset. */

@@ -228,10 +228,12 @@ static mpq_status check_same_control(struct mpq_queue *queue, struct mpq_error *
     return mpq_check_control_identity(queue, error);
 }
 
-/* thread_calls counts this thread's calls in progress on each queue. After a fork, active_calls
- * still includes the calls of the parent's other threads, which do not exist in the child. The
- * child therefore resets active_calls to the count stored here. The count can exceed 1, because a
- * signal handler can call the queue during another call. */
+/* thread_calls counts this thread's calls in progress on each queue. A count can exceed 1, because
+ * a signal handler can call the queue during another call.
+ *
+ * A forked child uses the count to correct queue->active_calls, which counts the calls of all
+ * threads. The inherited value includes calls of the parent's other threads, which do not exist in
+ * the child. */
 #define MAX_NESTED_QUEUES 16
 static _Thread_local struct {
     const struct mpq_queue *queue;

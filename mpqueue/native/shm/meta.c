@@ -95,9 +95,9 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
     return MPQ_OK;
 }
 
-/* Writes and syncs both slots in turn, in the opposite order from the previous update. The previous
- * update may have been interrupted before it synced its second slot. Only the slot that it wrote
- * first is known to be durable, so that slot is overwritten last. */
+/* Writes and syncs one slot and then the other. Each update starts with the slot that the previous
+ * update wrote last. If the previous update was interrupted, that slot may not be durable, so the
+ * other slot must stay intact until this update has synced its first write (I2). */
 static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *meta)
 {
     meta->number++;

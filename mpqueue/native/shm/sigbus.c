@@ -56,10 +56,9 @@ static _Atomic uintptr_t host_page;
 
 enum entry_state { ENTRY_FREE, ENTRY_FILLING, ENTRY_FULL };
 #define ENTRIES 8u
-/* Each entry is one installation of our SIGBUS handler. It has its own handler function, and
- * records the handler that this function replaced. An entry is never reassigned to a different
- * replaced handler, because another library may have saved the entry's function and may still
- * forward signals to it. */
+/* Each entry pairs one of our SIGBUS handler functions with the handler that it replaced, to which
+ * it forwards signals. That pairing never changes, because another library may have saved the
+ * address of our function and may still forward signals to it. */
 static struct entry {
     _Atomic int state;
     struct sigaction outer; /* the replaced handler; written once, before ours is installed */

@@ -24,8 +24,8 @@ struct mpq_waiter {
  * cleanup is needed if the caller decides not to sleep. */
 struct mpq_waiter mpq_wait_arm(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* Like mpq_wait_arm, for an event that several threads wait on together. mpq_wake_some then wakes
- * only one waiter instead of all of them. */
+/* Like mpq_wait_arm, but tells mpq_wake_some to wake only one of the threads that wait on `event`,
+ * instead of all of them. */
 struct mpq_waiter mpq_wait_arm_shared(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 
 /* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Returns MPQ_OK
@@ -59,9 +59,9 @@ void mpq_wake_flush_waiters(struct mpq_queue *queue);
 
 /* Call this when flush `number` has completed. It wakes all threads that wait for that flush.
  *
- * It also wakes the threads that wait for the next flush, so that one of them runs that flush. If
- * `in_order` is true, it wakes only one of those threads. Pass true if the highest-numbered flush
- * that had completed before this one was `number` - 1. */
+ * It also wakes threads that wait for the next flush, so that one of them runs it. `in_order` says
+ * that flush `number` - 1 was the highest completed flush until now. In that case only one of those
+ * threads is woken, and otherwise all of them are. */
 void mpq_wake_flush_tickets(struct mpq_queue *queue, uint64_t number, bool in_order);
 
 #endif
