@@ -259,13 +259,15 @@ static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
     mpq_roll_write(queue, segment, &record);
 }
 
-/* Returns the size of the new segment after `generation`, which must hold `bytes` of frames. The
+/* Returns the size of the segment that follows `generation`, which must hold `bytes` of frames. The
  * size is normally segment_size, or more if the frames need it.
  *
- * A queue with few items should take little disk space. If the queue has no segment in use and the
- * frames fit, the new segment therefore has at most MPQ_SMALL_SEGMENT_BYTES. A small segment still
- * takes up one of the max_segments, however, so a queue that allows fewer than
- * SMALL_SEGMENT_MIN_RING always gets the full size. */
+ * A queue with few items should take little disk space, so the size is limited to
+ * MPQ_SMALL_SEGMENT_BYTES if all of these conditions hold:
+ * - The queue has no segment in use.
+ * - The frames fit in that size.
+ * - max_segments is at least SMALL_SEGMENT_MIN_RING. A small segment counts as one of the
+ *   max_segments, so a queue with fewer segments would lose too much of its space. */
 static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t generation,
                                   uint64_t bytes)
 {
@@ -620,9 +622,9 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
         offset -= extent_of(&items[i]);
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
-        /* The consumer can move the ack window past a delayed item only if the item's frame has a
-         * mark that records it as unresolved. Publish a delayed item with that mark already set,
-         * which saves the consumer a write. */
+        /* Publish a delayed item with the state MPQ_MARK_DELAYED instead of MPQ_READY. The consumer
+         * can move the ack window past an unresolved item only if its frame has such a mark, so
+         * setting the mark here saves the consumer a write. */
         const unsigned code = MPQ_UNLIKELY(items[i].delayed) ? MPQ_MARK_DELAYED : MPQ_READY;
         /* Memory ordering (publish): this release pairs with the acquire in load_header and
          * mpq_frame_read_fast. The operation is sequentially consistent, so that it happens before

@@ -43,7 +43,7 @@ static inline bool mpq_claim_adds_items(enum mpq_claim_kind kind)
 struct mpq_claim {
     struct mpq_dedup_batch *dedup; /* NULL if the put has no deduplication keys */
     enum mpq_claim_kind kind;
-    bool waiting; /* the put has waited for space, and is willing to wait again */
+    bool waiting; /* the put is waiting for space, so the rules in starvation.c apply to it */
     bool delayed; /* some item in the claim has a due time */
     struct mpq_segment *segment;
     uint64_t offset, bytes; /* offset and total extent of the claimed frames */

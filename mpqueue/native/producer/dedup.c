@@ -1,7 +1,7 @@
 /* dedup.c - Deduplicate puts against the last key_window deduplication keys.
  *
- * These keys form the deduplication window. It has nothing to do with the term "window start" in
- * this file, which means the first sequence number in the consumer's ack window.
+ * Two unrelated windows appear in this file. The "deduplication window" consists of those keys. The
+ * "window start" is the first sequence number in the consumer's ack window.
  *
  * The control file stores the hashes of the keys in a circular array. Keys are numbered in the
  * order of their items' sequence numbers. Each hash bucket chains its keys from newest to oldest. A
@@ -283,9 +283,9 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
         if (found != FOUND_ITEM) {
             /* Another put of this key may be unfinished, so this put must wait for it.
              *
-             * However, if this loop has already found duplicates, first return to remove them from
-             * new_items. Later calls do not look those keys up again, so they would never remove
-             * the items. The next call finds this key again and waits then. */
+             * If this loop has already found duplicates, postpone the wait to the next call, and
+             * leave the loop so that the duplicates are removed from new_items. Only this call can
+             * remove them, because later calls skip the keys that are flagged as duplicates. */
             if (claim->need == MPQ_NEED_SMALLER_BATCH)
                 break;
             keyed->wait_position = position;
@@ -497,9 +497,10 @@ void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost)
     mpq_dedup_release_range(queue, lost.seq, lost.seq + 1);
     if (!lost.moved)
         return;
-    /* Either the stored key or the original seq may be corrupt. Release both the key that is listed
-     * under that seq and the key that is stored in the frame. At worst, one other item can then be
-     * put twice, whereas keeping the lost item's key would discard a put. */
+    /* The frame is corrupt, so its key or its original seq may be wrong. Use both: release the
+     * table entry that has the original seq here, and the entry that has the frame's key below. A
+     * wrong release at worst lets one other item be put twice. A missed release is worse, because a
+     * new put of the lost item would be discarded as a duplicate. */
     if (lost.uncertain) {
         mpq_dedup_release_range(queue, lost.original_seq, lost.original_seq + 1);
         lost.original_seq = lost.seq;
@@ -507,12 +508,12 @@ void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost)
     uint64_t position;
     const uint64_t number = mpq_dedup_find(queue, lost.hash, lost.original_seq,
                                            queue->initial_options.key_window, &position);
-    /* A later item may have the same key, so release the key only if it is listed under this item's
+    /* A later item may have the same key, so release the table entry only if it has this item's
      * original seq.
      *
-     * An item that `mpqueue import` added has an ID from another queue, so the seq that it first
-     * had in this queue is unknown. In that case original_seq equals seq, and a key that is listed
-     * under any earlier seq is released. */
+     * If the original seq is unknown, original_seq equals seq, and an entry with any earlier seq is
+     * released. That happens if the original seq may be corrupt (see above), or if `mpqueue import`
+     * added the item, whose ID then has a seq from another queue. */
     if (number != 0)
         release_if_within(queue, number, lost.original_seq == lost.seq ? 0 : lost.original_seq,
                           lost.seq);
@@ -539,10 +540,10 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
     if (mpq_frame_read(queue, segment, offset, 0, &info) != MPQ_FRAME_VALID ||
         info.code == MPQ_GAP) {
         /* The other put's frame is corrupt or a gap, so invalidate its key.
-         * - A corrupt frame may belong to a put that never finished. Dropping this put as a
-         *   duplicate could then lose the item.
-         * - For a gap, the next lookup would otherwise have to read the frame again, and its
-         *   segment may no longer be mapped. */
+         * - A corrupt frame may belong to a put that never finished. If the key stayed valid, this
+         *   put would be dropped as a duplicate of an item that does not exist.
+         * - A gap's key is ignored anyway, but invalidating it saves the next lookup from reading
+         *   the frame, whose segment may no longer be mapped. */
         uint64_t position = keyed->wait_position;
         (void)atomic_compare_exchange_strong(&keyed->wait_slot->position, &position,
                                              MPQ_DEDUP_INVALID);

@@ -27,9 +27,9 @@ uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue,
  * whose item has seq >= window_start. If there is none, returns the number after the newest key. */
 uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint64_t window_start);
 
-/* Atomically replaces the `keys` file. Of the newest key_window deduplication keys, the new file
- * contains the valid ones that are numbered below `end`. It also records which recent keys were
- * released, regardless of `end`. The caller syncs the directory. */
+/* Atomically replaces the `keys` file. The caller syncs the directory. The new file contains:
+ * - The valid keys that are among the newest key_window keys and are numbered below `end`.
+ * - The recent keys that were released, whatever their numbers, with a flag that says so. */
 mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t end, struct mpq_error *error);
 
 /* Returns false if the file is missing or has the wrong size. mpq_dedup_save() replaces such a

@@ -235,19 +235,18 @@ static bool is_empty(const struct mpq_queue *queue)
            mpq_tail_read(queue->control).items;
 }
 
-/* Prepares the segment that a claim needs, and leaves the last size tried in claim->need_bytes.
+/* Prepares the segment that a claim needs, and leaves the last size tried in claim->need_bytes. If
+ * the disk has no room for the requested size, these sizes are tried in order, each raised if
+ * necessary to fit the items. The last two must match those in _model/sizing.py.
+ * - segment_size. A file of that size may have been kept for reuse, and needs no new space.
+ * - A small size. Once the tail has moved into even a small segment, the current one can be
+ *   reclaimed.
+ * - SMALLEST_SEGMENT_BYTES. This may use up the disk's last free blocks, so it is tried only for a
+ *   copy or move of existing items, which can free more space than it takes, or for an empty queue,
+ *   where waiting for acks would never free any space.
  *
- * If the disk has no room for the requested size, other sizes are tried. The first is segment_size,
- * because a file of that size may have been kept for reuse, and needs no new space. Smaller sizes
- * follow, and must match those in _model/sizing.py. Even a small segment helps: once the tail has
- * moved into it, the current segment can be reclaimed.
- *
- * The last fallback, SMALLEST_SEGMENT_BYTES, may use up the disk's last free blocks, so it is tried
- * in only two cases. One is a copy or move of existing items, which can free more space than it
- * takes. The other is an empty queue, where waiting for acks would never free any space.
- *
- * If every size fails, the files that are kept for reuse are deleted. Their space can then hold an
- * item that is too large for any one of them. */
+ * If every size fails, the files that are kept for reuse are deleted. Their combined space may hold
+ * an item that is too large for any one of them. */
 static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
                                                const struct mpq_item_in *items, uint32_t count,
                                                struct mpq_claim *claim, const struct mpq_call *call,

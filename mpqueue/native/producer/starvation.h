@@ -4,8 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Records that a waiting put of `items` items and `bytes` bytes still does not fit. `bytes` is 0 if
- * the queue has no max_bytes. The caller holds the header lock. */
+/* Call this whenever a waiting put of `items` items and `bytes` bytes still does not fit. The put
+ * becomes the priority put (see starvation.c) if there is none, or renews its priority if it
+ * already has it. `bytes` is 0 if the queue has no max_bytes. The caller holds the header lock. */
 void mpq_priority_request(struct mpq_queue *queue, uint64_t items, uint64_t bytes);
 
 /* Returns true if a waiting put that now fits may proceed, or false if it must leave the space to
