@@ -130,9 +130,11 @@ static void release_exclusive(struct exclusive *exclusive)
 
 /* Saves the acks and the durable watermark to the cursor file before a repair, by opening and
  * closing a consumer. If the queue or the consumer cannot be opened, the repair uses the existing
- * cursor. Opening the consumer can reveal that held items are missing, and the returned report
- * counts those items as lost. It also counts the torn items that were discarded when the queue was
- * opened. */
+ * cursor.
+ *
+ * Returns the losses that these steps found, for the caller to add to the repair's report. Opening
+ * the queue can discard torn items, and opening the consumer can reveal that held items are
+ * missing. */
 static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
                                              const struct mpq_call *call)
 {
@@ -204,8 +206,9 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
     return status;
 }
 
-/* A refused repair must change neither queue. This function therefore checks the main queue, then
- * repairs the dead-letter queue, and repairs the main queue last. */
+/* Checks that the main queue can be repaired, then repairs the dead-letter queue, and repairs the
+ * main queue last. If either queue cannot be repaired, for example because it is open, this order
+ * makes the call fail before it has repaired the other one. */
 mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
                             const struct mpq_call *call, struct mpq_repair_report *report,
                             struct mpq_error *error)
@@ -295,10 +298,11 @@ static mpq_status remove_directory(struct mpq_queue *queue, const char *name,
     return status;
 }
 
-/* A destroy takes effect when it renames `meta` to this name. The destroying process then removes
- * the other files, and the renamed file last. It holds the open lock on the renamed file
- * throughout. If the process dies, the next destroy or create removes the remaining files. While
- * the process is alive, the creation of a new queue waits for it. */
+/* The name to which a destroy renames `meta`. The destroy takes effect with that rename. The
+ * process then removes the other files, and this file last, while holding the open lock on it.
+ *
+ * A process that wants to create a new queue in the directory waits for that lock. If the
+ * destroying process dies, the next destroy or create removes the remaining files. */
 #define DESTROYED "destroyed"
 
 /* Stores the path of the dead-letter directory in `name`. Returns false if that directory does not

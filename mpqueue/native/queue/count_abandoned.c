@@ -54,10 +54,10 @@ static uint64_t search(struct mpq_queue *queue, uint64_t position, uint64_t end,
                     return MPQ_POSITION(generation, iter.offset);
                 continue;
             }
-            /* A producer publishes the frames of a batch from last to first. If it died before
-             * publishing this frame, the rest of the batch is abandoned too, even if those frames
-             * look complete. That does not follow if this frame is already a gap, because the later
-             * frames may be intact. */
+            /* If this frame belongs to a batch and is not a gap, count the next frame of the batch
+             * as abandoned too. A batch is published from its last frame to its first, so the later
+             * frames of a dead producer's batch can look complete. A gap implies nothing about the
+             * later frames, which may be intact. */
             if (iter.frame.code != MPQ_GAP &&
                 (header->flags & (MPQ_FLAG_BATCH | MPQ_FLAG_BATCH_LAST)) == MPQ_FLAG_BATCH)
                 batch_next = header->seq + 1;

@@ -80,9 +80,9 @@ static mpq_status fail_no_queue(const struct mpq_queue *queue, const char *reaso
                     queue->path, reason);
 }
 
-/* Returns the name of the queue's directory relative to the descriptor that is stored in *parent. A
- * nested queue (a dead-letter queue) is created relative to the descriptor of the main queue's
- * directory, because that directory may have been renamed. */
+/* Sets *parent to a directory descriptor or AT_FDCWD, and returns the path of the queue's directory
+ * relative to it. A dead-letter queue (`nested`) is created relative to the descriptor of the main
+ * queue's directory, because that directory may have been renamed. */
 static const char *directory_name(const struct mpq_open_args *args, int *parent)
 {
     const bool relative = args->nested && args->create;
@@ -538,10 +538,10 @@ static mpq_status last_flush(struct mpq_queue *queue, const struct mpq_call *cal
     return status == MPQ_INTERRUPTED ? MPQ_OK : status;
 }
 
-/* Returns true if an earlier call has told the application that the queue was removed. The flag
- * `removed` normally shows that. However, the flush timer thread can set the flag without telling
- * the application. If that thread still has items to flush, `failure_reported` must therefore be
- * set too. */
+/* Returns true if an earlier call has told the application that the queue was removed. Normally the
+ * flag `removed` proves that. It does not while the flush timer thread has items to flush, because
+ * that thread can set the flag without telling the application. In that case the result is true
+ * only if `failure_reported` is set too. */
 static bool removal_is_reported(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);

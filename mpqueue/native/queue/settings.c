@@ -162,9 +162,9 @@ mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
     status = mpq_options_get_verified(queue, &current, error);
     const bool flush =
         (given & MPQ_GIVEN_DURABILITY) != 0 && options->durability != MPQ_DURABILITY_NONE;
-    /* Under the policies `sync` and `group`, the consumer sees only flushed items. Flush the
-     * backlog before changing the policy, so that it stays visible even if this process is killed
-     * right after the change. */
+    /* Under the policies `sync` and `group`, the consumer sees only flushed items, so flush the
+     * backlog before changing the policy. Otherwise, if this process were killed right after the
+     * change, the unflushed items would be hidden from the consumer. */
     if (status == MPQ_OK && flush && !mpq_visible_is_durable(queue))
         status = mpq_flush(queue, call, error);
     if (status == MPQ_OK)

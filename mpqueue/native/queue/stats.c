@@ -216,8 +216,9 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_
         mpq_min64(stats->depth, mpq_excess(tail.items, mpq_load(control->durable_items)));
     stats->unsynced_bytes =
         mpq_min64(stats->backlog_bytes, mpq_excess(tail.bytes, mpq_load(control->durable_bytes)));
-    /* Recovery makes the sequence numbers jump forward. If the window start is within the latest
-     * jump, report the first number after it, because no item has a skipped number. */
+    /* Recovery skips a range of sequence numbers when it starts an epoch. If the window start is in
+     * the most recently skipped range, no item has that number, so use the first number after the
+     * range instead. */
     uint64_t start = consumer.window_start;
     if (start >= mpq_load(control->epoch_previous_seq))
         start = mpq_max64(start, mpq_load(control->epoch_first_seq));
