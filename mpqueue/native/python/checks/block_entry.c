@@ -1,8 +1,8 @@
 /* block_entry.c - Refuse to enter a `with` block that would ack too early.
  *
- * mpqueue/_checks/block_entry.py inspects the block. Calling that module for every block would
- * double the cost of `with item:`, so this file remembers the last calling function whose blocks
- * need no inspection, and skips the call for that function.
+ * check_block() in mpqueue/_checks/block_entry.py inspects the block. It returns False if no block
+ * of the calling function can be refused. Calling it for every block would double the cost of
+ * `with item:`, so this file remembers the last such function, and skips the call for its blocks.
  *
  * I1. state->plain_code is NULL or a code object for which check_block() returned False. */
 #include "python/checks/block_entry.h"

@@ -10,11 +10,12 @@ bool may_run_loop(struct state *state);
 /* Returns the current counts of task cancellations, interrupting signals and started puts. A `with`
  * block saves them on entry, to detect such events when it ends. Never raises. */
 struct block_events block_events(struct state *state);
-/* Implements __exit__() by calling settle(object, args). If ExitStack.close() is called in a
- * `finally` clause, __exit__() is told that there was no exception, even if one is propagating. In
- * that case, `settle` receives the propagating exception, so that it does not ack. `on_entry` is
- * the id() of the exception that was already being handled when the block began, or 0. That
- * exception is ignored. */
+/* Implements __exit__() by calling settle(object, args), normally with `args` unchanged.
+ *
+ * In `finally: stack.close()`, however, an ExitStack tells __exit__() that nothing was raised, even
+ * if an exception is propagating. `settle` then receives the propagating exception, so that it does
+ * not ack. An exception that was already being handled when the block began is ignored. `on_entry`
+ * is the id() of that exception, or 0. */
 PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunction settle);
 /* Called when mpqueue refuses to enter a `with` block or to ack at its end, and has set an
  * exception. Calls `settle` as if the block itself had raised that exception, and returns NULL with
@@ -22,10 +23,11 @@ PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunct
  * the exception would receive the same item again immediately, forever. */
 PyObject *block_fail(PyObject *object, PyCFunction settle);
 enum { BLOCK_INTERRUPTED = 1, BLOCK_CANCELED };
-/* Checks whether a `with` block that ended without an exception may ack its items, and returns 0 if
- * so. Returns BLOCK_INTERRUPTED if code in the block caught a request to shut down, such as Ctrl-C.
- * Returns BLOCK_CANCELED if the block caught any other task cancellation, which counts as a failed
- * attempt. Returns -1 with an exception set if the block started a put that has not finished.
+/* Checks whether a `with` block that ended without an exception may ack its items. The result is:
+ * - 0 if it may.
+ * - BLOCK_INTERRUPTED if the block caught a request to shut down, such as Ctrl-C.
+ * - BLOCK_CANCELED if it caught any other task cancellation, which counts as a failed attempt.
+ * - -1, with an exception set, if it started a put that has not finished.
  *
  * `before` holds the counters from the start of the block, and `signals` is the value that
  * `signals_handled` had at the delivery. */

@@ -72,9 +72,9 @@ void interrupts_watch(void)
             atomic_store_explicit(&watching, true, memory_order_relaxed);
         Py_DECREF(module);
     }
-    /* Only the main thread can wrap the handlers, so record that any other thread need not try
-     * again. In the main thread, the next call does try again, because a signal may have caused the
-     * failure. */
+    /* If wrapping failed outside the main thread, it will always fail there, so do not let this
+     * thread try again. The main thread does try again on its next call, because its failure may
+     * have been caused by a signal. */
     if (!atomic_load_explicit(&watching, memory_order_relaxed) && !is_main_thread())
         tried_in = process_key();
 }

@@ -16,9 +16,9 @@ void interrupts_watch(void);
  * called, for example by raising KeyboardInterrupt. mpqueue/_checks/interrupts.py lists the signals
  * that count. Returns 0 in any other thread. */
 unsigned interrupts_count(void);
-/* Like is_shutdown(), but also treats the cancellation of a task as an orderly shutdown if the
- * program has handled SIGINT or SIGTERM since the item was delivered. Earlier signals are ignored,
- * or every later timeout would be mistaken for a shutdown.
+/* Like is_shutdown(), but also returns true for a task cancellation if the program has handled
+ * SIGINT or SIGTERM since the item was delivered. Earlier signals do not count, or else every
+ * later timeout, which also cancels a task, would be mistaken for a shutdown.
  *
  * `signals` is the value that `signals_handled` had at the delivery. Pass NULL as `error` for a
  * cancellation that the application caught. */

@@ -198,9 +198,10 @@ static PyObject *find_read(const struct handle *handle, uint64_t seq)
 int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put)
 {
     /* Duplicates are common, so skip the check unless this process may be processing an item that
-     * has a deduplication key. There are two signs of that: mpqueue._core.retries is imported,
-     * which happens when the item is read, or MPQUEUE_ID is set because the process is running a
-     * job. */
+     * has a deduplication key. That is possible only in two cases:
+     * - mpqueue._core.retries is imported. Reading such an item imports that module.
+     * - The environment variable MPQUEUE_ID is set, which means that the process is running a
+     *   job. */
     PyObject *name = PyUnicode_FromString("mpqueue._core.retries");
     PyObject *module = name ? PyImport_GetModule(name) : NULL;
     if (!module && !PyErr_Occurred() && getenv("MPQUEUE_ID"))

@@ -4,10 +4,14 @@
 
 #include "python/handle/objects.h"
 
-/* Returns true if `error` indicates an orderly shutdown, as the docstring of Item defines it.
- * KeyboardInterrupt and SystemExit are judged by the exception alone, and an instance of Exception
- * is never a shutdown. For any other value, such as a cancellation or NULL, returns whether
- * asyncio.run() is stopping in an orderly way. The Python error indicator must be clear. */
+/* Returns true if `error` indicates an orderly shutdown, as the docstring of Item defines it. The
+ * Python error indicator must be clear. The result depends on the type of `error`:
+ * - KeyboardInterrupt: true.
+ * - SystemExit: true if the status is None, 0, or 128 plus SIGINT or SIGTERM, unless the exit was
+ *   raised while an Exception was being handled.
+ * - An instance of Exception: false.
+ * - Anything else, such as a cancellation or NULL: true if asyncio.run() is canceling its tasks in
+ *   order to stop in an orderly way. */
 bool is_shutdown(PyObject *error);
 
 PyObject *module_is_shutdown(PyObject *module, PyObject *error);

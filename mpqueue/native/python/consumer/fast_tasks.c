@@ -336,9 +336,11 @@ PyObject *queue_set_tasks(PyObject *object, PyObject *tasks)
 
 /* ---- FastMethod, the descriptor of Queue.get and Queue.task_done ----------------------------- */
 
-/* These methods need a custom descriptor, because task_done() must know whether an exception was
- * propagating when `q.task_done` was looked up. The call itself may run in another thread, as in
- * `finally: await asyncio.to_thread(q.task_done)`. See unwinding.forwarding().
+/* get() and task_done() use a custom descriptor, so that code runs when `q.task_done` is looked up.
+ * In `finally: await asyncio.to_thread(q.task_done)`, the call runs in another thread, so only the
+ * lookup can see that an exception is propagating and that the item must not be acked. If that may
+ * be the case, method_bind() returns the Python method, which remembers the exception (see
+ * forwarding() in mpqueue/_checks/unwinding.py).
  *
  * A direct call such as `q.task_done()` needs no bound method. Because of the flag
  * Py_TPFLAGS_METHOD_DESCRIPTOR, Python skips method_bind() for it and calls method_vectorcall(). */

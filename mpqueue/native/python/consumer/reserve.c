@@ -23,9 +23,9 @@
 
 /* ---- waiting --------------------------------------------------------------------------------- */
 
-/* Under gevent, wait_for_items() alternates between checking for items and sleeping. It returns
- * after this many sleeps. Together, they last about as long as the single sleep in the core that is
- * used without gevent. */
+/* The maximum number of gevent sleeps in one call of wait_for_items(), which checks for items
+ * between them. Together, they last about as long as the one sleep in the core that the function
+ * uses without gevent. */
 #define GREENLET_ROUNDS 10
 
 #define STALL_CHECK_NS 500000000u
@@ -51,9 +51,9 @@ int wait_for_items(struct consumer_object *self, uint64_t deadline)
     PyObject *sleep;
     if (greenlet_sleeper(self->state, deadline, &sleep) < 0)
         return -1;
-    /* Under gevent, the core must not block, so it normally gets a deadline of 0. Once the real
-     * deadline has passed, pass that deadline instead. The core does not block then either, and the
-     * expired deadline also makes it stop dead-lettering and compacting items. */
+    /* Under gevent, the core must not sleep, so pass a deadline of 0. The core still does pending
+     * work then, such as dead-lettering and compaction. If the caller's deadline has already
+     * passed, pass that deadline instead, which also makes the core stop such work. */
     struct mpq_call call = {.deadline_ns = sleep && mpq_monotonic_ns() < deadline ? 0 : deadline};
     struct mpq_error error;
     mpq_status status;

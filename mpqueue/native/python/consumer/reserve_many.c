@@ -190,9 +190,9 @@ static int collector_run(struct consumer_object *self, struct collector *collect
         if (step == STEP_CONTINUE)
             continue;
         /* STEP_WORK means that the core has work to do before it can deliver more, such as
-         * compaction or dead-lettering. wait_for_items() does that work. Call it even if the
-         * deadline has passed, or the batch would end although items are ready. `worked_at`
-         * prevents a second such call until more items have been collected. */
+         * compaction or dead-lettering. Call wait_for_items() to do that work even if the deadline
+         * has passed, or the batch would end although items are ready. To bound the overrun, do so
+         * only if items have been collected since the previous call. */
         const bool work = step == STEP_WORK && worked_at != collector->got;
         if (!work && (last || (lingering && linger == 0)))
             break;

@@ -26,8 +26,8 @@ struct handle {
     bool closing; /* set before the core starts to close the queue */
     PyObject *cipher; /* NULL or a FieldCipher, which must not refer back to the queue */
     bool close_in_progress;
-    /* If a signal handler called close() during a blocking call, the thread_key() of that call's
-     * thread, whose waiter_end() then performs the close. Otherwise 0. */
+    /* Nonzero if a signal handler called close() during a blocking call. The value is the
+     * thread_key() of the interrupted thread, which performs the close in waiter_end(). */
     uint64_t close_deferred_by;
     size_t waiters; /* the number of blocking calls in progress, in all threads */
     /* A linked list of all Items, for items_refund(). The list owns no references. */
@@ -94,7 +94,8 @@ struct item_object {
     PyObject *body;
     PyObject *ext; /* NULL or bytes: the frame's extension */
     /* Optional callback, called with the seq if the item is deallocated while in flight. It returns
-     * true if the consumer's iterator will report the unsettled item. */
+     * true if the consumer's iterator will report the unsettled item, which suppresses the usual
+     * RuntimeWarning. */
     PyObject *on_drop;
     /* NULL, or a set with one entry for each output that mpqueue.pipeline has put while processing
      * this delivery. mpqueue.pipeline uses it to reject a second output with the same destination
@@ -111,8 +112,10 @@ struct item_object {
     uint32_t attempts;
     uint32_t blocks; /* the number of open `with` blocks; only the outermost one acks */
     /* The event counters at the start of the outermost `with` block. Until a block is entered, only
-     * `interrupts` and `puts` are set. Both are recorded at the delivery, and `puts` again when the
-     * application first reads the item. */
+     * two of them are set:
+     * - `interrupts` has its value from the delivery.
+     * - `puts` has its value from the application's first read of the item or, before that read,
+     *   from the delivery. */
     struct block_events entered;
     unsigned signals; /* the value of `signals_handled` at the delivery */
     char settled;

@@ -284,11 +284,11 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     item_start(self, true);
     if (LIKELY(self->blocks++ == 0))
         self->entered = block_events(self->role->state);
-    /* This delivery may be stale, because its lease expired and the item was redelivered. For an
-     * item from reserve_many(), run the block anyway, because raising would abort the loop over the
-     * other items. For any other item, raise StaleItem. Such an item probably waited in a busy
-     * thread pool until its lease expired, and processing both the stale delivery and the
-     * redelivery would increase the pool's backlog. */
+    /* The delivery may be stale because its lease expired and the item was redelivered. In that
+     * case, an item from reserve_many() still enters the block, because raising would abort the
+     * loop over the other items. An item that was reserved alone raises StaleItem. It probably
+     * waited in a busy thread pool until its lease expired, and processing both deliveries would
+     * increase the pool's backlog. */
     if (LIKELY(item_in_flight(self)) || (item_is_lost(self) && !self->single)) {
         if (LIKELY(block_entry_check(self->role->state) == 0))
             return Py_NewRef(object);

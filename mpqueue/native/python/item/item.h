@@ -16,9 +16,11 @@ struct typed_object {
 extern PyType_Spec item_spec;
 extern PyType_Spec typed_item_spec;
 /* Creates an Item and releases item->segment. `body` is NULL or a bytes object that the core has
- * filled. A peeked item is always copied and is created as settled. On failure, returns NULL and
- * nacks the item unless it was peeked. If no exception is set, another thread resolved the item
- * during the copy, and the caller should reserve again. */
+ * filled. If `peeked` is true, the body is always copied and the Item is created as settled.
+ *
+ * On failure, nacks the item unless it was peeked, and returns NULL. NULL without an exception
+ * means that another thread resolved the item during the copy, so the caller should reserve
+ * again. */
 PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, PyObject *body,
                     bool peeked);
 /* Releases an item that was reserved but cannot be passed to the application because of an error.

@@ -10,8 +10,8 @@
  * - Otherwise, those whose processing never started or was canceled by a signal.
  *
  * If this thread is handling an exception and some Items were not released, the next consumer
- * treats the close as a crash (see mpq_consumer_set_failed()). reserved_refund() does the same for
- * batches. */
+ * treats the close as a crash (see mpq_consumer_set_failed()). This function also calls
+ * reserved_refund(), which handles batches. */
 void items_refund(struct handle *handle);
 
 #endif

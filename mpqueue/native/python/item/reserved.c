@@ -257,8 +257,9 @@ static size_t count_in_flight(const struct reserved_object *self, bool any)
     return held;
 }
 
-/* Returns true if the batch is not empty and all its items are already settled. Returns false if an
- * item's lease expired, because settling such an item only logs a warning. */
+/* Returns true if the batch is not empty and none of its items is in flight. However, returns false
+ * if a delivery in the batch ended because its lease expired. Settling such a batch must only log a
+ * warning instead of raising. */
 static bool is_stale(const struct reserved_object *self)
 {
     if (self->count == 0 || count_in_flight(self, true))
@@ -459,7 +460,9 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
         return NULL;
     if (refuse_settled(self, "enter"))
         return NULL;
-    /* Take the counts first, because the check may record a transaction to test at the ack. */
+    /* Read the event counters before block_entry_check(). If that check finds a database
+     * transaction that must be committed before the ack, it records the transaction as a started
+     * put. The ack examines only the puts that were started after the counters were read. */
     const struct block_events events = block_events(self->role->state);
     if (block_entry_check(self->role->state) < 0)
         return block_fail(object, settle_on_exit);
@@ -468,12 +471,11 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     return Py_NewRef(object);
 }
 
-/* Returns true if a loop over the batch did not reach an item, and that item is still unsettled.
+/* Returns true if the batch has an unsettled item that the application's loop did not reach.
  *
- * After a `break` at the last item, it is unknown whether that item was processed, so it counts as
- * not reached. The last item does count as reached if the application nacked an empty slice or
- * range. For example, nacking slice(3, None) in a batch of three items shows that all three were
- * processed. */
+ * After a `break` or `return` at the batch's last item, it is unknown whether that item was
+ * processed, so it counts as not reached. The application can show that it was processed by nacking
+ * an empty slice or range, such as slice(3, None) in a batch of three items. */
 static bool has_unread_item(const struct reserved_object *self)
 {
     size_t first = self->iterated ? self->reached : self->count;

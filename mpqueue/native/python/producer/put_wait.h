@@ -21,20 +21,22 @@ struct put_part {
 };
 
 /* Chooses how many of the `count` remaining items to put next: as many as fit in one atomic batch
- * and in the free space, but at least one. `previous` is the status of the last part. If that part
- * failed, only one item is chosen.
+ * and in the free space, but at least one. If `previous`, the status of the last part, is a
+ * failure, only one item is chosen.
  *
- * A part waits for space only if it has a single item, because the queue might never have room for
- * several at once. No part waits if `needs_flush` is true, which means that earlier parts are not
- * flushed yet. Such a wait could stall, because only the consumer can free space, and it is not
- * woken for the earlier parts until they are flushed. */
+ * The part gets an expired deadline, so that it does not wait for space, in two cases:
+ * - It has several items. The queue might never have room for all of them at once.
+ * - `needs_flush` is true, which means that earlier parts are not flushed yet. The wait could
+ *   stall, because the consumer, which frees the space, is not woken for those parts until they are
+ *   flushed. */
 struct put_part put_next_part(struct queue_object *self, const struct mpq_item_in *in,
                               uint32_t count, uint64_t deadline_ns, mpq_status previous,
                               bool needs_flush);
 
-/* If a part failed with *status only because it would have had to wait, flushes the earlier parts,
- * clears *needs_flush and returns true. The caller then retries with just the first item. If the
- * flush fails, stores its error in *status and returns false. */
+/* Call this after a part has failed with *status. If put_next_part() did not let the part wait, and
+ * that is why it failed, flushes the earlier parts, clears *needs_flush and returns true. The
+ * caller then retries with a single item, which may wait. Returns false after any other failure, or
+ * if the flush fails, in which case *status receives the flush's error. */
 bool put_prepare_to_wait(struct queue_object *self, struct put_part part, bool *needs_flush,
                          uint64_t ticket, mpq_status *status, struct mpq_error *error);
 

@@ -22,9 +22,10 @@ PyObject *error_raise_item(struct state *state, mpq_status status, const struct 
 /* Passes the current exception, which a codec raised, to decoder.fail(). That method normally
  * raises a CodecError in its place. */
 void error_raise_decode(PyObject *decoder, PyObject *item);
-/* Clears the current exception, if any. In the main thread, an exception that stops the program,
- * such as KeyboardInterrupt, is raised again as soon as the interpreter runs Python code. After
- * interrupts_watch(), every exception from a signal handler is raised again in this way. */
+/* Clears the current exception, if any. In the main thread, two kinds of exception are only
+ * postponed, and are raised again as soon as the interpreter runs Python code:
+ * - An exception that does not derive from Exception, such as KeyboardInterrupt.
+ * - Any exception that a signal handler raised, once interrupts_watch() has been called. */
 void error_ignore(void);
 /* Like error_ignore(), but reports an exception as unraisable instead of discarding it. An
  * exception must be set. */
