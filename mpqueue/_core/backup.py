@@ -38,14 +38,14 @@ from uuid import uuid4
 from mpqueue._core import forward_state
 from mpqueue._core.dead_letters import DIRECTORY
 from mpqueue._core.queue import Path as AnyPath
-from mpqueue._core.queue import Queue, _is_dead_letter_queue
+from mpqueue._core.queue import Queue
 from mpqueue._core.salvage import intact_meta_slots, pack_meta_slot
 from mpqueue._model import forward_file, layout, mark
 from mpqueue._model.stats import Backup
 from mpqueue._native import xxh64
 from mpqueue._util import descriptors, linux, log, progress
 from mpqueue._util.paths import absolute, lexists
-from mpqueue._util.queue_files import SEGMENT_NAME, open_file, read_file
+from mpqueue._util.queue_files import SEGMENT_NAME, is_dead_letter_queue, open_file, read_file
 from mpqueue.codecs.encrypted import SUFFIX as _AES
 from mpqueue.exceptions import FormatError, InternalError, MpqueueError
 from mpqueue.reader.acks import Acks
@@ -81,7 +81,7 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
             text = "the destination is inside the queue; choose a path outside it"
             raise FileExistsError(errno.EEXIST, text, str(target))
         source = os.path.realpath(queue.path)
-        if _is_dead_letter_queue(source) and queue.options.codec.endswith(_AES):
+        if is_dead_letter_queue(source) and queue.options.codec.endswith(_AES):
             log.warn(
                 "%s: this backup cannot be decrypted until it is restored to %s, because dead "
                 "letters are encrypted for their queue; for a self-contained copy, back up %s "

@@ -1,7 +1,7 @@
 """The Queue class, a process's handle on a queue directory.
 
-The C extension implements puts, flushes and counters. This module adds paths, options, codecs,
-pickling and log messages.
+The C extension implements puts, flushes and counters. This module adds paths, options, codecs
+and pickling.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from mpqueue._core import exit_flush, semaphore
 from mpqueue._core.batch import Batch
 from mpqueue._core.consumer import Consumer
 from mpqueue._core.dead_letters import DeadLetters
+from mpqueue._core.events import report_events
 from mpqueue._core.purge import purge
 from mpqueue._core.retention import sparing_retained
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout, consuming_handles
@@ -40,11 +41,10 @@ from mpqueue._model.options import (
 from mpqueue._model.stats import Member, Stats, member, require_delays, with_delays
 from mpqueue._model.stats import from_native as stats_from_native
 from mpqueue._native import process_key
-from mpqueue._util import log
 from mpqueue._util.deadlines import monotonic
 from mpqueue._util.numpy_types import Array
 from mpqueue._util.paths import absolute
-from mpqueue._util.plural import count
+from mpqueue._util.queue_files import is_dead_letter_queue
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, MpqueueError, NotAQueue
 
@@ -85,11 +85,6 @@ _ROLE_TIMEOUT_S = 10.0  # How long checkpoint() waits for another thread to clos
 def absolute_path(path: Path) -> bytes:
     """Return `path` as an absolute path in bytes. Raise ValueError if it is empty."""
     return os.fsencode(absolute(path))
-
-
-def _is_dead_letter_queue(path: str) -> bool:
-    parent, name = os.path.split(path)
-    return name == "dead" and os.path.isfile(os.path.join(parent, "meta"))
 
 
 def _with_fast_path(name: Literal["get", "task_done"], parameters: str) -> _native.FastMethod:
@@ -251,7 +246,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         options = sizing.for_creation(to_native(self._given))
         if create and not os.path.lexists(os.path.join(where, b"meta")):
             sizing.check(options)
-            if not _is_dead_letter_queue(shown := os.fsdecode(where)):
+            if not is_dead_letter_queue(shown := os.fsdecode(where)):
                 registry.warn_if_key_is_unused(self._given.get("codec") or "", shown)
         super().__init__(
             where,
@@ -272,7 +267,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         name = self._semaphore_name
         # Create no semaphore for a dead-letter queue. destroy() removes only the semaphore of the
         # main queue, so a second one would be left behind.
-        if _is_dead_letter_queue(self.path):
+        if is_dead_letter_queue(self.path):
             self._open_semaphore(None, 0, 0)
             return
         self._has_semaphore = semaphore.ensure(name, self.path)
@@ -698,98 +693,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             return f"<mpqueue.Queue {self.path!r} closed>"
         return f"<mpqueue.Queue {self.path!r} depth={len(self)}>"
 
-    def _report_events(
-        self,
-        events: int,
-        lost_items: int,
-        lost_bytes: int,
-        holder: int,
-        producer: int,
-        torn_items: int,
-        at_most: int,
-        dead: str,
-    ) -> None:
-        """Log each EVENT_* flag in `events`. The C extension also passes the events' details."""
-        path = self.path
-        if events & _native.EVENT_LOSS:
-            log.warn(
-                "%s: skipped missing or corrupt data: %s%s lost; run `mpqueue verify --deep` to "
-                "check the remaining items",
-                path,
-                count(lost_items, "item"),
-                f", {count(lost_bytes, 'byte')}" if lost_bytes else "",
-            )
-        if events & _native.EVENT_RECOVERED:
-            bounded = self.options.durability != "none"
-            (log.warn if torn_items else log.warn_if_configured)(
-                "%s: recovered after a crash: %s incomplete, and %s may be missing%s",
-                path,
-                count(torn_items, "item", "were"),
-                f"at most {at_most}" if bounded else "other unflushed items",
-                "; the discarded bytes were saved in corrupt/ if space allowed"
-                if torn_items
-                else "",
-            )
-        if events & _native.EVENT_END_UNKNOWN:
-            log.warn(
-                "%s: the newest segment file is missing or corrupt. If the machine crashed, the "
-                "last items put before the crash may be lost, and lost_items does not count them; "
-                "check whether your producers must put them again",
-                path,
-            )
-        # A backup never contains `dead/control`. If that file exists after a restore, the
-        # dead-letter queue is left over from the queue that was overwritten.
-        replaced = events & _native.EVENT_RESTORED and os.path.exists(f"{path}/dead/control")
-        if replaced and not self._counter_stats().dead_items:
-            log.warn(
-                "%s: the restored backup has no dead letters, so the existing ones were kept. Some "
-                "may also be in the restored queue, so check `mpqueue dead list` before you retry "
-                "or drop them",
-                path,
-            )
-        if events & _native.EVENT_DEAD and _is_dead_letter_queue(os.path.realpath(path)):
-            log.warn(
-                "%s: dead letters past max_attempts stay in place and are not delivered again; "
-                "remove them with `mpqueue dead retry` or `mpqueue dead drop`",
-                path,
-            )
-        elif events & _native.EVENT_DEAD:
-            log.warn(
-                "%s: cannot write to the dead-letter queue %s/dead (%s); items past max_attempts "
-                "stay queued and undelivered while the move is retried; run `mpqueue doctor`, or "
-                "raise max_attempts and restart the consumer to deliver them again",
-                path,
-                path,
-                dead,
-            )
-        if events & _native.EVENT_TAKEOVER:
-            log.warn_if_configured("%s: the header lock was taken over from a dead process", path)
-        if events & _native.EVENT_LOCK_WAIT:
-            log.warn(
-                "%s: waited more than 10 s for the header lock, held by process %d; "
-                "check whether that process is stopped",
-                path,
-                holder,
-            )
-        if events & _native.EVENT_STALLED_PUT:
-            log.warn(
-                "%s: delivery is paused because %s has not finished a put for more than 2 s. If "
-                "that process is stopped, for example by Ctrl-Z, resume it with `kill -CONT %s` "
-                "or kill it; otherwise, check the disk",
-                path,
-                f"process {producer}" if producer else "an unknown process",
-                producer or "PID",
-            )
-        # Skip this warning if the semaphore could not be created, which was already logged.
-        if events & _native.EVENT_NO_SEMAPHORE and self._has_semaphore:
-            log.warn_if_configured(
-                "%s: the semaphore is missing or differs from the one that other processes use. "
-                "No data is at risk, but this process waits for the header lock on a futex, and "
-                "waits may take up to 64 ms longer. Mount the same /dev/shm in every container, or "
-                "use one IPC namespace (--ipc=container:NAME). If the semaphore was removed, "
-                "close the queue in every process and open it again",
-                path,
-            )
+    _report_events = report_events  # The C extension calls this method.
 
 
 def require_queue(queue: object) -> None:

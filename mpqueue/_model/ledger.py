@@ -538,7 +538,7 @@ class Ledger:
         return [part for span in spans for part in span.clip(after, until)]
 
     def between_seqs(self, start: Position, end: Position, after: int, until: int) -> list[Span]:
-        """Like `between(start, end)`, but only for the sequence numbers in (after, until]."""
+        """Return the sent ranges with positions in (start, end] and seqs in (after, until]."""
         return self.between(max(start, self._locate(after)), min(end, self._locate(until)))
 
     def _locate(self, seq: int) -> Position:

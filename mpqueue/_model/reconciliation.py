@@ -123,10 +123,15 @@ class Questions(NamedTuple):
     def ask_for_sink(
         self, doubt: Doubt, uuid: str, name: str, has_ledger: bool, extent: str = ""
     ) -> tuple[Questions, str | None]:
-        """Like `ask()`, but for a possible loss that the sink reports for a UUID and name.
+        """Return an updated copy of this object, and the --acked value that answers a sink.
 
-        The copy also records the possible loss in its `doubt` field, unless the kind of loss is
-        `Doubt.FORMER_PRIMARY`. `has_ledger` is false if the ledger is missing or incomplete.
+        The sink has reported that it may have lost records that were sent under the queue's `uuid`
+        and `name`. The returned value is None if --acked does not apply to that loss. The rules of
+        `ask()` decide, with the additional limits on "skip" in I3 and I4. The copy records the
+        possible loss in its `doubt` field, unless the kind of loss is `Doubt.FORMER_PRIMARY`.
+
+        `has_ledger` is false if the ledger is missing or incomplete. `extent` describes which items
+        may be lost, if the sink knows that (I5).
         """
         summary = doubt.summary(name, uuid, extent)
         # A former primary's offset shows exactly which records it lacks, so ask for the operator's

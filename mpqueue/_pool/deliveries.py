@@ -23,7 +23,6 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from mpqueue._core.consumer import Consumer, Item
-from mpqueue._core.queue import _is_dead_letter_queue
 from mpqueue._model.options import from_native
 from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.monitor import Monitor, OutputRelay
@@ -32,6 +31,7 @@ from mpqueue._pool.summary import Summary
 from mpqueue._util.descriptors import peer_closed
 from mpqueue._util.display import human_time, item_name
 from mpqueue._util.plural import count
+from mpqueue._util.queue_files import is_dead_letter_queue
 from mpqueue.exceptions import Corrupt, Full, MpqueueError, NoSpace, Sealed
 
 Items = Sequence[Item[Any]]
@@ -86,7 +86,7 @@ class Deliveries:
         self._dead_before = consumer.queue._counter_stats().dead_items
         # Whether the queue being consumed is itself a dead-letter queue. Its items cannot be
         # dead-lettered again, so one that is rejected or runs out of attempts is left in the queue.
-        self._in_place = _is_dead_letter_queue(os.path.realpath(consumer.queue.path))
+        self._in_place = is_dead_letter_queue(os.path.realpath(consumer.queue.path))
         self._undelivered = 0  # The number of items released because their output was lost.
         # The number of dead letters that failed again. They stay in flight until close().
         self.left_in_place = 0

@@ -97,3 +97,9 @@ def refuse_queue_file(path: str) -> None:
     if reserved and os.path.isfile(os.path.join(directory, "meta")):
         text = "this name belongs to the queue in that directory; choose another output file"
         raise FileExistsError(errno.EEXIST, text, path)
+
+
+def is_dead_letter_queue(path: str) -> bool:
+    """Return whether `path` is the `dead` directory inside a queue."""
+    parent, name = os.path.split(path)
+    return name == "dead" and os.path.isfile(os.path.join(parent, "meta"))

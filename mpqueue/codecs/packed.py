@@ -237,8 +237,8 @@ def _check_fields(sent: object, received: object) -> None:
         )
     elif isinstance(sent, str) and sent != received and _NANOSECONDS.search(sent):
         raise ValueError(
-            "the consumer would receive a timestamp or duration rounded to microseconds; declare "
-            "the field as str, or round the value before the put"
+            f"the consumer would receive the timestamp or duration {sent!r} rounded to "
+            "microseconds; declare the field as str, or round the value before the put"
         )
 
 

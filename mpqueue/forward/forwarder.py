@@ -37,7 +37,7 @@ from typing import Any, Literal
 
 from mpqueue._core.consumer import Item
 from mpqueue._core.forward_state import SYNC_S, StateFile
-from mpqueue._core.queue import Queue, _is_dead_letter_queue, require_queue
+from mpqueue._core.queue import Queue, require_queue
 from mpqueue._core.retention import NEVER_CHECKED_NS, forwarder_consumer
 from mpqueue._model.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
@@ -46,6 +46,7 @@ from mpqueue._util import log
 from mpqueue._util.backoff import Backoff
 from mpqueue._util.durations import polling_interval
 from mpqueue._util.plural import count
+from mpqueue._util.queue_files import is_dead_letter_queue
 from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.pacer import Pacer
@@ -632,7 +633,7 @@ class Forwarder:
             feed.unacked = []
 
     def _reject(self, feed: Feed, reconciler: Reconciler, item: Item[Any]) -> None:
-        if _is_dead_letter_queue(path := os.path.realpath(self._queue.path)):
+        if is_dead_letter_queue(path := os.path.realpath(self._queue.path)):
             arguments = f"{shlex.quote(os.path.dirname(path))} d{item.seq}"
             raise SinkRefused(
                 f"item {item.seq} was rejected and is already a dead letter, so it and the later "

@@ -242,7 +242,10 @@ class QueueHandler(logging.handlers.QueueHandler):
         return found is not None and found.uuid == self.queue.uuid
 
     def _count_overflow(self, *, report: bool) -> bool:
-        """Like `_count_drop()`, but also count the drop in the queue's `items_dropped`."""
+        """Count a dropped record, both in this handler and in the queue's `items_dropped`.
+
+        `report` and the result are as for `_count_drop()`.
+        """
         with contextlib.suppress(mpqueue.MpqueueError):
             self.queue._count_dropped()
         return self._count_drop(report=report)

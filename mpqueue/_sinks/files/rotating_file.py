@@ -651,7 +651,7 @@ class RotatingFile:
         return last is not None
 
     def _count_lines(self, fd: int, size: int, same_inode: bool, rewind: Rewind) -> bool:
-        """Count lines and arrange to rewrite lost ones. Return False if the file was emptied."""
+        """Count the file's lines and have lost ones rewritten. Return False if it was emptied."""
         intact = same_inode and self._lines and bytes_before(fd, self._size) == self._tail
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
         for at in range(start, size, line_files.CHUNK):

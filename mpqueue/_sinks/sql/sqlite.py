@@ -249,12 +249,12 @@ class Sqlite:
             )
 
     def _has_written(self) -> bool:
-        """Like `has_written()`, but never wait for a database that another connection locks."""
+        """Return whether the open transaction has written to any database, without waiting."""
         rows = self._query("PRAGMA database_list")
         return any(self._has_write_lock(text(row[1])) for row in rows)
 
     def _has_write_lock(self, schema: str) -> bool:
-        """Like `_is_writing()`, but return False at once if another connection has the lock."""
+        """Return whether this connection holds the write lock of `schema`, without waiting."""
 
         def check() -> bool:
             # Ask twice, because the first call wrongly returns True if another connection releases
@@ -323,7 +323,7 @@ class Sqlite:
                 self._connection.commit()
 
     def _query(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
-        """Like `read`, but never end the application's transaction."""
+        """Return the rows of a query, without ending the application's transaction."""
         with contextlib.closing(sqlite3.Cursor(self._connection)) as cursor:
             return sqlite_locks.retry(
                 self._connection, lambda: _fetch_all(cursor, sql, arguments), self.lock_wait_ms

@@ -189,7 +189,7 @@ def _parse_u32(frame: bytes) -> Entry:
 def read_json_lines(
     descriptor: int, max_size: int, parse: Callable[[bytes], Entry | None]
 ) -> Iterator[list[Entry]]:
-    """Like `read_batches`, but convert each line with `parse`, which returns None to skip it."""
+    """Yield batches of entries, one per input line. `parse` returns None to skip a line."""
     max_length = 6 * max_size + 16 * HEADERS_MAX  # An escaped byte takes up to six characters.
     return parse_batches(_read_split(descriptor, "jsonl", max_length, max_size), parse)
 

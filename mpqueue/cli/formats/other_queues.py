@@ -101,7 +101,10 @@ def _chunks(path: Path, first: int, offset: int) -> Iterator[BinaryIO]:
     for number in range(max(first, oldest), max(numbers, default=-1) + 1):
         name = path / f"q{number:05}"
         if not name.exists():
-            raise UsageError(f"{path} is corrupt: {name.name} is missing; earlier items were put")
+            raise UsageError(
+                f"{path} is corrupt: {name.name} is missing. The items before it were put; restore "
+                "that file from a backup to import the rest"
+            )
         with name.open("rb") as file:
             file.seek(offset if number == first else 0)
             yield file

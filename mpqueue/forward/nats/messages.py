@@ -210,7 +210,11 @@ class Messages:
     async def list_gaps(
         self, deleted: set[int] | None, end: int, until: Offset, sent: Sent
     ) -> list[tuple[Offset, Offset]]:
-        """Return all gaps in the subject. See `find_gap()` and `chain.list_breaks()`."""
+        """Return the ranges of offsets up to `until` for which the subject has no messages.
+
+        `end` is the stream sequence number of the newest message. `deleted` is the server's list of
+        removed messages, or None to read all messages. `sent` is `Source.sent`.
+        """
         next_link = self.scan() if deleted is None else self.next_link
         read = partial(_read_corrected, sent, next_link)
         return await list_breaks(read, _holes(deleted), end, until)
