@@ -24,6 +24,7 @@ from mpqueue._core.queue import Queue
 from mpqueue._core.unpickling import reopen
 from mpqueue._util import descriptors
 from mpqueue._util.paths import absolute
+from mpqueue.codecs import dicts
 from mpqueue.django import discovery, validation
 from mpqueue.exceptions import MpqueueError, QueueRemoved
 
@@ -85,7 +86,8 @@ class Backend(BaseTaskBackend):
             InvalidTask: The task uses an unsupported feature, or is not in a `tasks` module.
             TypeError: The arguments do not match the task's parameters, or one has a type that JSON
                 cannot represent.
-            ValueError: An argument has a value that JSON cannot represent, such as NaN.
+            ValueError: An argument has a value that JSON cannot represent, such as NaN, or is a
+                QueryDict with several values for one key.
             ImproperlyConfigured: The backend's settings are invalid.
             Full: The queue is full. The call does not wait for space.
             QueueRemoved: The queue was deleted or replaced. The next call opens the path again,
@@ -117,6 +119,9 @@ class Backend(BaseTaskBackend):
             errors=[],
             worker_ids=[],
         )
+        # TaskResult has converted each multidict to a dict with only one value for each key.
+        for mapping in dicts.dict_subclasses([args, kwargs]):
+            dicts.require_single_values(mapping)
         message = {
             "task": task.module_path,
             "args": result.args,

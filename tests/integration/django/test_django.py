@@ -203,6 +203,8 @@ def test_a_refused_task_is_not_enqueued(site: Site) -> None:
         attempt(misplaced.enqueue)
         attempt(lambda: echo.using(priority=1))
         attempt(lambda: echo.enqueue(object()))
+        from django.http import QueryDict
+        attempt(lambda: echo.enqueue([QueryDict("a=1&a=2")]))
         attempt(lambda: save.enqueue(misspelled=1))
         attempt(lambda: echo.using(queue_name="../outside").enqueue())
         attempt(echo.enqueue().refresh)
@@ -210,8 +212,8 @@ def test_a_refused_task_is_not_enqueued(site: Site) -> None:
         show(len(backend.get_queue()))
     """)
     assert [error[0] for error in errors] == [
-        *("InvalidTask", "InvalidTask", "TypeError", "TypeError", "ImproperlyConfigured"),
-        *("NotImplementedError", "Full", 1),
+        *("InvalidTask", "InvalidTask", "TypeError", "ValueError", "TypeError"),
+        *("ImproperlyConfigured", "NotImplementedError", "Full", 1),
     ]
     assert "the tasks module of an application" in errors[0][1]
     assert os.listdir(site.directory / "spool") == ["default"]
