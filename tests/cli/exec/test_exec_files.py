@@ -118,6 +118,19 @@ def test_a_script_file_that_expects_an_argument_acks_nothing(
     assert len(rig.q) == kept
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("interpreter", [[], [sys.executable]])
+def test_a_python_script_that_expects_an_argument_acks_nothing(
+    rig: Rig, interpreter: list[str]
+) -> None:
+    script = rig.where / "handle.py"
+    script.write_text(f"#!{sys.executable}\nimport sys\nfor name in sys.argv[1:]: print(name)\n")
+    script.chmod(0o755)
+    rig.q.put_many([b"a", b"b"])
+    assert "passed on stdin" in rig.run("--", *interpreter, str(script), code=2)
+    assert len(rig.q) == 2
+
+
 def test_an_empty_item_does_not_count_as_read(rig: Rig) -> None:
     rig.q.put_many([b"", b"file"])
     assert "passed on stdin" in rig.run("--raw", "--", "rm", "-f", "{}", code=2)

@@ -15,8 +15,11 @@ SHELLS = ("sh", "ash", "bash", "dash", "ksh", "zsh")
 
 _SCRIPT_BYTES = 1 << 16
 _SHEBANG = re.compile(rf"#!.*\b({'|'.join(SHELLS)})\b")
+_INTERPRETER = re.compile(rf"{'|'.join(SHELLS)}|(python|perl|ruby|node|php)[\d.]*")
 _METADATA = re.compile(r"MPQUEUE_(ID|KEY|H)")
 _ARGUMENT = re.compile(r"\$\{?[1@*]")
+# The command-line arguments in Python, Perl, Ruby, Node.js and PHP.
+_ARGUMENT_LIST = re.compile(r"\bsys\.argv\[1|\bARGV\b|\bprocess\.argv\b|\$argv\b")
 _AWK_PROGRAM = re.compile(r"awk\s[^{$|]*\{[^}]*\}")
 # In these parts of a script, $1 is not a required argument of the script.
 _OTHER_USES = re.compile(
@@ -30,13 +33,17 @@ _OTHER_USES = re.compile(
 
 
 def expects_argument(command: list[str]) -> bool:
-    """Return whether a command line or its shell script has a placeholder such as {} or $1.
+    """Return whether a command line or its script has a placeholder: {}, $1 or sys.argv[1].
 
     Return False if the command uses the item's ID, key or headers, because it may then be ignoring
     the body on purpose.
     """
     if source := _read_script(command):
-        return not _METADATA.search(source) and _uses_argument(_OTHER_USES.sub("", source))
+        if _METADATA.search(source):
+            return False
+        if os.path.basename(command[0]) in SHELLS or _SHEBANG.match(source):
+            return _uses_argument(_OTHER_USES.sub("", source))
+        return bool(_ARGUMENT_LIST.search(source))
     line = " ".join(command)
     if _METADATA.search(line):
         return False
@@ -53,16 +60,16 @@ def _uses_argument(script: str) -> bool:
 
 
 def _read_script(command: list[str]) -> str:
-    """Return the start of the shell script that `command` runs without arguments, or ""."""
+    """Return the start of the script that `command` runs without arguments, or ""."""
     match command:
         case [program]:
-            path, is_shell = shutil.which(program) or program, False
-        case [program, path] if os.path.basename(program) in SHELLS:
-            is_shell = True
+            path, is_script = shutil.which(program) or program, False
+        case [program, path] if _INTERPRETER.fullmatch(os.path.basename(program)):
+            is_script = True
         case _:
             return ""
-    if os.path.isfile(path):  # Reading a pipe would take the script away from the shell.
+    if os.path.isfile(path):  # Reading a pipe would take the script away from the interpreter.
         with suppress(OSError), open(path, encoding="latin-1") as file:
             source = file.read(_SCRIPT_BYTES)
-            return source if is_shell or _SHEBANG.match(source) else ""
+            return source if is_script or source.startswith("#!") else ""
     return ""
