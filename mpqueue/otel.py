@@ -26,7 +26,7 @@ from typing import Any, Literal, overload
 import mpqueue
 from mpqueue import metrics
 from mpqueue._checks.background_work import refuse_background_work
-from mpqueue._checks.late_commit import watch_transactions
+from mpqueue._checks.block_resources import watch_resources
 from mpqueue._model.stats import Histogram
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
@@ -249,7 +249,7 @@ class Traced:
             try:
                 # Skip the frame of contextlib's __enter__().
                 refuse_background_work(sys._getframe(2))
-                watch_transactions(sys._getframe(2))
+                watch_resources(sys._getframe(2))
                 yield span
             except BaseException as error:
                 attributes["error.type"] = _error_type(error)

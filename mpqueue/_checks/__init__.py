@@ -8,6 +8,7 @@ following modules detects one sign of incomplete work:
 - `yield_check` and `task_flow`: A generator has passed the item to its caller.
 - `background_work`: The block only passes the work to a thread, task or process.
 - `late_commit`: The work is in a database transaction that is not committed.
+- `buffered_output`: The output of the work is still in the buffer of a file.
 - `uncommitted`: A put that the work started is unfinished.
 - `unawaited`: The work was a call of a coroutine function without `await`.
 - `executors`: An executor has rejected the work because Python is exiting.

@@ -7,7 +7,7 @@ import sys
 from types import CodeType
 
 from mpqueue._checks.background_work import candidate_blocks, refuse_background_work
-from mpqueue._checks.late_commit import nested_blocks, watch_transactions
+from mpqueue._checks.block_resources import nested_blocks, watch_resources
 from mpqueue._checks.yield_check import refuse_yield
 
 _GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
@@ -24,7 +24,7 @@ def check_block(depth: int = 0) -> bool:
         return False
     refuse_yield(1 + depth)
     refuse_background_work(frame)
-    watch_transactions(frame)
+    watch_resources(frame)
     return True
 
 

@@ -3,31 +3,29 @@
 Python leaves nested blocks from the inside out. In `with db, item:`, the item is therefore acked
 before the transaction commits, and a crash or a failed commit would lose the work. The same happens
 in `with item, db.transaction():` if a transaction is already open, because psycopg then creates
-only a savepoint.
+only a savepoint, and in a loop that commits only after every few items.
 
-When a `with item:` block starts, this module finds the database connections that the `with`
-statements around and inside it refer to. The ack is refused if one of them has uncommitted writes
-when the block ends. SQLite and PostgreSQL are supported, directly or through SQLAlchemy or Django.
+`block_resources` finds the connections of a `with item:` block. The ack is refused if one of them
+has uncommitted writes when the block ends. SQLite and PostgreSQL are supported, directly or through
+SQLAlchemy or Django.
 """
 
 from __future__ import annotations
 
 import ast
-import dis
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from itertools import takewhile
-from types import CodeType, FrameType
-from typing import Any, NamedTuple
+from types import FunctionType
+from typing import Any
 
 from mpqueue._checks import source, uncommitted
 from mpqueue._checks.call_stack import running_loop
-from mpqueue._checks.code_cache import code_cache
+from mpqueue.exceptions import UnsettledItem
 
+EXECUTE_METHODS: frozenset[str] = frozenset({"execute", "executemany"})
 _IN_TRANSACTION = 2  # This is PQTRANS_INTRANS in libpq.
-_ITEM_METHODS = "reserve", "process"  # These are prefixes. See `Consumer` and `otel.Traced`.
 # A transaction ID alone does not prove a write. Row locks, sequences and temporary tables also need
 # one, and so does a write that was rolled back to a savepoint.
 _WRITTEN_TABLES = """
@@ -39,104 +37,67 @@ _SQLITE = ("sqlite3.Connection",)
 _POSTGRES = "psycopg.Connection", "psycopg2.extensions.connection"
 _ENGINE_CONNECTION = ("sqlalchemy.engine.Connection",)
 _SESSION = ("sqlalchemy.orm.Session",)
+_CURSORS = "sqlite3.Cursor", "psycopg.Cursor", "psycopg2.extensions.cursor"
 _DATABASES = _SQLITE + _POSTGRES + _ENGINE_CONNECTION + _SESSION
 
 
-class _Block(NamedTuple):
-    """A `with` statement, and the dotted names in the context managers that are related to it."""
-
-    outer: list[str]  # The names in the enclosing statements of the same function.
-    own: list[str]  # The names in the statement itself, in order.
-    inner: list[str]  # The names in the statement and in those that it contains.
-    last_line: int
+def connections_in(node: ast.AST) -> set[str]:
+    """Return the dotted names on which `node` executes SQL, such as "db" for `db.execute(sql)`."""
+    methods = (each for each in ast.walk(node) if getattr(each, "attr", "") in EXECUTE_METHODS)
+    owners = (getattr(method, "value", None) for method in methods)
+    return {ast.unparse(owner) for owner in owners if isinstance(owner, ast.Name | ast.Attribute)}
 
 
-def watch_transactions(frame: FrameType) -> None:
-    """Make the ack of the item that `frame` is entering depend on the related transactions."""
-    if not (blocks := nested_blocks(frame.f_code)):
-        return
-    if (block := blocks.get(line := frame.f_lineno)) is None:
-        return
-    databases = [each for value in _related_values(frame, block) for each in _databases_of(value)]
+def is_sequential() -> bool:
+    """Return whether the program runs no other thread or task that could share a connection."""
+    return threading.active_count() == 1 and not running_loop() and "gevent" not in sys.modules
+
+
+def connection_of(value: Any) -> object:
+    """Return the connection of a cursor. Return any other value unchanged."""
+    return value.connection if _is_instance(value, _CURSORS) else value
+
+
+def require_commit(values: Iterable[object]) -> bool:
+    """Refuse the caller's next ack if one of `values` is then in a transaction with writes.
+
+    Return False if none of the values is a database connection or session.
+    """
+    databases = list({id(each): each for value in values for each in _databases_of(value)}.values())
+    changes = list(map(_total_changes, databases))
+
+    def check() -> None:
+        if any(map(_has_writes, databases, changes)):
+            raise UnsettledItem(
+                "the work on the item ended while a database transaction had uncommitted writes, "
+                "so an ack could lose the work. Nothing was acked. Commit before the job or the "
+                "`with` block ends, as in `with item, db:`. To commit several items together, "
+                "call ack_many() after the commit instead of using `with item:`"
+            )
+
     if databases:
-        changes = list(map(_total_changes, databases))
-        uncommitted.record_transaction(lambda: any(map(_has_writes, databases, changes)))
-        return
-    # Looking up the names is slow, so accept this block from now on without checking it. Do the
-    # same for the blocks around and inside it, and for those that cannot be entering an item.
-    for first_line, each in blocks.copy().items():
-        overlaps = first_line <= block.last_line and line <= each.last_line
-        unknown = any(source.look_up(frame, name) is None for name in each.own)
-        if overlaps or not (unknown or any(_is_item(frame, name) for name in each.own)):
-            blocks.pop(first_line, None)
+        uncommitted.before_ack(check)
+    return bool(databases)
 
 
-def _related_values(frame: FrameType, block: _Block) -> list[object]:
-    """Return the values of the block's names that could have a transaction with the item's work.
+def handler_connections(handler: object) -> Callable[[], Iterator[object]] | None:
+    """Return a function that looks up the globals on which a pool's handler executes SQL.
 
-    A connection that is entered after the item is normally released before the ack, and another
-    thread or task could then begin a transaction of its own. Such connections are included only if
-    the program runs no concurrent code.
+    Return None if there are none.
     """
-    if threading.active_count() == 1 and not running_loop() and "gevent" not in sys.modules:
-        own = block.inner
-    else:
-        own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
-    return [source.look_up(frame, name) for name in dict.fromkeys(block.outer + own)]
+    if type(handler) is not FunctionType or EXECUTE_METHODS.isdisjoint(handler.__code__.co_names):
+        return None
+    code, names = handler.__code__, []
+    with suppress(*source.UNREADABLE):
+        variables = code.co_varnames + code.co_cellvars + code.co_freevars
+        parts = (name.split(".") for name in connections_in(source.definition(code)))
+        names = [name for name in parts if name[0] not in variables]
 
+    def look_up() -> Iterator[object]:
+        for first, *attributes in names:
+            yield connection_of(source.follow(handler.__globals__.get(first), attributes))
 
-def _is_item(frame: FrameType, name: str) -> bool:
-    """Return whether the name refers to an item, or to a method whose call enters one."""
-    method = name.rpartition(".")[2].startswith(_ITEM_METHODS)
-    return method or hasattr(type(source.look_up(frame, name)), "nack")
-
-
-@code_cache
-def nested_blocks(code: CodeType) -> dict[int, _Block]:
-    """Find the `with` statements of `code` that may enter an item.
-
-    The keys are line numbers. The result is empty if the source code is unavailable.
-    """
-    # Parsing is slow, so first check that the code enters at least two context managers.
-    if code.co_code[::2].count(dis.opmap["WITH_EXCEPT_START"]) > 1:
-        lines = {line for _, _, line in code.co_lines()}
-        with suppress(*source.UNREADABLE):
-            found = _blocks_in(source.parse(code), [])
-            return {line: block for line, block in found if line in lines}
-    return {}
-
-
-def _blocks_in(node: ast.AST, outer: list[str]) -> Iterator[tuple[int, _Block]]:
-    """Yield the blocks in `node` with their lines. `outer` is as in `_Block`."""
-    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-        outer = []
-    own: list[str] = []
-    if isinstance(node, ast.With | ast.AsyncWith):
-        own = [name for entry in node.items for name in _names_in(entry)]
-    children = (each for each in ast.iter_child_nodes(node) if not isinstance(each, ast.expr))
-    for child in children:
-        yield from _blocks_in(child, outer + own)
-    if isinstance(node, ast.With) and any(map(_may_be_item, node.items)):
-        entries = (each for each in ast.walk(node) if isinstance(each, ast.withitem))
-        inner = [name for entry in entries for name in _names_in(entry)]
-        # Which of these lines enters the item depends on the version of Python.
-        for line in node.lineno, *(entry.context_expr.lineno for entry in node.items):
-            yield line, _Block(outer, own, inner, node.end_lineno or line)
-
-
-def _may_be_item(entry: ast.withitem) -> bool:
-    call = entry.context_expr
-    return not isinstance(call, ast.Call) or source.called_name(call).startswith(_ITEM_METHODS)
-
-
-def _names_in(entry: ast.withitem) -> list[str]:
-    """Return the names in a context manager: "t", "db.begin" and "db" for `db.begin() as t`."""
-    nodes = [entry.context_expr, entry.optional_vars]
-    if isinstance(call := entry.context_expr, ast.Call):
-        nodes.append(call.func)
-        if source.called_name(call) in ("begin", "transaction"):
-            nodes.append(getattr(call.func, "value", None))
-    return [ast.unparse(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)]
+    return look_up if names else None
 
 
 def _is_instance(value: object, classes: tuple[str, ...]) -> bool:

@@ -18,6 +18,20 @@ def parse(code: CodeType) -> ast.Module:
     return ast.parse("".join(linecache.getlines(code.co_filename)))
 
 
+def definition(code: CodeType) -> ast.AST:
+    """Return the function that `code` was compiled from, or else its whole module.
+
+    This can raise the exceptions in UNREADABLE.
+    """
+    module = parse(code)
+    for node in ast.walk(module):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == code.co_name:
+            first = (*node.decorator_list, node)[0]
+            if first.lineno == code.co_firstlineno:
+                return node
+    return module
+
+
 def called_name(call: ast.Call) -> str:
     """Return the last part of the called function's name, such as "submit" for `pool.submit()`."""
     return getattr(call.func, "attr", "") or getattr(call.func, "id", "")

@@ -21,6 +21,7 @@ import inspect
 import weakref
 from types import CodeType, FrameType
 
+from mpqueue._checks.buffered_output import flush_for_task_done
 from mpqueue._checks.call_stack import is_application
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.control_flow import ControlFlow
@@ -86,8 +87,11 @@ class TaskFlow:
 
         Return the most severe `Verdict` of the callers in `frames`. Instead of returning YIELDS,
         raise UnsettledItem, because the call might ack an unprocessed item.
+
+        This method also flushes the files that the calling function has written to.
         """
-        worst = Verdict.PLAIN
+        has_outputs = frames and flush_for_task_done(frames[0])
+        worst = Verdict.FINISHED if has_outputs else Verdict.PLAIN
         for index, frame in enumerate(frames):
             if id(code := frame.f_code) in _unchecked:
                 continue

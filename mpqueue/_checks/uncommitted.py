@@ -41,6 +41,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _PRUNE_MIN = 16
 _ENDED_TASKS_MAX = 256
+_NESTED_BLOCKS_MAX = 4
 _KEEP_SECONDS = 10.0
 # The key under which `_Puts` records an async put method that was called without `await`. Such a
 # put never runs, so its entry prevents the ack even if the application catches the TypeError.
@@ -68,8 +69,8 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     # finishes, later acks are not refused, because the exception could discard the put and so lose
     # the output of the item that is already acked.
     unfinished_at_ack: object = 0
-    # The serial number and the argument of the last record_transaction() call.
-    transaction: tuple[int, Callable[[], bool]] | None = None
+    # The serial numbers and arguments of the latest before_ack() calls that have not run yet.
+    steps: tuple[tuple[int, Callable[[], None]], ...] = ()
 
     def state(self, key: object) -> object:
         """Return a false value if the put is finished or unknown, else _ABANDONED or True."""
@@ -283,12 +284,14 @@ def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:
     _record(connection_id, is_uncommitted, _IN_TRANSACTION)
 
 
-def record_transaction(has_writes: Callable[[], bool]) -> None:
-    """Refuse the ack of the item that the caller is entering if `has_writes()` is then true.
+def before_ack(step: Callable[[], None]) -> None:
+    """Call `step` once, before the ack of the item that the caller is entering.
 
-    `has_writes` can query a database, so it is called only once, at the ack.
+    An exception from `step` prevents the ack.
     """
-    _own_puts().transaction = count_put(), has_writes
+    # The steps of blocks that failed never run, so keep only enough for a few nested blocks.
+    puts = _own_puts()
+    puts.steps = *puts.steps[-_NESTED_BLOCKS_MAX:], (count_put(), step)
 
 
 def _record(key: int, is_unfinished: Callable[[], object], advice: tuple[str, str]) -> None:
@@ -493,7 +496,7 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     `before` is the value that `puts_started()` returned when the item was received. `exempt` has
     the id() of each connection whose transaction will be committed before the ack.
 
-    This function also runs the checks of two other modules:
+    This function also runs the steps from before_ack(), and the checks of two other modules:
 
     - `unawaited` raises UnsettledItem if the caller has discarded a coroutine without `await`.
     - `executors` raises SystemExit if an executor has rejected the caller's work.
@@ -505,14 +508,10 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     executors.refuse_rejected(before)
     if (puts := _own_puts()).checks_suspended():
         return
-    if (transaction := puts.transaction) and transaction[0] > before:
-        puts.transaction = None
-        if transaction[1]():
-            raise UnsettledItem(
-                "the item's `with` block ended while a database transaction had uncommitted "
-                "writes, so an ack could lose the work. Nothing was acked. Commit inside the "
-                "block, as in `with item, db:`, or call ack() after the commit"
-            )
+    # While an inbox transaction is open, a step would take its writes for uncommitted work.
+    while not exempt and puts.steps and puts.steps[-1][0] > before:
+        step, puts.steps = puts.steps[-1][1], puts.steps[:-1]
+        step()
     # The loop below copies the whole dictionary, including the finished puts. Lower the pruning
     # threshold a little on every call. Otherwise, the entries left by one burst of puts might never
     # be pruned, and would slow down every later ack.

@@ -93,7 +93,7 @@ def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str
     last = failures[-1]
     suspects = [each.item for each in deliveries if each.number <= last.delivered]
     reason = reason_for(str(last.failure))
-    if len(suspects) > 1:
+    if len(suspects) > 1 and last.failure != "Empty":
         reason += (
             " for this item or another one in progress; call task_done(value) to identify the item"
         )
@@ -131,7 +131,10 @@ def explain(path: str, problem: str, unfinished: int, deferred: int) -> str:
 
 def reason_for(failure: str) -> str:
     """Return the dead-letter reason for the name of an exception type."""
-    return f"{failure} was raised before task_done()"
+    reason = f"{failure} was raised before task_done()"
+    if failure == "Empty":
+        reason += " (if the work had finished, call task_done() in `except Empty`, not `finally`)"
+    return reason
 
 
 def choose(same: list[Delivery], thread: ThreadState, failed: bool) -> Delivery:

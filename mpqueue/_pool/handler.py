@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from subprocess import CalledProcessError
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._checks import background_work, uncommitted
+from mpqueue._checks import background_work, late_commit, uncommitted
 from mpqueue._core import retries, stdlib_compat
 from mpqueue._pool import (
     completion,
@@ -165,7 +165,7 @@ def _run_jobs(
 ) -> None:
     queue = application.queue
     pid, reported, codec = os.getpid(), "", queue._bound_codec
-    has_failed = False
+    has_failed, databases = False, late_commit.handler_connections(handler)
     for position, fields in end.jobs(loop.run_until_readable):
         value = fields[0]
         if codec is not None:
@@ -190,6 +190,8 @@ def _run_jobs(
         before = uncommitted.puts_started()
         earlier_processes = subprocesses.discarded[:]
         try:
+            if databases and late_commit.is_sequential():
+                late_commit.require_commit(databases())
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
             if os.getpid() != pid:  # Only the worker may report the job and take the next one.
@@ -315,8 +317,11 @@ def _check_handler(handler: Callable[..., Any]) -> None:
     """Raise TypeError if `handler(value)` is an invalid call or would not run the user's code."""
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
         raise TypeError("calling a generator function does not run it; use an ordinary function")
-    if inspect.isclass(handler) and any("__call__" in vars(base) for base in handler.__mro__):
-        raise TypeError("calling a class does not run its __call__() method; use an instance")
+    if inspect.isclass(handler) and handler.__module__ != "builtins":
+        raise TypeError(
+            "calling a class only creates an object, and runs no method such as run() or "
+            "__call__(); use a function or a callable instance"
+        )
     background_work.refuse_background_handler(handler)
     try:
         signature = signature_of(handler)

@@ -346,7 +346,7 @@ class StoreItem(Generic[T]):
                 return
             try:
                 uncommitted.refuse_uncommitted(self._puts_started)
-            except (UnsettledItem, SystemExit) as refusal:
+            except (Exception, SystemExit) as refusal:
                 self._role._raised_blocks += 1
                 self._fail_block(type(refusal), refusal)
                 raise

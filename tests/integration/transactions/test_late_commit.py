@@ -155,6 +155,95 @@ def test_locks_and_scratch_data_need_no_commit(
     assert len(q) == 0
 
 
+SEQUENTIAL = """
+import mpqueue, {module}
+db = {module}.connect({place!r})
+cursor = db.cursor()
+INSERT = "INSERT INTO effects VALUES (1)"
+q = mpqueue.Queue({path!r})
+
+def handle(value):
+    {body}
+
+def consume():
+    with q.consumer() as consumer, consumer.reserve() as item:
+        {body}
+
+def connect():
+    global db, cursor
+    db = {module}.connect({place!r})
+    cursor = db.cursor()
+
+q.put(b"1")
+if {in_pool}:
+    db.close()
+    pool = mpqueue.WorkerPool(
+        q, handle, processes=1, max_attempts=2, initializer=connect, start_method="fork"
+    )
+    print(pool.run(until_empty=True).done)
+else:
+    try:
+        consume()
+    except mpqueue.UnsettledItem:
+        pass
+    print(1 - len(q))
+    db.close()
+q.close()
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("in_pool", [False, True])
+@pytest.mark.parametrize(
+    ("body", "acked"),
+    [
+        ("db.execute(INSERT)", 0),
+        ("cursor.execute(INSERT)", 0),
+        ("cursor.execute(INSERT); db.commit()", 1),
+        ("db.execute(INSERT); db.commit(); db.execute('SELECT * FROM effects')", 1),
+    ],
+)
+def test_an_item_is_acked_only_if_its_writes_are_committed(
+    backend: Backend, run_python: RunPython, tmp_path: Path, in_pool: bool, body: str, acked: int
+) -> None:
+    module = "sqlite3" if backend.kind == "sqlite" else "psycopg"
+    (script := tmp_path / "program.py").write_text(
+        SEQUENTIAL.format(
+            module=module,
+            place=str(backend.place),
+            path=str(tmp_path / "q"),
+            body=body,
+            in_pool=in_pool,
+        )
+    )
+    assert run_python(f"import runpy; runpy.run_path({str(script)!r})") == f"{acked}\n"
+    assert backend.effects() == [1] * acked
+
+
+@pytest.mark.parametrize("managers", ["item, inbox.once(item)", "inbox.once(item), item"])
+def test_an_inbox_commits_the_writes_of_its_block(
+    run_python: RunPython, tmp_path: Path, managers: str
+) -> None:
+    (script := tmp_path / "program.py").write_text(
+        textwrap.dedent(f"""
+            import sqlite3, mpqueue
+            from mpqueue.inbox import Inbox
+            db = sqlite3.connect({str(tmp_path / "db")!r})
+            db.execute("PRAGMA synchronous=EXTRA")
+            db.execute("CREATE TABLE effects (n)")
+            with mpqueue.Queue({str(tmp_path / "q")!r}) as q, q.consumer() as consumer:
+                q.put_many([b"1", b"2"])
+                with Inbox(db, consumer) as inbox:
+                    for item in consumer.drain():
+                        with {managers}:
+                            db.execute("INSERT INTO effects VALUES (1)")
+                print(len(q), db.execute("SELECT count(*) FROM effects").fetchone()[0])
+            db.close()
+            """)
+    )
+    assert run_python(f"import runpy; runpy.run_path({str(script)!r})") == "0 2\n"
+
+
 def test_a_read_in_a_pipeline_needs_no_commit(postgres: Backend, open_queue: OpenQueue) -> None:
     db, q = postgres.connect(), open_queue()
     q.put(b"1")

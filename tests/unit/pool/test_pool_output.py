@@ -202,13 +202,11 @@ def test_a_returned_future_decides_the_outcome(open_queue: OpenQueue) -> None:
     assert (summary.done, summary.dead_lettered) == (1, 1)
 
 
-def test_a_class_with_callable_instances_is_not_a_handler(open_queue: OpenQueue) -> None:
-    class Handler:
-        def __init__(self, options: object = None) -> None: ...
-        def __call__(self, value: bytes) -> None: ...
-
-    with pytest.raises(mpqueue.WorkerStartError, match="use an instance"):
-        work(open_queue(), Handler)
+@pytest.mark.parametrize("method", ["__call__", "run"])
+def test_a_class_is_not_a_handler(open_queue: OpenQueue, method: str) -> None:
+    handler = type("Handler", (), {"__init__": lambda self, job: None, method: print})
+    with pytest.raises(mpqueue.WorkerStartError, match="use a function"):
+        work(open_queue(), handler)
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")

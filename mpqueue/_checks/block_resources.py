@@ -1,0 +1,137 @@
+"""Find the database connections and files that a `with item:` block works with.
+
+The names come from the source code: from the `with` statements around and inside the block, and
+from the calls in it that execute SQL or write. Before the item is acked, `late_commit` checks the
+connections and `buffered_output` flushes the files.
+"""
+
+from __future__ import annotations
+
+import ast
+import dis
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import takewhile
+from types import CodeType, FrameType
+from typing import NamedTuple
+
+from mpqueue._checks import buffered_output, late_commit, source, uncommitted
+from mpqueue._checks.code_cache import code_cache
+
+_ITEM_METHODS = "reserve", "process"  # These are prefixes. See `Consumer` and `otel.Traced`.
+_USES = buffered_output.WRITERS | late_commit.EXECUTE_METHODS
+
+
+class _Block(NamedTuple):
+    """A `with` statement, and the dotted names that are related to it."""
+
+    outer: list[str]  # The names in the enclosing `with` statements of the same function.
+    own: list[str]  # The names in the statement's context managers, in order.
+    inner: list[str]  # Those names, and the names in the `with` statements that it contains.
+    connections: set[str]  # The names on which the block executes SQL.
+    outputs: set[str]  # The names that the block writes to.
+    last_line: int
+
+
+def watch_resources(frame: FrameType) -> None:
+    """Make the ack of the item that `frame` is entering depend on the block's resources."""
+    if not (blocks := nested_blocks(frame.f_code)):
+        return
+    if (block := blocks.get(line := frame.f_lineno)) is None:
+        return
+    has_databases = late_commit.require_commit(_possible_databases(frame, block))
+    outputs = {name for name in block.outputs if buffered_output.may_be_file(frame, name)}
+    # The block may write to the file of an enclosing statement through a function or a wrapper.
+    outputs.update(
+        name
+        for name in block.outer + block.own
+        if buffered_output.is_file(source.look_up(frame, name))
+    )
+    if outputs:
+        uncommitted.before_ack(partial(buffered_output.flush_in_caller, frame.f_code, outputs))
+    if has_databases or outputs:
+        return
+    # Looking up the names is slow, so accept this block from now on without checking it. Do the
+    # same for the blocks around and inside it that use no other names, and for those that cannot be
+    # entering an item.
+    for first_line, each in blocks.copy().items():
+        overlaps = first_line <= block.last_line and line <= each.last_line
+        covered = each.outputs <= block.outputs and each.connections <= block.connections
+        unknown = any(source.look_up(frame, name) is None for name in each.own)
+        may_enter_item = unknown or any(_is_item(frame, name) for name in each.own)
+        if (overlaps and covered) or not may_enter_item:
+            blocks.pop(first_line, None)
+
+
+def _possible_databases(frame: FrameType, block: _Block) -> list[object]:
+    """Return the values of the block's names that could have a transaction with the item's work.
+
+    The connections that are entered before the item always count. Another thread or task could have
+    begun a transaction of its own on any other connection, so those count only if the program runs
+    no concurrent code.
+    """
+    values = []
+    if late_commit.is_sequential():
+        own = block.inner
+        values = [late_commit.connection_of(source.look_up(frame, x)) for x in block.connections]
+    else:
+        own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
+    return values + [source.look_up(frame, name) for name in dict.fromkeys(block.outer + own)]
+
+
+def _is_item(frame: FrameType, name: str) -> bool:
+    """Return whether the name refers to an item, or to a method whose call enters one."""
+    method = name.rpartition(".")[2].startswith(_ITEM_METHODS)
+    return method or hasattr(type(source.look_up(frame, name)), "nack")
+
+
+@code_cache
+def nested_blocks(code: CodeType) -> dict[int, _Block]:
+    """Find the `with` statements of `code` that may enter an item.
+
+    The keys are line numbers. The result is empty if the source code is unavailable.
+    """
+    # Parsing is slow, so first check that the code enters a context manager for the item, and
+    # that it enters another one, executes SQL or writes.
+    managers = code.co_code[::2].count(dis.opmap["WITH_EXCEPT_START"])
+    if managers > 1 or (managers and not _USES.isdisjoint(code.co_names)):
+        lines = {line for _, _, line in code.co_lines()}
+        with suppress(*source.UNREADABLE):
+            found = _blocks_in(source.parse(code), [])
+            return {line: block for line, block in found if line in lines}
+    return {}
+
+
+def _blocks_in(node: ast.AST, outer: list[str]) -> Iterator[tuple[int, _Block]]:
+    """Yield the blocks in `node` with their lines. `outer` is as in `_Block`."""
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+        outer = []
+    own: list[str] = []
+    if isinstance(node, ast.With | ast.AsyncWith):
+        own = [name for entry in node.items for name in _names_in(entry)]
+    children = (each for each in ast.iter_child_nodes(node) if not isinstance(each, ast.expr))
+    for child in children:
+        yield from _blocks_in(child, outer + own)
+    if isinstance(node, ast.With) and any(map(_may_be_item, node.items)):
+        entries = (each for each in ast.walk(node) if isinstance(each, ast.withitem))
+        inner = [name for entry in entries for name in _names_in(entry)]
+        used = late_commit.connections_in(node), buffered_output.outputs_in(node)
+        # Which of these lines enters the item depends on the version of Python.
+        for line in node.lineno, *(entry.context_expr.lineno for entry in node.items):
+            yield line, _Block(outer, own, inner, *used, node.end_lineno or line)
+
+
+def _may_be_item(entry: ast.withitem) -> bool:
+    call = entry.context_expr
+    return not isinstance(call, ast.Call) or source.called_name(call).startswith(_ITEM_METHODS)
+
+
+def _names_in(entry: ast.withitem) -> list[str]:
+    """Return the names in a context manager: "t", "db.begin" and "db" for `db.begin() as t`."""
+    nodes = [entry.context_expr, entry.optional_vars]
+    if isinstance(call := entry.context_expr, ast.Call):
+        nodes.append(call.func)
+        if source.called_name(call) in ("begin", "transaction"):
+            nodes.append(getattr(call.func, "value", None))
+    return [ast.unparse(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)]

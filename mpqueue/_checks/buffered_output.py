@@ -1,0 +1,132 @@
+"""Flush the files that the work on an item has written to, before the item is acked.
+
+After `file.write(line)` or `print(line)`, the line is normally still in the process's buffer. If
+the item were acked and the process then killed, both the item and the line would be lost.
+
+Python has no list of open files, so this module finds them in the source code. An *output* is the
+dotted name of an object that the code writes to, such as "self.log" for `self.log.write(line)`.
+"""
+
+from __future__ import annotations
+
+import _csv
+import ast
+import gc
+import io
+import os
+import sys
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from traceback import walk_stack
+from types import CodeType, FrameType
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from mpqueue._checks import source
+from mpqueue._checks.code_cache import code_cache
+
+_METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
+WRITERS = _METHODS | {"print", "dump", "open"}
+"""A function can have outputs only if it mentions one of these names."""
+_STDOUT = "<stdout>"  # The output of print(). This cannot be the name of a variable.
+
+# Concurrent flushes of a text file could reorder its data, so each file has a lock.
+_locks: WeakKeyDictionary[Any, threading.RLock] = WeakKeyDictionary()
+os.register_at_fork(after_in_child=_locks.clear)
+
+
+def outputs_in(node: ast.AST) -> set[str]:
+    """Return the outputs of the calls in `node`."""
+    found = set()
+    for call in (each for each in ast.walk(node) if isinstance(each, ast.Call)):
+        name, options = source.called_name(call), {each.arg: each.value for each in call.keywords}
+        target = None
+        if name in _METHODS:
+            target = getattr(call.func, "value", None)
+        elif name == "dump" and len(call.args) > 1:  # As in json.dump(value, file).
+            target = call.args[1]
+        elif name == "print" and isinstance(call.func, ast.Name) and "flush" not in options:
+            target = options.get("file", ast.Name(_STDOUT))
+        if isinstance(target, ast.Name | ast.Attribute):
+            found.add(ast.unparse(target).removesuffix(".buffer"))
+    return found - {"sys.stderr"}  # Python flushes stderr after every line.
+
+
+def may_be_file(frame: FrameType, output: str) -> bool:
+    """Return whether an output is a buffered file, or has no value yet."""
+    return (value := _value_of(frame, output)) is None or is_file(value)
+
+
+def is_file(value: object) -> bool:
+    """Return whether `value` is a buffered, writable file from open(), or a CSV writer for one."""
+    return _file_of(value) is not None
+
+
+def flush_in_caller(code: CodeType, outputs: Iterable[str]) -> None:
+    """Flush the outputs of the innermost running call of `code`. Raise OSError if that fails."""
+    frames = (frame for frame, _ in walk_stack(sys._getframe()) if frame.f_code is code)
+    if frame := next(frames, None):
+        _flush(frame, outputs)
+
+
+def flush_for_task_done(frame: FrameType) -> bool:
+    """Flush the outputs of a function that calls task_done(). Raise OSError if that fails.
+
+    Return False if the function has no outputs, so that its later calls need no flush either.
+    """
+    if outputs := _task_outputs(frame.f_code):
+        outputs[:] = [each for each in outputs if may_be_file(frame, each)]
+        _flush(frame, outputs)
+    return bool(outputs)
+
+
+@code_cache
+def _task_outputs(code: CodeType) -> list[str]:
+    """Return the outputs of each loop that calls task_done(), or else of the whole function."""
+    if "task_done" in code.co_names and not WRITERS.isdisjoint(code.co_names):
+        with suppress(*source.UNREADABLE):
+            function = source.definition(code)
+            loops = [loop for loop in _loops_in(function) if _calls_task_done(loop)]
+            return sorted(set().union(*map(outputs_in, loops or [function])))
+    return []
+
+
+def _loops_in(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the outermost loops in `node`, except one that does nothing but call task_done()."""
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.For | ast.AsyncFor | ast.While):
+            yield from _loops_in(child)
+        elif len(child.body) > 1 or not isinstance(child.body[0], ast.Expr):
+            yield child
+
+
+def _calls_task_done(node: ast.AST) -> bool:
+    return any(getattr(each, "attr", "") == "task_done" for each in ast.walk(node))
+
+
+def _value_of(frame: FrameType, output: str) -> object:
+    return sys.stdout if output == _STDOUT else source.look_up(frame, output)
+
+
+def _file_of(value: Any) -> Any:
+    """Return the buffered file that `value` is or writes to, or None. The file may be closed."""
+    if type(value) is getattr(sys.modules.get("csv"), "DictWriter", None):
+        value = value.writer
+    if type(value) is _csv.Writer:
+        # A CSV writer has no attribute for its file, but refers to the file's write() method.
+        owners = (getattr(each, "__self__", None) for each in gc.get_referents(value))
+        value = next((owner for owner in owners if isinstance(owner, io.IOBase)), None)
+    with suppress(ValueError):  # The file was detached.
+        binary = value.buffer if type(value) is io.TextIOWrapper else value
+        if type(binary) in (io.BufferedWriter, io.BufferedRandom) and type(binary.raw) is io.FileIO:
+            return value
+    return None
+
+
+def _flush(frame: FrameType, outputs: Iterable[str]) -> None:
+    for output in outputs:
+        if (file := _file_of(_value_of(frame, output))) is not None:
+            lock = _locks.get(file) or _locks.setdefault(file, threading.RLock())
+            with lock, suppress(ValueError):  # The file was closed, which has flushed it.
+                file.flush()

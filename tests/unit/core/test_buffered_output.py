@@ -1,0 +1,93 @@
+"""The output of an item has left the process's buffers by the time the item is acked."""
+
+import contextlib
+import errno
+import runpy
+import textwrap
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from mpqueue.stores import MemoryStore, StoreQueue
+
+PROGRAM = """
+import contextlib, csv, json, sys, types
+
+def save(file):
+    file.write("1")
+
+def main(q, out, path, check):
+    self = types.SimpleNamespace(out=out)
+    rows, records, late = csv.writer(out), csv.DictWriter(out, ["n"]), None
+{}
+"""
+WRITES = [
+    "out.write('1')",
+    "self.out.writelines(['1'])",
+    "out.buffer.write(b'1')",
+    "json.dump(1, out)",
+    "print(1, file=out)",
+    "print(1)",
+    "sys.stdout.write('1')",
+    "rows.writerow([1])",
+    "records.writerow({'n': 1})",
+    "late = late or out; late.write('1')",
+]
+LOOPS = [
+    "with q.consumer() as c:\n for item in c.drain():\n  with item: {}\n  check()",
+    "with q.consumer() as c:\n for n in range(3):\n  with c.reserve(): {}\n  check()",
+    "for n in range(3):\n q.get(); {}; q.task_done(); check()",
+    "def work():\n nonlocal late\n q.get(); {}; q.task_done()\nfor n in range(3): work(); check()",
+    "for n in range(3):\n batch = [q.get()]\n for v in batch: {}\n for v in batch: q.task_done()"
+    "\n check()",
+]
+OTHERS = [
+    "with open(path, 'w') as f, q.consumer() as c:\n for item in c.drain():\n  with item: save(f)"
+    "\n  check()",
+    # The inner block has no output, which must not hide the output of the outer block.
+    "q.put_many([b''] * 3)\nwith q.consumer() as c:\n for n in range(3):\n"
+    "  a, b = c.reserve_many(2)\n  with a:\n   with b: pass\n   out.write('1')\n  check()",
+]
+
+
+def run(q: Any, code: str, directory: Path, path: Path) -> list[int]:
+    """Run `code`, and return the number of records that `path` has at each call of check()."""
+    script, counts = directory / f"program{len(list(directory.iterdir()))}.py", []
+    script.write_text(PROGRAM.format(textwrap.indent(code, "    ")))
+    q.put_many([b"job"] * 3)
+    with path.open("w") as out, contextlib.redirect_stdout(out):
+        main = runpy.run_path(str(script))["main"]
+        main(q, out, path, lambda: counts.append(path.read_text().count("1")))
+    return counts
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_output_is_flushed_before_each_ack(tmp_path: Path, loop: str) -> None:
+    with mpqueue.Queue(tmp_path / "q") as q:
+        for write in WRITES:
+            assert run(q, loop.format(write), tmp_path, tmp_path / "out") == [1, 2, 3], write
+
+
+@pytest.mark.parametrize("code", OTHERS)
+def test_enclosing_statements_are_taken_into_account(tmp_path: Path, code: str) -> None:
+    with mpqueue.Queue(tmp_path / "q") as q:
+        assert run(q, code, tmp_path, tmp_path / "out") == [1, 2, 3]
+
+
+@pytest.mark.parametrize("kind", ["queue", "store"])
+def test_an_item_is_returned_if_its_output_cannot_be_written(tmp_path: Path, kind: str) -> None:
+    q: Any = mpqueue.Queue(tmp_path / "q") if kind == "queue" else StoreQueue(MemoryStore())
+    q.put(b"job")
+    errors = []
+    with contextlib.closing(q), q.consumer() as consumer:
+        with contextlib.suppress(OSError), Path("/dev/full").open("wb") as out:
+            try:
+                with consumer.reserve():
+                    out.write(b"1")
+            except OSError as error:
+                errors.append(error.errno)
+        assert errors == [errno.ENOSPC]
+        with consumer.reserve(timeout=60) as item:
+            assert item.attempts == 2
