@@ -32,6 +32,7 @@ class _Block(NamedTuple):
     connections: set[str]  # The names on which the block executes SQL.
     outputs: set[str]  # The names that the block writes to.
     last_line: int
+    only_files: bool = False  # Whether an earlier entry found files but no database.
 
 
 def watch_resources(frame: FrameType) -> None:
@@ -40,14 +41,12 @@ def watch_resources(frame: FrameType) -> None:
         return
     if (block := blocks.get(line := frame.f_lineno)) is None:
         return
-    has_databases = late_commit.require_commit(_possible_databases(frame, block))
-    outputs = {name for name in block.outputs if buffered_output.may_be_file(frame, name)}
-    # The block may write to the file of an enclosing statement through a function or a wrapper.
-    outputs.update(
-        name
-        for name in block.outer + block.own
-        if buffered_output.is_file(source.look_up(frame, name))
-    )
+    has_databases, outputs = False, block.outputs
+    if not block.only_files:
+        has_databases = late_commit.require_commit(_possible_databases(frame, block))
+        outputs = _possible_files(frame, block)
+        if outputs and not has_databases:
+            blocks[line] = block._replace(outputs=outputs, only_files=True)
     if outputs:
         uncommitted.before_ack(partial(buffered_output.flush_in_caller, frame.f_code, outputs))
     if has_databases or outputs:
@@ -62,6 +61,14 @@ def watch_resources(frame: FrameType) -> None:
         may_enter_item = unknown or any(_is_item(frame, name) for name in each.own)
         if (overlaps and covered) or not may_enter_item:
             blocks.pop(first_line, None)
+
+
+def _possible_files(frame: FrameType, block: _Block) -> set[str]:
+    """Return the block's names that may refer to a buffered file when the block ends."""
+    written = {name for name in block.outputs if buffered_output.may_be_file(frame, name)}
+    # The block may write to the file of an enclosing statement through a function or a wrapper.
+    entered = block.outer + block.own
+    return written | {x for x in entered if buffered_output.is_file(source.look_up(frame, x))}
 
 
 def _possible_databases(frame: FrameType, block: _Block) -> list[object]:
