@@ -198,7 +198,7 @@ class Probe(NamedTuple):
     # The next two fields are needed only if the queue has no record of sending the item `last`.
     oldest_queued: Position = 0  # A lower bound on the positions of the queued items.
     last_is_delayed: bool = False  # Whether `last` is a queued item that was put with a delay.
-    # Whether `last` is unconfirmed, and the sink's record differs from the queue's at that offset.
+    # Whether the sink's record at `last` differs from the queue's item at that offset.
     last_differs: bool = False
     # If the queue has no ledger, an upper bound on the positions of the acked items. Otherwise 0.
     resolved: Position = 0

@@ -24,7 +24,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import source_uuid
 from mpqueue._sinks.files.line_audit import Audit, FileVanished, Runs, checksum
 from mpqueue._sinks.files.line_files import newest_position
-from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S
+from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S, was_unlinked
 from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue._util import linux
 from mpqueue._util.paths import file_type
@@ -48,7 +48,7 @@ _IDENTITIES = 1 << 31
 class LinesFile(BaseSink):
     """A `Sink` that appends to a rotating file."""
 
-    _shared_with_backups = True
+    _is_file = _shared_with_backups = True
     _min_retain_s = COPY_WINDOW_S
     receipt = 0
 
@@ -300,6 +300,9 @@ class LinesFile(BaseSink):
             with suppress(OSError, SinkRefused):
                 if not (self._file._lost or os.fstat(self._file._fd).st_nlink):
                     self._file.refresh(create=True)
+                    # refresh() does nothing after a failed write, as on a full disk.
+                    if was_unlinked(self._file.path, self._file._file):
+                        self._file._checkpoints.record_deletion(self._file._fd)
             self._file.close()
             self._file = None
 

@@ -520,7 +520,8 @@ class Forwarder:
                     with reconciler.saving_evidence():
                         reconciler.save_missing(position_of(error._kept) or None)
                 feed.release()
-                self._sink.close()
+                if not self._sink._is_file:  # An operator may delete a full file in the pause.
+                    self._sink.close()
                 if impatient and self._sink._never_works:
                     raise
                 self._pause(error, interval)
@@ -558,6 +559,7 @@ class Forwarder:
                     self._note_success()
             if batch is not None:
                 reconciler.verify_bases()
+                reconciler.verify_new_offsets(batch)
                 self._deliver(feed, reconciler, batch)
                 wait = min(timeout, SYNC_S)  # If no batch follows, wake soon to flush the state.
                 continue
@@ -667,6 +669,7 @@ class Forwarder:
         try:
             if isinstance(self._records, DecryptedRecords) and Undecryptable in map(type, records):
                 records = list(takewhile(lambda each: type(each) is Record, records)) or records[:1]
+            records = self._sink._next_batch(records)
             with self._offering(reconciler, records, feed):
                 if isinstance(records[0], Undecryptable):
                     raise RecordRefused("the body cannot be decrypted")

@@ -98,6 +98,7 @@ class LogFile(BaseSink):
     _offset_is_exact = False
     _can_fail_back = False
     _min_retain_s = COPY_WINDOW_S
+    _is_file = True
 
     def __init__(self, path: str, uuid: str, **options: Any) -> None:
         """Prepare to open the file. `options` are passed to `RotatingFile`."""

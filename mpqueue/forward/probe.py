@@ -210,16 +210,20 @@ class Prober:
     def _differs(self, position: Position) -> bool:
         """Return whether the sink's last record, at `position`, is not the item that was sent.
 
-        Only an unconfirmed record is compared. For a confirmed one, the result is False.
+        The offset alone does not identify the item. If a virtual machine is reverted to a snapshot
+        that includes its memory, the queue keeps its epoch and reuses the offsets of the items that
+        it sent after the snapshot. Even a confirmed offset is ambiguous then, because the sink may
+        have been restored from a backup that has those earlier items.
 
-        The offset alone does not prove that a failed write was stored. If a virtual machine is
-        reverted to a snapshot that includes its memory, the queue keeps its epoch and reuses the
-        offsets of the items that it sent after the snapshot.
+        The result is False if the queue's files no longer have the item.
         """
-        if position <= self._ledger.confirmed:
+        # An earlier run may have sent an encrypted item as plaintext, and this one may not decrypt.
+        encrypted = "+aes" in self._queue.options.codec
+        if not position or (encrypted and position <= self._ledger.confirmed):
             return False
         expected = self._records_between(position - 1, position)
-        if not self._ledger.was_sent(position) and history.is_delayed(self._queue, position):
+        unlisted = position > self._ledger.confirmed and not self._ledger.was_sent(position)
+        if unlisted and history.is_delayed(self._queue, position):
             # is_foreign() accepts such an item although the ledger does not list it.
             ledger = Ledger(position)
             ledger.sink, ledger.spans = position - 1, [Span(position, position, 1)]

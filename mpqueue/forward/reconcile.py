@@ -50,9 +50,10 @@ from mpqueue._model.reconciliation import Action, Options, Outcome, Probe, Range
 from mpqueue._util.plural import count
 from mpqueue.exceptions import CodecError, KeyMismatch
 from mpqueue.forward import history
+from mpqueue.forward.feed import Batch
 from mpqueue.forward.omissions import OmissionList
 from mpqueue.forward.probe import Prober, Run
-from mpqueue.forward.record import Record, latest_time
+from mpqueue.forward.record import PlainRecords, Record, latest_time
 from mpqueue.forward.sink import SinkError, SinkLost, SinkRefused, SinkUnavailable
 
 _LOOKAHEAD = 1 << 16
@@ -83,6 +84,7 @@ class Reconciler:
         # The items before this sequence number were put before this run began, so another consumer
         # may have acked any of them.
         self._backlog_end = queue._counter_stats().next_seq
+        self._checked_seq = 0  # The queue's next sequence number before the last check of the sink.
         if file.corrupt:
             run.warn(
                 f"{queue.path}: the `{file.name}` file is corrupt, so it is no longer known "
@@ -102,6 +104,7 @@ class Reconciler:
         set.
         """
         file, ledger = self._file, self.ledger
+        self._checked_seq = self._queue._counter_stats().next_seq
         outcome = self._decide(observed := self._observe(), checking=False)
         found, unproven = outcome.found, list(self._find_unproven(observed))
         # Reset `doubt`, because --acked has answered any possible loss that the sink reported.
@@ -295,9 +298,31 @@ class Reconciler:
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
         """
-        file = self._file
         # Check the open connection before reconnecting under other names. It remembers the server's
         # earlier state, and so can reveal changes that a new connection cannot.
+        self._verify_connection()
+        if checked(self._file.bases) or self._file.watches:
+            self._verify_all_names()
+
+    def verify_new_offsets(self, batch: Batch) -> None:
+        """Before a write, check that the sink has no other items under the batch's offsets.
+
+        A virtual machine that is reverted with its memory reuses offsets. If its next write then
+        failed, the items that were sent before the revert would appear to confirm that write.
+
+        A broker stores the time at which its last item was put, which normally reveals this. An
+        item that was moved or imported keeps its time, however, and a file stores none for
+        comparison. In those cases, the sink is checked between the put and the write.
+        """
+        if batch.items[-1].seq < self._checked_seq:
+            return
+        plain = isinstance(batch.records, PlainRecords)
+        if self._sink._is_file or not (plain or all(map(self._run.offsets.is_own, batch.items))):
+            self._verify_connection()
+
+    def _verify_connection(self) -> None:
+        file = self._file
+        self._checked_seq = self._queue._counter_stats().next_seq
         position = position_of(self._sink.last_offset()) or end_of(file.bases)
         self._omissions.note_lost_lines(position)
         if position != self.ledger.sink:
@@ -306,8 +331,6 @@ class Reconciler:
         receipt = self._sink.receipt
         if receipt and (self._copy_notes() or receipt != file.state.receipt):
             file.save(file.state._replace(receipt=receipt))
-        if checked(file.bases) or file.watches:
-            self._verify_all_names()
 
     def _copy_notes(self) -> bool:
         """Copy the sink's data for detecting a loss (its notes) into the state to be saved next.

@@ -208,6 +208,9 @@ class BaseSink(Sink):
     # can then add the batch to its ledger while the server is busy, instead of before the write.
     _calls_before_commit = False
     _before_commit: Callable[[], object] = list
+    # Whether the sink is a file. Checking a file is cheap, but its deletion can be told from a
+    # rotation only while it is open.
+    _is_file = False
     _min_retain_s = 0.0  # While the forwarder runs, it retains acked items for at least this long.
     # Whether a failover can replace the sink with a server that has received different items.
     _can_fail_back = True
@@ -271,9 +274,18 @@ class BaseSink(Sink):
         """Return whether the record at the sink offset is known to differ from the queue's.
 
         `expected` yields the queue's record with that offset, if there is one. The forwarder calls
-        this method after `last_offset()` if it has not yet received a confirmation for that record.
+        this method after the first `last_offset()` of a connection.
         """
         return False
+
+    def _next_batch(self, records: Sequence[Record]) -> Sequence[Record]:
+        """Return the leading records to add to the ledger and write next, at least one.
+
+        A sink that cannot store omissions must return a record that it will reject on its own.
+        Otherwise, after a rollback of the queue, a later record of the same batch would appear to
+        confirm the rejected one.
+        """
+        return records
 
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         """Yield the offsets of the records that the sink still has, starting at `first`.

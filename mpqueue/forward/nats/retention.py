@@ -330,6 +330,14 @@ def within_limit(batch: Sequence[Record], limit: tuple[int, str]) -> Sequence[Re
     return batch
 
 
+def before_oversized(batch: Sequence[Record], limit: tuple[int, str]) -> Sequence[Record]:
+    """Return the records that precede the first oversized one. The result can be empty."""
+    try:
+        return within_limit(batch, limit)
+    except RecordRefused:
+        return []
+
+
 def message_size(record: Record) -> int:
     """Return an upper bound on the size of the record's message, in bytes."""
     headers = len(json.dumps(dict(record.headers))) if record.headers else 0

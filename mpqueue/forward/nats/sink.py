@@ -183,6 +183,9 @@ class NatsSubject(BaseSink):
         seq = Receipt.unpack(self.receipt).seq
         return any(self._run(self._messages.ends_with_other_item(each, seq)) for each in expected)
 
+    def _next_batch(self, records: Sequence[Record]) -> Sequence[Record]:
+        return retention.before_oversized(records, self._size_max) or records[:1]
+
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         # Skip large bodies, because they can cause a disconnect and this search is not retried.
         self._client.skips_bodies = True

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import subprocess
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 import mpqueue
 from forward_rig import ForwardOnce, forward_once
 from mpqueue._sinks.files.checkpoint import SLOT, Checkpoint, CheckpointFile
+from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue.cli import main
+from mpqueue.forward import Forwarder
 from test_final_checks import after_the_first_batch
 
 pytestmark = pytest.mark.exhaustive
@@ -311,3 +315,15 @@ def test_a_skip_does_not_dismiss_a_file_that_was_deleted_after_the_error(
     assert "did not apply --acked skip" in out.send("", "--acked=skip", code=7)
     out.send("6", "--acked=skip")
     out.send()
+
+
+def test_a_file_that_is_deleted_while_its_disk_is_full_counts_as_lost(out: Output) -> None:
+    def delete(*_: object) -> None:
+        full.stop()
+        out.shell("rm o/F")
+
+    out.send("01")
+    error = OSError(errno.ENOSPC, "No space left on device")
+    (full := mock.patch.object(RotatingFile, "_write_all", side_effect=error)).start()
+    with mock.patch.object(Forwarder, "_pause", delete):
+        assert "deleted without being renamed first" in out.send("2", code=7)

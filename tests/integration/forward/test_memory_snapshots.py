@@ -16,6 +16,7 @@ import mpqueue
 from brokers import Broker
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once
+from mpqueue._sinks.offsets import Sequencer
 from mpqueue.forward import Forwarder, Record, SinkRefused, SinkUnavailable, open_sink
 from mpqueue.forward.log_writer import LogFile, LogWriter
 
@@ -120,6 +121,107 @@ def test_the_last_item_before_a_nats_gap_is_compared(
     broker.call(remove)
     assert "but this queue never sent that item" in forward_once(broker.url, code=7)
     assert len(q) == 4
+
+
+@pytest.mark.parametrize("later", [[], [b"4"]])
+def test_a_confirmed_offset_does_not_vouch_for_a_restored_broker(
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, later: list[bytes]
+) -> None:
+    """The broker ends as if restored from a backup that was made between snapshot and revert."""
+
+    def store_other_items(batch: Sequence[Record]) -> int:
+        write([before_the_revert(record) for record in batch[:2]])
+        return len(batch)
+
+    (q := open_queue(retain=600)).put(b"1")
+    forward_once(broker.url, "--create")
+    q.put_many([b"2", b"3", *later])
+    sink: Any = open_sink(broker.url)
+    write, sink.write = sink.write, store_other_items
+    with suppress(SinkRefused):
+        Forwarder(q, sink, on_warning=print).run(once=True)
+    assert "but this queue never sent that item" in forward_once(broker.url, code=7)
+
+
+def test_a_moved_item_does_not_confirm_the_items_before_it(
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    """Before and after the revert, the delayed item is moved to the same offset."""
+
+    def revert_and_move(sequencer: Sequencer, item: Any) -> Any:
+        q.put(b"new")
+        other = open_sink(broker.url)
+        other.open(sources[-1])
+        epoch, seq = other.last_offset() or (0, 0)
+        old = Record((epoch, seq + 2), b"old", {}, item.enqueued_at)
+        assert other.write([old, old._replace(offset=(epoch, seq + 3), body=b"delayed")]) == 2
+        other.close()
+        return move(sequencer, item)
+
+    def write_to_dead_connection(batch: Sequence[Record]) -> int:
+        raise SinkUnavailable("the connection was reset")
+
+    (q := open_queue()).put(b"1")
+    forward_once(broker.url, "--create")
+    q.put(b"delayed", delay=0.001)
+    with q.consumer() as consumer:
+        consumer.wait(60)
+    sink: Any = open_sink(broker.url)
+    sources, connect, move = [], sink.open, Sequencer._move
+    sink.open = lambda source: (sources.append(source), connect(source))
+    sink.write = write_to_dead_connection
+    with (
+        mock.patch.object(Sequencer, "_move", revert_and_move),
+        pytest.raises(SinkRefused, match="never sent that item"),
+    ):
+        Forwarder(q, sink, on_warning=print).run(once=True)
+    assert len(q) == 2
+
+
+@pytest.mark.parametrize("broker", ["nats"], indirect=True)
+def test_a_later_item_does_not_confirm_one_that_nats_rejects(
+    broker: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    """Between snapshot and revert, the large item was dead-lettered and the others were sent."""
+
+    def fail(batch: Sequence[Record]) -> int:
+        write([batch[0], batch[0]._replace(offset=(batch[0].offset[0], 4), body=b"4")])
+        raise SinkUnavailable("the connection was reset")
+
+    (q := open_queue(segment_size=1 << 23)).put(b"1")
+    forward_once(broker.url, "--create")
+    q.put_many([b"2", bytes(3 << 20), b"4"])
+    sink: Any = open_sink(broker.url)
+    write, sink.write = sink.write, fail
+    with pytest.raises(SinkUnavailable, match="reset"):
+        Forwarder(q, sink, retry_timeout=0).run(once=True)
+    assert "but this queue never sent that item" in forward_once(broker.url, code=7)
+    assert len(q) == 3
+
+
+def test_a_file_is_checked_before_a_new_item_enters_the_ledger(
+    tmp_path: Path, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    """After the revert, the forwarder is killed before its write could report the conflict."""
+
+    def revert() -> None:
+        if not len(q):
+            if not (child := os.fork()):
+                try:
+                    write([Record((q.stats().epoch, 2), b"old", {}, 1.0)])
+                finally:
+                    os._exit(0)
+            os.waitpid(child, 0)
+            q.put(b"new")
+
+    (q := open_queue()).put(b"1")
+    forward_once(url := f"file:{tmp_path}/output")
+    sink: Any = open_sink(url)
+    write, sink.write = sink.write, mock.Mock(side_effect=MemoryError)
+    with suppress(MemoryError, SinkRefused):
+        Forwarder(q, sink, on_warning=print).run(once=True, heartbeat=revert)
+    assert "never sent that item" in forward_once(url, code=7)
+    assert len(q) == 1
 
 
 def revert_before_a_write(sink: Any, batches: int, event: str) -> None:
