@@ -112,6 +112,7 @@ def test_a_truncated_item_affects_a_named_pipe_only_until_it_is_closed(
     with start(command, tmp_path / "a", b"a" * LARGE, pipe) as writer:
         select.select([pipe], [], [])
         writer.kill()
+    assert start("get", tmp_path / "early", b"whole", pipe).wait() == 2
     assert set(os.read(pipe, LARGE)) == {ord("a")}
     if reopened:
         os.close(pipe)

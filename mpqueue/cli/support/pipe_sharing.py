@@ -65,7 +65,7 @@ class WriteLock:
         """Take the lock and return True. Return False if it is held elsewhere and `wait` is false.
 
         If an earlier writer left an incomplete item in the pipe, write `separator` to end that
-        item. Raise UsageError instead if `separator` is None, or if the reader is `put` or
+        item. Raise UsageError instead if `separator` is None, or if the reader may be `put` or
         `import`, which would store the incomplete item.
         """
         if self._held:
@@ -75,8 +75,13 @@ class WriteLock:
         self._held = True
         if ends_inside_item(self._descriptor):
             problem = "another command stopped while it was writing an item to the pipe on stdout"
-            if separator is None or pipe_format.reader_format(self._descriptor):
-                raise UsageError(f"{problem}; the unread items stay queued. Run the pipeline again")
+            # The reader of a named pipe is unknown until it has read, because it may start later.
+            unknown = not _is_anonymous(self._descriptor) and linux.unread_bytes(self._descriptor)
+            if separator is None or unknown or pipe_format.reader_format(self._descriptor):
+                raise UsageError(
+                    f"{problem}; the unread items stay queued. Stop every process that has the "
+                    "pipe open, and run the pipeline again"
+                )
             self._report(f"warning: {problem}; the reader receives a truncated copy of that item")
             select.select([], [self._descriptor], [])  # The pipe may be non-blocking.
             os.write(self._descriptor, separator)
