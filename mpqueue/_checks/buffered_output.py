@@ -14,6 +14,7 @@ import ast
 import gc
 import io
 import os
+import select
 import sys
 import threading
 from collections.abc import Iterable, Iterator
@@ -39,18 +40,37 @@ os.register_at_fork(after_in_child=_locks.clear)
 def outputs_in(node: ast.AST) -> set[str]:
     """Return the outputs of the calls in `node`."""
     found = set()
-    for call in (each for each in ast.walk(node) if isinstance(each, ast.Call)):
+    for call in _calls_in(node):
         name, options = source.called_name(call), {each.arg: each.value for each in call.keywords}
         target = None
         if name in _METHODS:
             target = getattr(call.func, "value", None)
-        elif name == "dump" and len(call.args) > 1:  # As in json.dump(value, file).
-            target = call.args[1]
+        elif name == "dump":  # As in json.dump(value, file).
+            target = call.args[1] if len(call.args) > 1 else options.get("fp", options.get("file"))
+        elif name in ("writer", "DictWriter") and call.args:  # As in csv.writer(file).
+            target = call.args[0]
         elif name == "print" and isinstance(call.func, ast.Name) and "flush" not in options:
             target = options.get("file", ast.Name(_STDOUT))
         if isinstance(target, ast.Name | ast.Attribute):
             found.add(ast.unparse(target).removesuffix(".buffer"))
     return found - {"sys.stderr"}  # Python flushes stderr after every line.
+
+
+def _calls_in(node: ast.AST) -> Iterator[ast.Call]:
+    """Yield the calls in `node`, except those in a `try` statement that ignores I/O errors."""
+    if isinstance(node, ast.Call):
+        yield node
+    optional = (
+        node.body if isinstance(node, ast.Try) and any(map(_ignores_io, node.handlers)) else []
+    )
+    for child in ast.iter_child_nodes(node):
+        if child not in optional:
+            yield from _calls_in(child)
+
+
+def _ignores_io(handler: ast.ExceptHandler) -> bool:
+    name = getattr(handler.type, "id", "")
+    return name in ("OSError", "BrokenPipeError") and isinstance(handler.body[0], ast.Pass)
 
 
 def may_be_file(frame: FrameType, output: str) -> bool:
@@ -129,4 +149,14 @@ def _flush(frame: FrameType, outputs: Iterable[str]) -> None:
         if (file := _file_of(_value_of(frame, output))) is not None:
             lock = _locks.get(file) or _locks.setdefault(file, threading.RLock())
             with lock, suppress(ValueError):  # The file was closed, which has flushed it.
-                file.flush()
+                _flush_completely(file)
+
+
+def _flush_completely(file: Any) -> None:
+    while True:
+        try:
+            file.flush()
+        except BlockingIOError:  # The file is a full, non-blocking pipe or socket.
+            select.select([], [file], [])
+        else:
+            return

@@ -13,6 +13,7 @@ SQLAlchemy or Django.
 from __future__ import annotations
 
 import ast
+import os
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -24,7 +25,7 @@ from mpqueue._checks import source, uncommitted
 from mpqueue._checks.call_stack import running_loop
 from mpqueue.exceptions import UnsettledItem
 
-EXECUTE_METHODS: frozenset[str] = frozenset({"execute", "executemany"})
+EXECUTE_METHODS: frozenset[str] = frozenset({"cursor", "execute", "executemany"})
 _IN_TRANSACTION = 2  # This is PQTRANS_INTRANS in libpq.
 # A transaction ID alone does not prove a write. Row locks, sequences and temporary tables also need
 # one, and so does a write that was rolled back to a savepoint.
@@ -111,7 +112,12 @@ def _databases_of(value: object) -> list[Any]:
     """Return the connections or sessions whose transactions `value` controls."""
     if value is getattr(sys.modules.get("django.db.transaction"), "atomic", ...):
         wrappers = sys.modules["django.db"].connections.all(initialized_only=True)
-        return [each.connection for each in wrappers if each.in_atomic_block]
+        # Django's TestCase runs each test in a transaction that is never meant to be committed.
+        return [
+            each.connection
+            for each in wrappers
+            if any(not getattr(block, "_from_testcase", False) for block in each.atomic_blocks)
+        ]
     return [value] if _is_instance(value, _DATABASES) else []
 
 
@@ -143,10 +149,7 @@ def _has_writes(database: Any, earlier_changes: int | None) -> bool:
     if _is_instance(database, _SQLITE):
         with suppress(database.ProgrammingError):  # The connection is closed.
             if database.in_transaction and database.total_changes != earlier_changes:
-                # An in-memory database has no file, and a commit would not make it durable. Use a
-                # plain cursor, which ignores the connection's `row_factory`.
-                cursor = sys.modules["sqlite3"].Cursor(database)
-                return any(row[2] for row in cursor.execute("PRAGMA database_list").fetchall())
+                return _writes_to_file(database)
     if not _is_instance(database, _POSTGRES) or database.closed:
         return False
     # A query would disturb a pipeline.
@@ -157,3 +160,19 @@ def _has_writes(database: Any, earlier_changes: int | None) -> bool:
         # The application may have changed the type of the rows, so count them instead.
         cursor.execute(_WRITTEN_TABLES)
         return bool(cursor.rowcount > 0)
+
+
+def _writes_to_file(connection: Any) -> bool:
+    """Return whether the open transaction of a SQLite connection has written to a database file.
+
+    Changes in an open transaction do not prove that. With `autocommit=False`, they may have been
+    committed, because a commit begins the next transaction. They may also be changes to a temporary
+    or in-memory database, which a commit would not make durable.
+    """
+    import sqlite3
+
+    from mpqueue._util.sqlite_locks import has_write_lock
+
+    # Use a plain cursor, which ignores the connection's `row_factory`.
+    rows = sqlite3.Cursor(connection).execute("PRAGMA database_list").fetchall()
+    return any(file and has_write_lock(connection, os.fsdecode(name)) for _, name, file in rows)

@@ -8,10 +8,10 @@ import os
 import sqlite3
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from mpqueue._sinks.sql import sqlite_locks
 from mpqueue._sinks.sql.database import (
     NAME,
     OWN_NAME_MAX,
@@ -21,12 +21,11 @@ from mpqueue._sinks.sql.database import (
     ended_inside,
     identifier,
     index_name,
-    is_locked,
     no_transaction,
     quoted,
     text,
 )
-from mpqueue._util import descriptors
+from mpqueue._util import descriptors, sqlite_locks
 
 _SYNCHRONOUS = ("off", "normal", "full", "extra")
 
@@ -66,31 +65,7 @@ def _weak_reference(connection: sqlite3.Connection) -> Callable[[], sqlite3.Conn
 def has_written(connection: sqlite3.Connection) -> bool:
     """Return whether the open transaction has written to the main or an attached database."""
     rows = sqlite3.Cursor(connection).execute("PRAGMA database_list").fetchall()
-    return any(_is_writing(connection, text(row[1])) for row in rows)
-
-
-def _is_writing(connection: sqlite3.Connection, schema: str) -> bool:
-    """Return whether the connection has a write transaction in the database `schema`.
-
-    Python's sqlite3 does not expose sqlite3_txn_state(). As a substitute, start a backup of the
-    database and abort it after one step. That step reports SQLITE_BUSY if the database has a write
-    transaction.
-    """
-
-    def stop(status: int, _remaining: int, _total: int) -> None:
-        raise StopIteration(status)
-
-    try:
-        with contextlib.closing(sqlite3.connect(":memory:")) as target:
-            connection.backup(target, pages=1, progress=stop, name=schema)
-    except StopIteration as step:
-        if step.value == sqlite3.SQLITE_BUSY:
-            # SQLITE_BUSY can also mean that another connection holds a lock. In that case, this
-            # query raises an error.
-            query = f"PRAGMA {identifier(schema)}.schema_version"
-            sqlite3.Cursor(connection).execute(query).close()
-            return True
-    return False
+    return any(sqlite_locks.is_writing(connection, text(row[1])) for row in rows)
 
 
 def _is_uncommitted(
@@ -238,7 +213,8 @@ class Sqlite:
 
     def require_atomic(self) -> None:
         """Implement `Database.require_atomic`."""
-        for name in filter(self._has_write_lock, self._unsafe_attachments()):
+        is_locked_here = partial(sqlite_locks.has_write_lock, self._connection)
+        for name in filter(is_locked_here, self._unsafe_attachments()):
             raise WeakDurability(
                 f"the transaction has locked the attached database {name!r} for writing, and "
                 "after a crash or a full disk, only the main database might be committed. Move "
@@ -251,23 +227,7 @@ class Sqlite:
     def _has_written(self) -> bool:
         """Return whether the open transaction has written to any database, without waiting."""
         rows = self._query("PRAGMA database_list")
-        return any(self._has_write_lock(text(row[1])) for row in rows)
-
-    def _has_write_lock(self, schema: str) -> bool:
-        """Return whether this connection holds the write lock of `schema`, without waiting."""
-
-        def check() -> bool:
-            # Ask twice, because the first call wrongly returns True if another connection releases
-            # its lock during that call. The first call then leaves this connection with a read
-            # lock, which makes the second result reliable.
-            return _is_writing(self._connection, schema) and _is_writing(self._connection, schema)
-
-        try:
-            return sqlite_locks.retry(self._connection, check, limit_ms=1)
-        except sqlite3.OperationalError as error:
-            if not is_locked(error):
-                raise
-            return False
+        return any(sqlite_locks.has_write_lock(self._connection, text(row[1])) for row in rows)
 
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""

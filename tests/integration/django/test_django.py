@@ -487,3 +487,19 @@ def test_an_item_is_not_acked_inside_an_atomic_block_that_has_written(site: Site
                     pass
                 print(len(q))
         """) == [0, 1]
+
+
+def test_the_transaction_of_a_test_case_does_not_prevent_an_ack(site: Site) -> None:
+    assert site.python("""
+        import mpqueue
+        from django.db import connection, transaction
+        from django.test import TestCase
+        connection.cursor().execute("CREATE TABLE effects (n)")
+        atomics = TestCase._enter_atomics()
+        with mpqueue.Queue("plain") as q, q.consumer() as consumer:
+            q.put(b"1")
+            with consumer.reserve(), transaction.atomic():
+                connection.cursor().execute("INSERT INTO effects VALUES (1)")
+            print(len(q))
+        TestCase._rollback_atomics(atomics)
+        """) == [0]

@@ -29,7 +29,7 @@ FUNCTIONS = [
     "_core.tasks:Tasks._pause_to_balance",
     "_pool.scheduler:Scheduler.close",
     "_pool.supervisor:Supervisor.run",
-    "_sinks.sql.sqlite_locks:retry",
+    "_util.sqlite_locks:retry",
     "cli.commands.import_:run",
     "cli.commands.put:run",
     "cli.monitor.terminal:show",

@@ -160,6 +160,7 @@ import mpqueue, {module}
 db = {module}.connect({place!r})
 cursor = db.cursor()
 INSERT = "INSERT INTO effects VALUES (1)"
+SCRATCH = "CREATE TEMP TABLE effects (n int)"
 q = mpqueue.Queue({path!r})
 
 def handle(value):
@@ -199,6 +200,10 @@ q.close()
     [
         ("db.execute(INSERT)", 0),
         ("cursor.execute(INSERT)", 0),
+        ("db.cursor().execute(INSERT)", 0),
+        # With autocommit=False, sqlite3 begins a transaction after every commit.
+        ("db.execute(INSERT); db.commit(); db.execute('BEGIN')", 1),
+        ("db.execute(INSERT); db.commit(); db.execute(SCRATCH); db.execute(INSERT)", 1),
         ("cursor.execute(INSERT); db.commit()", 1),
         ("db.execute(INSERT); db.commit(); db.execute('SELECT * FROM effects')", 1),
     ],

@@ -2,10 +2,12 @@
 
 import contextlib
 import errno
+import os
 import runpy
 import textwrap
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -31,6 +33,8 @@ WRITES = [
     "print(1, file=out)",
     "print(1)",
     "sys.stdout.write('1')",
+    "json.dump(1, fp=out)",
+    "csv.writer(out).writerow([1])",
     "rows.writerow([1])",
     "records.writerow({'n': 1})",
     "late = late or out; late.write('1')",
@@ -91,3 +95,29 @@ def test_an_item_is_returned_if_its_output_cannot_be_written(tmp_path: Path, kin
         assert errors == [errno.ENOSPC]
         with consumer.reserve(timeout=60) as item:
             assert item.attempts == 2
+
+
+def test_a_full_nonblocking_pipe_does_not_fail_the_item(tmp_path: Path) -> None:
+    reading, writing = os.pipe2(os.O_NONBLOCK)
+    with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer, open(writing, "wb") as out:
+        q.put(b"job")
+        os.write(writing, bytes(1 << 20))
+        empty = mock.patch("select.select", side_effect=lambda *_: os.read(reading, 1 << 20))
+        with empty, consumer.reserve():
+            out.write(b"1")
+        assert (len(q), os.read(reading, 9)) == (0, b"1")
+    os.close(reading)
+
+
+def test_optional_output_does_not_fail_the_item(tmp_path: Path) -> None:
+    with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer:
+        q.put(b"job")
+        out = Path("/dev/full").open("wb")
+        with consumer.reserve():
+            try:  # noqa: SIM105
+                out.write(b"1")
+            except OSError:
+                pass
+        assert len(q) == 0
+    with contextlib.suppress(OSError):
+        out.close()
