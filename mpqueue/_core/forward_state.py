@@ -151,6 +151,7 @@ class StateFile:
         Corrupt or incomplete contents do not raise an error. They set the attributes `corrupt`,
         `incomplete` or `bases_lost` instead.
         """
+        queue._check_path()  # Do not open the file of another queue that has replaced this one.
         self.name = name
         self._queue = queue
         found = read(queue.path, queue._files_uuid, name)
@@ -452,6 +453,7 @@ class StateFile:
         temporary = self._directory / f"making-{os.urandom(8).hex()}"
         self._rewrite_at = _REWRITE_BYTES + 2 * self._size
         try:
+            self._queue._check_path()  # This raises a subclass of OSError.
             with contextlib.closing(descriptors.open_like(str(temporary), self._paths[1])) as file:
                 if os.pwrite(file.fileno(), data, 0) != len(data):
                     return

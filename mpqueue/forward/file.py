@@ -22,9 +22,10 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from mpqueue._model.forward_messages import Doubt
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import source_uuid
+from mpqueue._sinks.files.deletion import DeletionWatch
 from mpqueue._sinks.files.line_audit import Audit, FileVanished, Runs, checksum
 from mpqueue._sinks.files.line_files import newest_position
-from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S, was_unlinked
+from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S
 from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue._util import linux
 from mpqueue._util.paths import file_type
@@ -77,6 +78,7 @@ class LinesFile(BaseSink):
         self._warn = options.on_warning
         self._allow_weak = options.allow_weak
         self._file: RotatingFile | None = None
+        self._deletion = DeletionWatch()
         self._queue = self._decrypted_from = self._unsaved_omissions = ""
         self._is_backup = False
         self._acked: Callable[..., str | None]
@@ -97,7 +99,7 @@ class LinesFile(BaseSink):
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
-        self.close()
+        self._close_writer()
         if self._backups and not self._allow_weak:
             raise SinkRefused(
                 f"backups={self._backups} deletes the oldest file even if it has not been read; "
@@ -115,6 +117,7 @@ class LinesFile(BaseSink):
         self._audit = Audit(path, position_of, source.sent, (source.confirmed or (0, 0))[1])
         self._audit.checking, self._vanished_at = self._checking, None
         try:
+            self._deletion.record()
             has_checkpoint = self._has_checkpoint()
             kind = linux.filesystem(Path(path).parent)
             if kind in ("tmpfs", "ramfs", "devtmpfs") and not self._allow_weak:
@@ -162,6 +165,7 @@ class LinesFile(BaseSink):
             on_missing=self._must_resend,
             on_warning=self._warn,
         )
+        self._deletion.release()
         # While `checking` is set, the audit can raise FileVanished, which only open() handles.
         self._audit.checking = False
         self._identity_at_open = self._audit.identity
@@ -292,6 +296,12 @@ class LinesFile(BaseSink):
 
     def close(self) -> None:
         """Implement `Sink.close`."""
+        self._close_writer()
+        with suppress(OSError):
+            self._deletion.record()
+        self._deletion.release()
+
+    def _close_writer(self) -> None:
         if self._file is not None:
             # If the file has been deleted, record now whether it was rotated (renamed) first. That
             # cannot be determined once the descriptor is closed. A file that still exists is
@@ -300,9 +310,7 @@ class LinesFile(BaseSink):
             with suppress(OSError, SinkRefused):
                 if not (self._file._lost or os.fstat(self._file._fd).st_nlink):
                     self._file.refresh(create=True)
-                    # refresh() does nothing after a failed write, as on a full disk.
-                    if was_unlinked(self._file.path, self._file._file):
-                        self._file._checkpoints.record_deletion(self._file._fd)
+            self._deletion.watch(self._file.path, self._file._file)
             self._file.close()
             self._file = None
 

@@ -49,6 +49,7 @@ from mpqueue._model.forward_file import LOGD_NAME
 from mpqueue._model.ledger import Change, Ledger, Omissions, Position, offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import read_rotated
+from mpqueue._sinks.files.deletion import DeletionWatch
 from mpqueue._sinks.files.line_files import (
     CHUNK,
     Delta,
@@ -58,7 +59,7 @@ from mpqueue._sinks.files.line_files import (
     read,
     summarize,
 )
-from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S, was_unlinked
+from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S
 from mpqueue._sinks.files.rotating_file import Rewind, RotatingFile
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util.descriptors import stat_first
@@ -191,11 +192,14 @@ class LogFile(BaseSink):
         if (log := self._file) is not None:
             # Check whether the log was deleted or rotated. That can be determined only while its
             # descriptor is open.
+            deletion = DeletionWatch()
             with suppress(OSError):
-                if was_unlinked(log.path, log._file):
-                    log._checkpoints.record_deletion(log._fd)
+                deletion.watch(log.path, None if log.stale else log._file)
             log.close()
             self._file = None
+            with suppress(OSError):
+                deletion.record()
+            deletion.release()
 
 
 class _Lines(Records):

@@ -653,7 +653,8 @@ class Prober:
         self._sink_problem = ""
         try:
             with self.limit():
-                self._sink.close()
+                if not self._sink._is_file:
+                    self._sink.close()
                 self._sink.open(source)
                 last = self._sink.last_offset()
                 omissions = self._load_omissions()

@@ -104,6 +104,7 @@ class Reconciler:
         set.
         """
         file, ledger = self._file, self.ledger
+        self._queue._check_path()  # Items to resend are read through the queue's path.
         self._checked_seq = self._queue._counter_stats().next_seq
         outcome = self._decide(observed := self._observe(), checking=False)
         found, unproven = outcome.found, list(self._find_unproven(observed))

@@ -209,7 +209,7 @@ class BaseSink(Sink):
     _calls_before_commit = False
     _before_commit: Callable[[], object] = list
     # Whether the sink is a file. Checking a file is cheap, but its deletion can be told from a
-    # rotation only while it is open.
+    # rotation only while it is open, so it is opened again without being closed first.
     _is_file = False
     _min_retain_s = 0.0  # While the forwarder runs, it retains acked items for at least this long.
     # Whether a failover can replace the sink with a server that has received different items.

@@ -145,12 +145,6 @@ class CheckpointFile:
         except OSError as error:
             raise OSError(error.errno, error.strerror, self._path) from error
 
-    def record_deletion(self, fd: int) -> None:
-        """Record that the open data file `fd` was deleted, if the checkpoint refers to it."""
-        saved = read_newest(self.file.fileno())
-        if saved and not saved.is_replaced_by(fd) and not self.is_stale():
-            self.write(saved._replace(turn=saved.turn + 1, inode=0), flush=True)
-
     def read_omissions(self) -> str:
         """Return the saved JSON list of the items that the data file lacks, or ""."""
         fd = self.file.fileno()

@@ -6,6 +6,7 @@ import errno
 import json
 import os
 import subprocess
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from unittest import mock
@@ -17,7 +18,8 @@ from forward_rig import ForwardOnce, forward_once
 from mpqueue._sinks.files.checkpoint import SLOT, Checkpoint, CheckpointFile
 from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue.cli import main
-from mpqueue.forward import Forwarder
+from mpqueue.forward import Forwarder, Record, SinkUnavailable
+from mpqueue.forward.file import LinesFile
 from test_final_checks import after_the_first_batch
 
 pytestmark = pytest.mark.exhaustive
@@ -327,3 +329,44 @@ def test_a_file_that_is_deleted_while_its_disk_is_full_counts_as_lost(out: Outpu
     (full := mock.patch.object(RotatingFile, "_write_all", side_effect=error)).start()
     with mock.patch.object(Forwarder, "_pause", delete):
         assert "deleted without being renamed first" in out.send("2", code=7)
+
+
+@pytest.mark.parametrize("failures", [1, 3])
+def test_a_deletion_is_remembered_while_the_checkpoint_cannot_be_written(
+    out: Output, failures: int
+) -> None:
+    """A full copy-on-write filesystem also refuses to overwrite the checkpoint."""
+
+    def pause(*_: object) -> None:
+        pauses.append(None)
+        if len(pauses) == failures:
+            out.shell("rm o/F")
+        if len(pauses) == failures + 2:
+            full.stop()
+
+    def fill(sink: LinesFile, batch: Sequence[Record]) -> int:
+        if not pauses:
+            full.start()
+        return write(sink, batch)
+
+    out.send("01")
+    pauses, write = list[None](), LinesFile.write
+    error = OSError(errno.ENOSPC, "No space left on device")
+    full = mock.patch.object(CheckpointFile, "write", side_effect=error)
+    with mock.patch.object(Forwarder, "_pause", pause), mock.patch.object(LinesFile, "write", fill):
+        assert "deleted without being renamed first" in out.send("2", code=7)
+
+
+@pytest.mark.parametrize("stop", [SinkUnavailable, KeyboardInterrupt])
+def test_a_queue_that_replaces_the_source_is_neither_read_nor_written(
+    out: Output, stop: type[BaseException]
+) -> None:
+    def replace(*_: object) -> int:
+        out.shell(f"mv {out.spool} old; : >o/F")
+        out.put("new")
+        raise stop("the write did not finish")
+
+    out.send("01")
+    with mock.patch.object(LinesFile, "write", replace):
+        assert "another queue is now at this path" in out.send("2", code=74)
+    assert not (out.spool / "forward").exists()
