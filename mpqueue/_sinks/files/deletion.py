@@ -13,6 +13,7 @@ from contextlib import closing, suppress
 from mpqueue._sinks.files.checkpoint import CheckpointFile, read_newest
 from mpqueue._sinks.files.rotated_copies import was_unlinked
 from mpqueue._util.descriptors import Descriptor
+from mpqueue._util.linux import descriptor_link
 
 
 class DeletionWatch:
@@ -28,7 +29,7 @@ class DeletionWatch:
         if file is not None:
             with suppress(OSError):  # Other code has closed the descriptor.
                 # Open the file again, because dup() would share and overwrite the descriptor's tag.
-                fd = os.open(f"/proc/self/fd/{file.fileno()}", os.O_RDONLY | os.O_CLOEXEC)
+                fd = os.open(descriptor_link(file.fileno()), os.O_RDONLY | os.O_CLOEXEC)
                 self._path, self._file = path, Descriptor(fd, path)
 
     def record(self) -> None:

@@ -18,6 +18,7 @@ from forward_rig import ForwardOnce, forward_once
 from mpqueue._sinks.files.checkpoint import SLOT, Checkpoint, CheckpointFile
 from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue.cli import main
+from mpqueue.cli.support.exit_codes import Terminated
 from mpqueue.forward import Forwarder, Record, SinkUnavailable
 from mpqueue.forward.file import LinesFile
 from test_final_checks import after_the_first_batch
@@ -357,7 +358,7 @@ def test_a_deletion_is_remembered_while_the_checkpoint_cannot_be_written(
         assert "deleted without being renamed first" in out.send("2", code=7)
 
 
-@pytest.mark.parametrize("stop", [SinkUnavailable, KeyboardInterrupt])
+@pytest.mark.parametrize("stop", [SinkUnavailable, Terminated])
 def test_a_queue_that_replaces_the_source_is_neither_read_nor_written(
     out: Output, stop: type[BaseException]
 ) -> None:
