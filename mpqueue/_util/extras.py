@@ -22,8 +22,9 @@ def load_plugin(group: str, name: str) -> Any:
 
     found = {point.value: point for point in entry_points(group=group, name=name)}
     if len(found) > 1:
+        packages = ", ".join(each.dist.name if each.dist else each.value for each in found.values())
         raise ValueError(
-            f"the {group} plugin {name!r} is registered by several packages: {', '.join(found)}; "
+            f"the {group} plugin {name!r} is registered by several packages: {packages}; "
             "uninstall all but one"
         )
     return next((point.load() for point in found.values()), None)

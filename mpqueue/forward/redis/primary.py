@@ -124,8 +124,8 @@ class Primary:
                 pair in query and not _OPTIONS.fullmatch("=".join(pair)) for pair in parse_qsl(text)
             ):
                 raise ValueError(
-                    f"option {number} in the URL's query string is unknown or has a bad value; "
-                    "correct or remove it"
+                    f"option number {number} in the URL's query string is unknown or has a bad "
+                    "value; correct or remove it"
                 )
         first = f"{scheme}://{parts.netloc}{path}?{urlencode(query)}"
         self._settings: dict[str, Any] = {

@@ -451,8 +451,9 @@ static bool map_missing(struct mpq_queue *queue, uint64_t generation, uint64_t *
 }
 
 /* Makes producers skip the preallocated segment of generation `corrupt`, whose file is corrupt.
- * `entered` lists the segments that the tail passes through first, as from find_position(). The
- * corrupt file has no items, so nothing is lost. The consumer deletes it later. */
+ * `entered` is the list from find_position() of the segments between the tail and the corrupt
+ * segment. The tail rolls through those segments and leaves them empty. The corrupt file has no
+ * items, so nothing is lost. The consumer deletes it later. */
 static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapshot *tail,
                                  uint64_t corrupt, const uint64_t *entered, uint64_t now_ns)
 {
