@@ -11,6 +11,7 @@ import fcntl
 import functools
 import glob
 import os
+import re
 import select
 import signal
 import stat
@@ -202,6 +203,15 @@ def filesystem(path: Path) -> str:
         if inside and score > best:
             best, kind = score, right.split()[0]
     return kind
+
+
+def is_mount_point(path: str) -> bool:
+    """Return whether a resolved path is a mount point. os.path.ismount() misses bind mounts."""
+    escaped = re.sub(rb"[ \t\n\\]", lambda found: b"\\%03o" % found[0][0], os.fsencode(path))
+    with contextlib.suppress(OSError):
+        mounts = Path("/proc/self/mountinfo").read_bytes().split(b"\n")
+        return any(line.split(b" ")[4:5] == [escaped] for line in mounts)
+    return False
 
 
 def inode_generation(descriptor: int) -> int:

@@ -119,11 +119,17 @@ class LinesFile(BaseSink):
         try:
             self._deletion.record()
             has_checkpoint = self._has_checkpoint()
+            self._deletion.watch_path(path)  # The writer may fail to open on a full disk.
             kind = linux.filesystem(Path(path).parent)
             if kind in ("tmpfs", "ramfs", "devtmpfs") and not self._allow_weak:
                 raise SinkRefused(
                     f"the file is on {kind}, so a reboot would delete it; choose a path on a disk, "
                     "or pass --allow-weak"
+                )
+            if linux.is_mount_point(path) and not self._allow_weak:
+                raise SinkRefused(
+                    "the file is a mount point, so its rotation cannot be followed; mount its "
+                    "directory instead, or pass --allow-weak"
                 )
             if has_checkpoint or newest_position(path, position_of):
                 if source.renamed:
@@ -297,9 +303,7 @@ class LinesFile(BaseSink):
     def close(self) -> None:
         """Implement `Sink.close`."""
         self._close_writer()
-        with suppress(OSError):
-            self._deletion.record()
-        self._deletion.release()
+        self._deletion.finish(self._warn)
 
     def _close_writer(self) -> None:
         if self._file is not None:

@@ -197,9 +197,7 @@ class LogFile(BaseSink):
                 deletion.watch(log.path, None if log.stale else log._file)
             log.close()
             self._file = None
-            with suppress(OSError):
-                deletion.record()
-            deletion.release()
+            deletion.finish(log._warn)
 
 
 class _Lines(Records):

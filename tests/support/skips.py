@@ -28,6 +28,7 @@ EXCUSED = (
     "cannot create network namespaces",
     "cannot mount overlay",
     "cannot mount btrfs",
+    "cannot mount a file",
 )
 # Removed from the environment so that nested pytest runs do not write to the file.
 _SKIPPED_FILE = os.environ.pop("MPQ_SKIPPED_FILE", None)

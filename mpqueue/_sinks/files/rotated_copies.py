@@ -22,7 +22,7 @@ rotated file is found, the outcome depends on the state of F:
 
 from __future__ import annotations
 
-import contextlib
+import errno
 import os
 from collections.abc import Callable
 from enum import Enum, auto
@@ -32,7 +32,7 @@ from mpqueue import _native
 from mpqueue._sinks.files import line_files
 from mpqueue._sinks.files.line_files import TAIL, Contents, Head, Position, head_of, read_head
 from mpqueue._util.descriptors import Descriptor, stat_first
-from mpqueue._util.linux import descriptor_path
+from mpqueue._util.linux import descriptor_path, is_mount_point
 
 COPY_WINDOW_S = 30.0
 """The longest expected time between the end of logrotate's copy and its truncation of F.
@@ -143,12 +143,26 @@ class CopySearch(NamedTuple):
         return found
 
 
+def stat_output(path: str) -> os.stat_result | None:
+    """Return the status of the output file, or None if it is missing.
+
+    Raise OSError if `path` is a bind mount of a file that was deleted. Writes to such a file
+    succeed, but are discarded when it is unmounted.
+    """
+    if (found := stat_first(path)) and not found.st_nlink and is_mount_point(path):
+        text = (
+            "the file was deleted, but is still mounted at this path; mount its directory instead "
+            "of the file"
+        )
+        raise OSError(errno.ENOENT, text, path)
+    return found
+
+
 def is_current(path: str, file: Descriptor | None) -> bool:
     """Return whether `path` still names the open file."""
-    with contextlib.suppress(FileNotFoundError):
-        if file is not None and not file.closed:
-            return os.path.samestat(os.fstat(file.fileno()), os.stat(path))
-    return False
+    if file is None or file.closed or (named := stat_output(path)) is None:
+        return False
+    return os.path.samestat(os.fstat(file.fileno()), named)
 
 
 def was_unlinked(path: str, file: Descriptor | None) -> bool:

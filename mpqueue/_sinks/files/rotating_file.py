@@ -430,7 +430,7 @@ class RotatingFile:
 
     def _follow(self) -> None:
         """If another program has moved or changed the file, adapt to it and save a checkpoint."""
-        named = descriptors.stat_first(self.path)
+        named = rotated_copies.stat_output(self.path)
         if named is None or named.st_ino != self._inode:
             self._open()
         elif (

@@ -16,6 +16,7 @@ import pytest
 import mpqueue
 from forward_rig import ForwardOnce, forward_once
 from mpqueue._sinks.files.checkpoint import SLOT, Checkpoint, CheckpointFile
+from mpqueue._sinks.files.deletion import DeletionWatch
 from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue.cli import main
 from mpqueue.cli.support.exit_codes import Terminated
@@ -371,3 +372,46 @@ def test_a_queue_that_replaces_the_source_is_neither_read_nor_written(
     with mock.patch.object(LinesFile, "write", replace):
         assert "another queue is now at this path" in out.send("2", code=74)
     assert not (out.spool / "forward").exists()
+
+
+def test_a_file_is_watched_even_if_the_disk_is_full_from_the_start(out: Output) -> None:
+    def delete(*_: object) -> None:
+        out.shell("rm o/F")
+        full.stop()
+
+    out.send("01")
+    error = OSError(errno.ENOSPC, "No space left on device")
+    (full := mock.patch.object(CheckpointFile, "write", side_effect=error)).start()
+    with mock.patch.object(Forwarder, "_pause", delete):
+        assert "deleted without being renamed" in out.send("2", "--retry-timeout=1h", code=7)
+
+
+def test_the_space_of_a_rotated_and_deleted_file_is_freed(tmp_path: Path) -> None:
+    (file := tmp_path / "F").touch()
+    before, watch = os.listdir("/proc/self/fd"), DeletionWatch()
+    watch.watch_path(str(file))
+    file.rename(tmp_path / "taken").unlink()
+    watch.record()
+    assert len(os.listdir("/proc/self/fd")) <= len(before)
+
+
+def test_nothing_is_written_to_a_mounted_file_that_was_deleted(out: Output) -> None:
+    def delete_and_write(sink: LinesFile, batch: Sequence[Record]) -> int:
+        out.shell("rm -f host")
+        return write(sink, batch)
+
+    out.shell("touch host o/F")
+    mount = ["mount", "--bind", out.root / "host", out.root / "o/F"]
+    if subprocess.run(mount, capture_output=True).returncode:
+        pytest.skip("cannot mount a file")
+    write = LinesFile.write
+    try:
+        assert "mount its directory" in out.send("0", code=7)
+        out.send("", "--allow-weak")
+        with mock.patch.object(LinesFile, "write", delete_and_write):
+            text = out.send("1", "--allow-weak", "--retry-timeout=0", code=74)
+        assert "deleted, but is still mounted" in text
+        with mpqueue.Queue(out.spool) as q:
+            assert len(q) == 1
+    finally:
+        out.shell("umount o/F")
