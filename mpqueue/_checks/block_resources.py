@@ -32,7 +32,9 @@ class _Block(NamedTuple):
     connections: set[str]  # The names on which the block executes SQL.
     outputs: set[str]  # The names that the block writes to.
     last_line: int
-    only_files: bool = False  # Whether an earlier entry found files but no database.
+    # The next two fields are set when the block is first entered.
+    files: set[str] | None = None  # The names that may refer to buffered files.
+    has_databases: bool = True
 
 
 def watch_resources(frame: FrameType) -> None:
@@ -41,15 +43,13 @@ def watch_resources(frame: FrameType) -> None:
         return
     if (block := blocks.get(line := frame.f_lineno)) is None:
         return
-    has_databases, outputs = False, block.outputs
-    if not block.only_files:
-        has_databases = late_commit.require_commit(_possible_databases(frame, block))
-        outputs = _possible_files(frame, block)
-        if outputs and not has_databases:
-            blocks[line] = block._replace(outputs=outputs, only_files=True)
-    if outputs:
-        uncommitted.before_ack(partial(buffered_output.flush_in_caller, frame.f_code, outputs))
-    if has_databases or outputs:
+    found = block.has_databases and late_commit.require_commit(_possible_databases(frame, block))
+    if (files := block.files) is None:
+        files = _possible_files(frame, block)
+        blocks[line] = block._replace(files=files, has_databases=found)
+    if files:
+        uncommitted.before_ack(partial(buffered_output.flush_in_caller, frame.f_code, files))
+    if found or files:
         return
     # Looking up the names is slow, so accept this block from now on without checking it. Do the
     # same for the blocks around and inside it that use no other names, and for those that cannot be

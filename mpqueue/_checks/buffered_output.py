@@ -57,20 +57,26 @@ def outputs_in(node: ast.AST) -> set[str]:
 
 
 def _calls_in(node: ast.AST) -> Iterator[ast.Call]:
-    """Yield the calls in `node`, except those in a `try` statement that ignores I/O errors."""
+    """Yield the calls in `node`, except those whose I/O errors the application tolerates."""
     if isinstance(node, ast.Call):
         yield node
-    optional = (
-        node.body if isinstance(node, ast.Try) and any(map(_ignores_io, node.handlers)) else []
-    )
+    optional = getattr(node, "body", []) if _tolerates_io_errors(node) else []
     for child in ast.iter_child_nodes(node):
         if child not in optional:
             yield from _calls_in(child)
 
 
-def _ignores_io(handler: ast.ExceptHandler) -> bool:
-    name = getattr(handler.type, "id", "")
-    return name in ("OSError", "BrokenPipeError") and isinstance(handler.body[0], ast.Pass)
+def _tolerates_io_errors(node: ast.AST) -> bool:
+    """Return whether `node` is a statement that catches or suppresses I/O errors and continues."""
+    caught: list[ast.AST] = []
+    for handler in node.handlers if isinstance(node, ast.Try) else ():
+        if handler.type and not any(isinstance(each, ast.Raise) for each in ast.walk(handler)):
+            caught += ast.walk(handler.type)
+    for entry in node.items if isinstance(node, ast.With) else ():
+        call = entry.context_expr
+        if isinstance(call, ast.Call) and source.called_name(call) == "suppress":
+            caught += call.args
+    return any(getattr(each, "id", "") in ("OSError", "BrokenPipeError") for each in caught)
 
 
 def may_be_file(frame: FrameType, output: str) -> bool:

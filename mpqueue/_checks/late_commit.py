@@ -16,8 +16,10 @@ import ast
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import lru_cache
 from types import FunctionType
 from typing import Any
 
@@ -55,8 +57,14 @@ def is_sequential() -> bool:
 
 
 def connection_of(value: Any) -> object:
-    """Return the connection of a cursor. Return any other value unchanged."""
-    return value.connection if _is_instance(value, _CURSORS) else value
+    """Return `value` if it is a driver's connection, or its connection if it is a cursor.
+
+    Return None otherwise. SQLAlchemy begins transactions implicitly, so its objects are checked
+    only if a `with` statement refers to them.
+    """
+    if _is_instance(value, _CURSORS):
+        return value.connection
+    return value if _is_instance(value, _SQLITE + _POSTGRES) else None
 
 
 def require_commit(values: Iterable[object]) -> bool:
@@ -65,10 +73,11 @@ def require_commit(values: Iterable[object]) -> bool:
     Return False if none of the values is a database connection or session.
     """
     databases = list({id(each): each for value in values for each in _databases_of(value)}.values())
-    changes = list(map(_total_changes, databases))
+    # If the block fails, check() never runs, and must not keep a connection and its locks alive.
+    watched = [(_weak_reference(each), _total_changes(each)) for each in databases]
 
     def check() -> None:
-        if any(map(_has_writes, databases, changes)):
+        if any(_has_writes(reference(), changes) for reference, changes in watched):
             raise UnsettledItem(
                 "the work on the item ended while a database transaction had uncommitted writes, "
                 "so an ack could lose the work. Nothing was acked. Commit before the job or the "
@@ -103,9 +112,23 @@ def handler_connections(handler: object) -> Callable[[], Iterator[object]] | Non
 
 def _is_instance(value: object, classes: tuple[str, ...]) -> bool:
     """Like isinstance(), but take the classes by name and import nothing."""
+    return _is_subclass(type(value), classes)  # type: ignore[arg-type]
+
+
+@lru_cache(maxsize=256)
+def _is_subclass(kind: type, classes: tuple[str, ...]) -> bool:
     parts = (name.rpartition(".") for name in classes)
-    loaded = tuple(getattr(sys.modules.get(module), name, ()) for module, _, name in parts)
-    return issubclass(type(value), loaded)
+    loaded = (getattr(sys.modules.get(module), name, None) for module, _, name in parts)
+    # A test may have replaced a class with a mock.
+    return any(isinstance(each, type) and issubclass(kind, each) for each in loaded)
+
+
+def _weak_reference(database: Any) -> Callable[[], object]:
+    if not _is_instance(database, _SQLITE):
+        return weakref.ref(database)
+    from mpqueue._util.sqlite_locks import weak_reference
+
+    return weak_reference(database)
 
 
 def _databases_of(value: object) -> list[Any]:
@@ -123,8 +146,9 @@ def _databases_of(value: object) -> list[Any]:
 
 def _total_changes(database: Any) -> int | None:
     """Return the number of rows that a SQLite connection has changed, or None for anything else."""
-    if _is_instance(database, _ENGINE_CONNECTION) and database.in_transaction():
-        database = database.connection.dbapi_connection
+    if _is_instance(database, _ENGINE_CONNECTION):
+        usable = database.in_transaction() and not database.invalidated
+        database = usable and database.connection.dbapi_connection
     if _is_instance(database, _SQLITE):
         with suppress(database.ProgrammingError):  # The connection is closed.
             return int(database.total_changes)
@@ -141,7 +165,7 @@ def _has_writes(database: Any, earlier_changes: int | None) -> bool:
         if database.new or database.deleted or any(map(database.is_modified, database.dirty)):
             return True
         # A session without `bind` can use several databases, and connection() would raise.
-        connected = database.bind is not None and database.in_transaction()
+        connected = database.bind is not None and database.is_active and database.in_transaction()
         return connected and _has_writes(database.connection(), None)
     if _is_instance(database, _ENGINE_CONNECTION):
         driver = database.in_transaction() and database.connection.dbapi_connection

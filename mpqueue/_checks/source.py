@@ -48,7 +48,7 @@ def look_up(frame: FrameType, name: str) -> object:
     if (
         type(variables) is dict
         and code.co_flags & inspect.CO_OPTIMIZED
-        and "locals" not in code.co_names
+        and {"locals", "vars"}.isdisjoint(code.co_names)
     ):
         # Before Python 3.13, the frame keeps this copy of its variables. Empty the copy, so that it
         # does not keep an object such as a file alive after the application has dropped it.

@@ -8,10 +8,12 @@ delays Python's signal handlers.
 from __future__ import annotations
 
 import contextlib
+import gc
 import math
 import os
 import sqlite3
 import time
+import weakref
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -65,13 +67,32 @@ def _poll(call: Callable[[], T], deadline: float, ticket: object, write_lock: st
     return call()
 
 
-def is_writing(connection: sqlite3.Connection, schema: str) -> bool:
+def has_write_lock(connection: sqlite3.Connection, schema: str) -> bool:
     """Return whether the connection has a write transaction in the database `schema`.
 
-    Python's sqlite3 does not expose sqlite3_txn_state(). As a substitute, start a backup of the
-    database and abort it after one step. That step reports SQLITE_BUSY if the database has a write
-    transaction.
+    This function neither waits nor takes a lock. Python's sqlite3 does not expose
+    sqlite3_txn_state(), so the answer is derived from two calls that fail in such a transaction.
     """
+
+    def check() -> bool:
+        if _blocks_backup(connection, schema):
+            # Another connection's lock also blocks a backup, but only if this one holds no lock. A
+            # checkpoint fails with SQLITE_LOCKED if this connection holds any lock.
+            quoted = schema.replace('"', '""')
+            sqlite3.Cursor(connection).execute(f'PRAGMA "{quoted}".wal_checkpoint').fetchall()
+        return False
+
+    try:
+        return retry(connection, check, limit_ms=1)
+    except sqlite3.OperationalError as error:
+        code: int = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        if code not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+            raise
+        return code == sqlite3.SQLITE_LOCKED
+
+
+def _blocks_backup(connection: sqlite3.Connection, schema: str) -> bool:
+    """Start a backup, abort it after one step, and return whether that step found it busy."""
 
     def stop(status: int, _remaining: int, _total: int) -> None:
         raise StopIteration(status)
@@ -80,27 +101,19 @@ def is_writing(connection: sqlite3.Connection, schema: str) -> bool:
         with contextlib.closing(sqlite3.connect(":memory:")) as target:
             connection.backup(target, pages=1, progress=stop, name=schema)
     except StopIteration as step:
-        if step.value == sqlite3.SQLITE_BUSY:
-            # SQLITE_BUSY can also mean that another connection holds a lock. In that case, this
-            # query raises an error.
-            query = 'PRAGMA "{}".schema_version'.format(schema.replace('"', '""'))
-            sqlite3.Cursor(connection).execute(query).close()
-            return True
+        return bool(step.value == sqlite3.SQLITE_BUSY)
     return False
 
 
-def has_write_lock(connection: sqlite3.Connection, schema: str) -> bool:
-    """Return whether the connection holds the write lock of `schema`, without waiting."""
+def weak_reference(connection: sqlite3.Connection) -> Callable[[], sqlite3.Connection | None]:
+    """Refer to a connection without keeping it, and therefore its write lock, alive.
 
-    def check() -> bool:
-        # Ask twice, because the first call wrongly returns True if another connection releases its
-        # lock during that call. The first call then leaves this connection with a read lock, which
-        # makes the second result reliable.
-        return is_writing(connection, schema) and is_writing(connection, schema)
-
-    try:
-        return retry(connection, check, limit_ms=1)
-    except sqlite3.OperationalError as error:
-        if getattr(error, "sqlite_errorcode", 0) & 0xFF != sqlite3.SQLITE_BUSY:
-            raise
-        return False
+    A connection does not support weak references, but its statement cache does. The cache is an
+    lru_cache that wraps the connection and has the same lifetime.
+    """
+    caches = weakref.WeakSet(
+        part
+        for part in gc.get_referents(connection)
+        if getattr(part, "__wrapped__", None) is connection
+    )
+    return lambda: next((cache.__wrapped__ for cache in caches), None)

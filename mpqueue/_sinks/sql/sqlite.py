@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import os
 import sqlite3
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -48,24 +46,10 @@ def _fetch_all(cursor: sqlite3.Cursor, sql: str, arguments: Sequence[object]) ->
         connection.text_factory = factory
 
 
-def _weak_reference(connection: sqlite3.Connection) -> Callable[[], sqlite3.Connection | None]:
-    """Refer to a connection without keeping it, and therefore its write lock, alive.
-
-    A connection does not support weak references, but its statement cache does. The cache is an
-    lru_cache that wraps the connection and has the same lifetime.
-    """
-    caches = weakref.WeakSet(
-        part
-        for part in gc.get_referents(connection)
-        if getattr(part, "__wrapped__", None) is connection
-    )
-    return lambda: next((cache.__wrapped__ for cache in caches), None)
-
-
 def has_written(connection: sqlite3.Connection) -> bool:
     """Return whether the open transaction has written to the main or an attached database."""
     rows = sqlite3.Cursor(connection).execute("PRAGMA database_list").fetchall()
-    return any(sqlite_locks.is_writing(connection, text(row[1])) for row in rows)
+    return any(sqlite_locks.has_write_lock(connection, text(row[1])) for row in rows)
 
 
 def _is_uncommitted(
@@ -255,7 +239,7 @@ class Sqlite:
         """
         query = f"SELECT id, hex(key) FROM {table} WHERE id = last_insert_rowid()"
         rows = sqlite3.Cursor(self._connection).execute(query).fetchall()
-        reference, opened = _weak_reference(self._connection), self._opened
+        reference, opened = sqlite_locks.weak_reference(self._connection), self._opened
         return lambda: bool(
             rows
             and opened

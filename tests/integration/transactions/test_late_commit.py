@@ -1,16 +1,20 @@
 """An item is not acked while the transaction of an enclosing block has uncommitted writes."""
 
 import contextlib
+import gc
 import runpy
+import sqlite3
 import textwrap
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import mpqueue
 from conftest import OpenQueue, RunPython
 from databases import Backend
+from mpqueue._util import sqlite_locks
 from mpqueue.otel import Traced
 from mpqueue.stores import MemoryStore, StoreQueue
 
@@ -247,6 +251,56 @@ def test_an_inbox_commits_the_writes_of_its_block(
             """)
     )
     assert run_python(f"import runpy; runpy.run_path({str(script)!r})") == "0 2\n"
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_failed_block_does_not_keep_its_connection_alive(
+    tmp_path: Path, open_queue: OpenQueue
+) -> None:
+    def fail(item: Any) -> None:
+        db = sqlite3.connect(tmp_path / "db")
+        with contextlib.closing(db.cursor()), contextlib.nullcontext(db) as held, item:
+            held.execute("INSERT INTO effects VALUES (1)")
+            raise KeyError
+
+    (q := open_queue()).put(b"1")
+    with contextlib.closing(sqlite3.connect(tmp_path / "db", timeout=0)) as other:
+        other.execute("CREATE TABLE effects (n)")
+        with q.consumer() as consumer, contextlib.suppress(KeyError):
+            fail(consumer.reserve())
+        gc.collect()
+        other.execute("BEGIN EXCLUSIVE")
+
+
+@pytest.mark.parametrize("other_lock", ["DEFERRED", "EXCLUSIVE"])
+def test_asking_for_the_write_lock_leaves_no_lock(tmp_path: Path, other_lock: str) -> None:
+    """The other connection releases its lock in the middle of the check."""
+
+    def release_after(*arguments: Any) -> bool:
+        blocked = blocks_backup(*arguments)
+        other.rollback()
+        return blocked
+
+    blocks_backup = sqlite_locks._blocks_backup
+    with (
+        contextlib.closing(sqlite3.connect(tmp_path / "db")) as db,
+        contextlib.closing(sqlite3.connect(tmp_path / "db", timeout=0)) as other,
+    ):
+        db.executescript("CREATE TABLE effects (n); BEGIN")
+        other.execute(f"BEGIN {other_lock}")
+        with mock.patch.object(sqlite_locks, "_blocks_backup", release_after):
+            assert not sqlite_locks.has_write_lock(db, "main")
+        other.execute("BEGIN EXCLUSIVE")
+
+
+def test_a_mock_in_place_of_a_database_class_is_ignored(open_queue: OpenQueue) -> None:
+    pytest.importorskip("sqlalchemy.orm")
+    (q := open_queue()).put(b"1")
+    with mock.patch("sqlalchemy.orm.Session") as session, q.consumer() as consumer:
+        with session, consumer.reserve():
+            session.execute("SELECT 1")
+        assert len(q) == 0
 
 
 def test_a_read_in_a_pipeline_needs_no_commit(postgres: Backend, open_queue: OpenQueue) -> None:

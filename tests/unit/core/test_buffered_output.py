@@ -112,12 +112,14 @@ def test_a_full_nonblocking_pipe_does_not_fail_the_item(tmp_path: Path) -> None:
 def test_optional_output_does_not_fail_the_item(tmp_path: Path) -> None:
     with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer:
         q.put(b"job")
-        out = Path("/dev/full").open("wb")
+        out, caught = Path("/dev/full").open("wb"), []
         with consumer.reserve():
-            try:  # noqa: SIM105
+            try:
                 out.write(b"1")
-            except OSError:
-                pass
+            except OSError as error:
+                caught.append(error)
+            with contextlib.suppress(OSError):
+                out.write(b"2")
         assert len(q) == 0
     with contextlib.suppress(OSError):
         out.close()

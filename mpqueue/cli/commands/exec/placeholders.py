@@ -18,8 +18,10 @@ _SHEBANG = re.compile(rf"#!.*\b({'|'.join(SHELLS)})\b")
 _INTERPRETER = re.compile(rf"{'|'.join(SHELLS)}|(python|perl|ruby|node|php)[\d.]*")
 _METADATA = re.compile(r"MPQUEUE_(ID|KEY|H)")
 _ARGUMENT = re.compile(r"\$\{?[1@*]")
-# The command-line arguments in Python, Perl, Ruby, Node.js and PHP.
-_ARGUMENT_LIST = re.compile(r"\bsys\.argv\[1|\bARGV\b|\bprocess\.argv\b|\$argv\b")
+# A use of the first command-line argument in Python, Perl, Ruby, Node.js or PHP.
+_ARGUMENT_LIST = re.compile(
+    r"\bsys\.argv\[1]|\bin sys\.argv\[1|\bARGV\[0]|\bprocess\.argv\[2]|\$argv\[1]"
+)
 _AWK_PROGRAM = re.compile(r"awk\s[^{$|]*\{[^}]*\}")
 # In these parts of a script, $1 is not a required argument of the script.
 _OTHER_USES = re.compile(
