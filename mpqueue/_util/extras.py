@@ -22,7 +22,10 @@ def load_plugin(group: str, name: str) -> Any:
 
     found = {point.value: point for point in entry_points(group=group, name=name)}
     if len(found) > 1:
-        packages = ", ".join(each.dist.name if each.dist else each.value for each in found.values())
+        packages = ", ".join(
+            f"{point.dist.name} ({target})" if point.dist else target
+            for target, point in found.items()
+        )
         raise ValueError(
             f"the {group} plugin {name!r} is registered by several packages: {packages}; "
             "uninstall all but one"
