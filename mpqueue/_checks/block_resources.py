@@ -43,13 +43,13 @@ def watch_resources(frame: FrameType) -> None:
         return
     if (block := blocks.get(line := frame.f_lineno)) is None:
         return
-    found = block.has_databases and late_commit.require_commit(_possible_databases(frame, block))
+    check = block.has_databases and late_commit.commit_check(_possible_databases(frame, block))
     if (files := block.files) is None:
         files = _possible_files(frame, block)
-        blocks[line] = block._replace(files=files, has_databases=found)
-    if files:
-        uncommitted.before_ack(partial(buffered_output.flush_in_caller, frame.f_code, files))
-    if found or files:
+        blocks[line] = block._replace(files=files, has_databases=bool(check))
+    flush = files and partial(buffered_output.flush_in_caller, frame.f_code, files)
+    if actions := [action for action in (flush, check) if callable(action)]:
+        uncommitted.before_ack(frame, actions)
         return
     # Looking up the names is slow, so accept this block from now on without checking it. Do the
     # same for the blocks around and inside it that use no other names, and for those that cannot be

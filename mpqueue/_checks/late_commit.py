@@ -23,7 +23,7 @@ from functools import lru_cache
 from types import FunctionType
 from typing import Any
 
-from mpqueue._checks import source, uncommitted
+from mpqueue._checks import source
 from mpqueue._checks.call_stack import running_loop
 from mpqueue.exceptions import UnsettledItem
 
@@ -67,10 +67,10 @@ def connection_of(value: Any) -> object:
     return value if _is_instance(value, _SQLITE + _POSTGRES) else None
 
 
-def require_commit(values: Iterable[object]) -> bool:
-    """Refuse the caller's next ack if one of `values` is then in a transaction with writes.
+def commit_check(values: Iterable[object]) -> Callable[[], None] | None:
+    """Return a function that raises UnsettledItem if one of `values` has uncommitted writes.
 
-    Return False if none of the values is a database connection or session.
+    Return None if none of the values is a database connection or session.
     """
     databases = list({id(each): each for value in values for each in _databases_of(value)}.values())
     # If the block fails, check() never runs, and must not keep a connection and its locks alive.
@@ -85,9 +85,7 @@ def require_commit(values: Iterable[object]) -> bool:
                 "call ack_many() after the commit instead of using `with item:`"
             )
 
-    if databases:
-        uncommitted.before_ack(check)
-    return bool(databases)
+    return check if databases else None
 
 
 def handler_connections(handler: object) -> Callable[[], Iterator[object]] | None:

@@ -21,7 +21,7 @@ import inspect
 import weakref
 from types import CodeType, FrameType
 
-from mpqueue._checks.buffered_output import flush_for_task_done
+from mpqueue._checks.buffered_output import flush_for_task_done, line_buffer_stdout
 from mpqueue._checks.call_stack import is_application
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.control_flow import ControlFlow
@@ -76,7 +76,10 @@ class TaskFlow:
 
         `frames` is the stack of the get() call. A function needs checking if it is a generator, is
         a `__next__()` or `__anext__()` method, or mentions one of the exceptions in _INTERRUPTS.
+
+        This method also makes stdout line-buffered, before the work on the item can print.
         """
+        line_buffer_stdout()
         for frame in frames:
             code = frame.f_code
             if id(code) not in _unchecked and (gets := self._gets(code)) is not None:

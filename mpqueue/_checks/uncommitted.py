@@ -24,12 +24,12 @@ import functools
 import sys
 import warnings
 import weakref
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from contextvars import ContextVar
 from threading import get_ident, local
 from traceback import walk_stack
 from types import FrameType
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from mpqueue._checks import call_stack, executors, task_groups, unawaited
 from mpqueue._checks.watched_coroutine import WatchedCoroutine
@@ -41,7 +41,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _PRUNE_MIN = 16
 _ENDED_TASKS_MAX = 256
-_NESTED_BLOCKS_MAX = 4
+_SUSPENDED_STEPS_MAX = 4
 _KEEP_SECONDS = 10.0
 # The key under which `_Puts` records an async put method that was called without `await`. Such a
 # put never runs, so its entry prevents the ack even if the application catches the TypeError.
@@ -53,6 +53,15 @@ _UNCOMMITTED = "appended to a batch that is not committed", "Commit the batch"
 _IN_TRANSACTION = "called Outbox.add() in a transaction that is still open", "Commit it"
 _NOT_AWAITED = "called AsyncQueue.put() or put_many() without awaiting it", "Await the put"
 _FAILED = "ran a put in a task that failed, and did not retrieve the exception", "Await the task"
+
+
+class _Step(NamedTuple):
+    """The arguments of a before_ack() call."""
+
+    number: int  # The serial number of the call.
+    actions: Sequence[Callable[[], None]]
+    frame_id: int
+    offset: int  # The bytecode offset at which the frame entered the item.
 
 
 class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
@@ -69,8 +78,7 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     # finishes, later acks are not refused, because the exception could discard the put and so lose
     # the output of the item that is already acked.
     unfinished_at_ack: object = 0
-    # The serial numbers and arguments of the latest before_ack() calls that have not run yet.
-    steps: tuple[tuple[int, Callable[[], None]], ...] = ()
+    steps: tuple[_Step, ...] = ()  # The steps that have not run yet, oldest first.
 
     def state(self, key: object) -> object:
         """Return a false value if the put is finished or unknown, else _ABANDONED or True."""
@@ -284,14 +292,22 @@ def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:
     _record(connection_id, is_uncommitted, _IN_TRANSACTION)
 
 
-def before_ack(step: Callable[[], None]) -> None:
-    """Call `step` once, before the ack of the item that the caller is entering.
+def before_ack(frame: FrameType, actions: Sequence[Callable[[], None]]) -> None:
+    """Call each of `actions` once, before the ack of the item that `frame` is entering.
 
-    An exception from `step` prevents the ack.
+    An exception from an action prevents the ack.
     """
-    # The steps of blocks that failed never run, so keep only enough for a few nested blocks.
     puts = _own_puts()
-    puts.steps = *puts.steps[-_NESTED_BLOCKS_MAX:], (count_put(), step)
+    new = _Step(count_put(), actions, id(frame), frame.f_lasti)
+    # The step of a block that failed never runs. It is obsolete once the frame enters that block
+    # again or has returned.
+    steps = [s for s in puts.steps if (s.frame_id, s.offset) != (new.frame_id, new.offset)]
+    if older := steps[:-_SUSPENDED_STEPS_MAX]:
+        # A suspended generator is not on the stack although it has not returned, so the newest
+        # steps are always kept.
+        running = {id(each) for each, _ in walk_stack(frame)}
+        steps[: len(older)] = (step for step in older if step.frame_id in running)
+    puts.steps = *steps, new
 
 
 def _record(key: int, is_unfinished: Callable[[], object], advice: tuple[str, str]) -> None:
@@ -509,9 +525,10 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     if (puts := _own_puts()).checks_suspended():
         return
     # While an inbox transaction is open, a step would take its writes for uncommitted work.
-    while not exempt and puts.steps and puts.steps[-1][0] > before:
-        step, puts.steps = puts.steps[-1][1], puts.steps[:-1]
-        step()
+    while not exempt and puts.steps and puts.steps[-1].number > before:
+        step, puts.steps = puts.steps[-1], puts.steps[:-1]
+        for action in step.actions:
+            action()
     # The loop below copies the whole dictionary, including the finished puts. Lower the pruning
     # threshold a little on every call. Otherwise, the entries left by one burst of puts might never
     # be pruned, and would slow down every later ack.

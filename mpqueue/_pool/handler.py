@@ -190,8 +190,9 @@ def _run_jobs(
         before = uncommitted.puts_started()
         earlier_processes = subprocesses.discarded[:]
         try:
-            if databases and late_commit.is_sequential():
-                late_commit.require_commit(databases())
+            watched = databases() if databases and late_commit.is_sequential() else None
+            if watched and (check := late_commit.commit_check(watched)):
+                uncommitted.before_ack(sys._getframe(), [check])
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
             if os.getpid() != pid:  # Only the worker may report the job and take the next one.

@@ -48,7 +48,7 @@ def _fetch_all(cursor: sqlite3.Cursor, sql: str, arguments: Sequence[object]) ->
 
 def has_written(connection: sqlite3.Connection) -> bool:
     """Return whether the open transaction has written to the main or an attached database."""
-    rows = sqlite3.Cursor(connection).execute("PRAGMA database_list").fetchall()
+    rows = _fetch_all(sqlite3.Cursor(connection), "PRAGMA database_list", ())
     return any(sqlite_locks.has_write_lock(connection, text(row[1])) for row in rows)
 
 
@@ -208,15 +208,10 @@ class Sqlite:
                 self._settings_of(name)[0],
             )
 
-    def _has_written(self) -> bool:
-        """Return whether the open transaction has written to any database, without waiting."""
-        rows = self._query("PRAGMA database_list")
-        return any(sqlite_locks.has_write_lock(self._connection, text(row[1])) for row in rows)
-
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""
         self._require_same_file()
-        if self._has_written() if self._always_open else self._connection.in_transaction:
+        if has_written(self._connection) if self._always_open else self._connection.in_transaction:
             raise TransactionError(
                 "the connection is already in a transaction; commit it or roll it back first"
             )
@@ -262,7 +257,7 @@ class Sqlite:
         try:
             return self._query(sql, arguments)
         finally:
-            if self._always_open and not self._inside and not self._has_written():
+            if self._always_open and not self._inside and not has_written(self._connection):
                 # End the read transaction, so that the next query sees newer commits.
                 self._connection.commit()
 

@@ -4,6 +4,7 @@ import contextlib
 import errno
 import os
 import runpy
+import sys
 import textwrap
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,9 @@ import contextlib, csv, json, sys, types
 def save(file):
     file.write("1")
 
+def report():
+    print(1)
+
 def main(q, out, path, check):
     self = types.SimpleNamespace(out=out)
     rows, records, late = csv.writer(out), csv.DictWriter(out, ["n"]), None
@@ -32,6 +36,7 @@ WRITES = [
     "json.dump(1, out)",
     "print(1, file=out)",
     "print(1)",
+    "report()",
     "sys.stdout.write('1')",
     "json.dump(1, fp=out)",
     "csv.writer(out).writerow([1])",
@@ -61,7 +66,9 @@ def run(q: Any, code: str, directory: Path, path: Path) -> list[int]:
     script, counts = directory / f"program{len(list(directory.iterdir()))}.py", []
     script.write_text(PROGRAM.format(textwrap.indent(code, "    ")))
     q.put_many([b"job"] * 3)
-    with path.open("w") as out, contextlib.redirect_stdout(out):
+    # Redirect stdout only if the code uses it, because stdout becomes line-buffered.
+    uses_stdout = "stdout" in code or "print(1)" in code or "report()" in code
+    with path.open("w") as out, contextlib.redirect_stdout(out if uses_stdout else sys.stdout):
         main = runpy.run_path(str(script))["main"]
         main(q, out, path, lambda: counts.append(path.read_text().count("1")))
     return counts
@@ -123,3 +130,28 @@ def test_optional_output_does_not_fail_the_item(tmp_path: Path) -> None:
         assert len(q) == 0
     with contextlib.suppress(OSError):
         out.close()
+
+
+def test_an_inner_block_that_keeps_failing_does_not_hide_the_outer_blocks_output(
+    tmp_path: Path,
+) -> None:
+    def fail(item: Any, log: Any) -> None:
+        with item:
+            log.write("failed")
+            raise ValueError("the job failed")
+
+    path, errors = tmp_path / "out", []
+    with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer:
+        q.put_many([b"job"] * 20)
+        outer, *inner = consumer.reserve_many(20)
+        out, log = path.open("w"), (tmp_path / "log").open("w")
+        with outer:
+            out.write("1")
+            for item in inner:
+                try:
+                    fail(item, log)
+                except ValueError as error:
+                    errors.append(error)
+        assert (len(errors), path.read_text()) == (19, "1")
+        out.close()
+        log.close()
