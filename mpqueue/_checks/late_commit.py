@@ -162,9 +162,10 @@ def _has_writes(database: Any, earlier_changes: int | None) -> bool:
     if _is_instance(database, _SESSION):
         if database.new or database.deleted or any(map(database.is_modified, database.dirty)):
             return True
-        # A session without `bind` can use several databases, and connection() would raise.
-        connected = database.bind is not None and database.is_active and database.in_transaction()
-        return connected and _has_writes(database.connection(), None)
+        # SQLAlchemy has no public list of a session's connections. Session.connection() is
+        # unsuitable, because it connects an unused session and raises if there are several engines.
+        entries = getattr(database.is_active and database.get_transaction(), "_connections", {})
+        return any(_has_writes(each, None) for each in {entry[0] for entry in entries.values()})
     if _is_instance(database, _ENGINE_CONNECTION):
         driver = database.in_transaction() and database.connection.dbapi_connection
         return _has_writes(driver, earlier_changes)

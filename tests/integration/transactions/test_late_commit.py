@@ -59,6 +59,8 @@ REFUSED = [
     RESERVE + "with scope() as session, item: session.add(Effect(n=1))",
     RESERVE + "with scope() as session, item: session.add(Effect(n=1)); session.flush()",
     RESERVE + "with orm.Session(engine) as s, s.begin(), item: s.execute(sa.text(INSERT))",
+    RESERVE + "with orm.Session(binds={Effect: engine}) as s, s.begin(), item:\n"
+    " s.add(Effect(n=1)); s.flush()",
     "with db, consumer.reserve() as item: save()",
     "with db, consumer.reserve_buffer(1) as batch: save()",
     "with db:\n for item in consumer.drain():\n  with item: save()",
@@ -68,6 +70,8 @@ ACCEPTED = [
     RESERVE + "with item, db, lock: save()",
     RESERVE + "with item:\n with db, lock: save()",
     RESERVE + "with lock, item: store()",
+    RESERVE + "with orm.Session(sa.create_engine('sqlite:////missing/db')) as s, s.begin(), item:\n"
+    " store()",
     RESERVE + "with db, item: store(); db.execute('SELECT * FROM effects').fetchall()",
     RESERVE + "with scope() as session, item: store(); session.get(Effect, 1).n = 1",
     RESERVE + "with engine.begin() as c, item: store(); c.execute(sa.text('SELECT 1'))",
