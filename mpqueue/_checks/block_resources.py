@@ -8,7 +8,6 @@ connections and `buffered_output` flushes the files.
 from __future__ import annotations
 
 import ast
-import dis
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -101,7 +100,7 @@ def nested_blocks(code: CodeType) -> dict[int, _Block]:
     """
     # Parsing is slow, so first check that the code enters a context manager for the item, and
     # that it enters another one, executes SQL or writes.
-    managers = code.co_code[::2].count(dis.opmap["WITH_EXCEPT_START"])
+    managers = source.count_managers(code)
     if managers > 1 or (managers and not _USES.isdisjoint(code.co_names)):
         lines = {line for _, _, line in code.co_lines()}
         with suppress(*source.UNREADABLE):
@@ -116,13 +115,13 @@ def _blocks_in(node: ast.AST, outer: list[str]) -> Iterator[tuple[int, _Block]]:
         outer = []
     own: list[str] = []
     if isinstance(node, ast.With | ast.AsyncWith):
-        own = [name for entry in node.items for name in _names_in(entry)]
+        own = [name for entry in node.items for name in late_commit.names_in(entry)]
     children = (each for each in ast.iter_child_nodes(node) if not isinstance(each, ast.expr))
     for child in children:
         yield from _blocks_in(child, outer + own)
     if isinstance(node, ast.With) and any(map(_may_be_item, node.items)):
         entries = (each for each in ast.walk(node) if isinstance(each, ast.withitem))
-        inner = [name for entry in entries for name in _names_in(entry)]
+        inner = [name for entry in entries for name in late_commit.names_in(entry)]
         used = late_commit.connections_in(node), buffered_output.outputs_in(node)
         # Which of these lines enters the item depends on the version of Python.
         for line in node.lineno, *(entry.context_expr.lineno for entry in node.items):
@@ -132,13 +131,3 @@ def _blocks_in(node: ast.AST, outer: list[str]) -> Iterator[tuple[int, _Block]]:
 def _may_be_item(entry: ast.withitem) -> bool:
     call = entry.context_expr
     return not isinstance(call, ast.Call) or source.called_name(call).startswith(_ITEM_METHODS)
-
-
-def _names_in(entry: ast.withitem) -> list[str]:
-    """Return the names in a context manager: "t", "db.begin" and "db" for `db.begin() as t`."""
-    nodes = [entry.context_expr, entry.optional_vars]
-    if isinstance(call := entry.context_expr, ast.Call):
-        nodes.append(call.func)
-        if source.called_name(call) in ("begin", "transaction"):
-            nodes.append(getattr(call.func, "value", None))
-    return [ast.unparse(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)]

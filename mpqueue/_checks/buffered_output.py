@@ -26,7 +26,6 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from mpqueue._checks import source
-from mpqueue._checks.code_cache import code_cache
 
 _METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
 WRITERS = _METHODS | {"print", "dump", "open"}
@@ -108,42 +107,7 @@ def flush_in_caller(code: CodeType, outputs: Iterable[str]) -> None:
     """Flush the outputs of the innermost running call of `code`. Raise OSError if that fails."""
     frames = (frame for frame, _ in walk_stack(sys._getframe()) if frame.f_code is code)
     if frame := next(frames, None):
-        _flush(frame, outputs)
-
-
-def flush_for_task_done(frame: FrameType) -> bool:
-    """Flush the outputs of a function that calls task_done(). Raise OSError if that fails.
-
-    Return False if the function has no outputs, so that its later calls need no flush either.
-    """
-    if outputs := _task_outputs(frame.f_code):
-        outputs[:] = [each for each in outputs if may_be_file(frame, each)]
-        _flush(frame, outputs)
-    return bool(outputs)
-
-
-@code_cache
-def _task_outputs(code: CodeType) -> list[str]:
-    """Return the outputs of each loop that calls task_done(), or else of the whole function."""
-    if "task_done" in code.co_names and not WRITERS.isdisjoint(code.co_names):
-        with suppress(*source.UNREADABLE):
-            function = source.definition(code)
-            loops = [loop for loop in _loops_in(function) if _calls_task_done(loop)]
-            return sorted(set().union(*map(outputs_in, loops or [function])))
-    return []
-
-
-def _loops_in(node: ast.AST) -> Iterator[ast.AST]:
-    """Yield the outermost loops in `node`, except one that does nothing but call task_done()."""
-    for child in ast.iter_child_nodes(node):
-        if not isinstance(child, ast.For | ast.AsyncFor | ast.While):
-            yield from _loops_in(child)
-        elif len(child.body) > 1 or not isinstance(child.body[0], ast.Expr):
-            yield child
-
-
-def _calls_task_done(node: ast.AST) -> bool:
-    return any(getattr(each, "attr", "") == "task_done" for each in ast.walk(node))
+        flush(frame, outputs)
 
 
 def _value_of(frame: FrameType, output: str) -> object:
@@ -165,7 +129,8 @@ def _file_of(value: Any) -> Any:
     return None
 
 
-def _flush(frame: FrameType, outputs: Iterable[str]) -> None:
+def flush(frame: FrameType, outputs: Iterable[str]) -> None:
+    """Flush the outputs of `frame`. Raise OSError if that fails."""
     for output in outputs:
         if (file := _file_of(_value_of(frame, output))) is not None:
             lock = _locks.get(file) or _locks.setdefault(file, threading.RLock())

@@ -5,9 +5,9 @@ before the transaction commits, and a crash or a failed commit would lose the wo
 in `with item, db.transaction():` if a transaction is already open, because psycopg then creates
 only a savepoint, and in a loop that commits only after every few items.
 
-`block_resources` finds the connections of a `with item:` block. The ack is refused if one of them
-has uncommitted writes when the block ends. SQLite and PostgreSQL are supported, directly or through
-SQLAlchemy or Django.
+`block_resources` and `task_resources` find the connections that the work uses. The ack is refused
+if one of them has uncommitted writes when the work ends. SQLite and PostgreSQL are supported,
+directly or through SQLAlchemy or Django.
 """
 
 from __future__ import annotations
@@ -51,6 +51,21 @@ def connections_in(node: ast.AST) -> set[str]:
     return {ast.unparse(owner) for owner in owners if isinstance(owner, ast.Name | ast.Attribute)}
 
 
+def names_in(entry: ast.withitem) -> list[str]:
+    """Return the names in a context manager: "t", "db.begin" and "db" for `db.begin() as t`."""
+    nodes = [entry.context_expr, entry.optional_vars]
+    if isinstance(call := entry.context_expr, ast.Call):
+        nodes.append(call.func)
+        if source.called_name(call) in ("begin", "transaction"):
+            nodes.append(getattr(call.func, "value", None))
+    return [ast.unparse(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)]
+
+
+def may_be_database(value: object) -> bool:
+    """Return whether `value` is None, or is an object that can have a transaction to check."""
+    return value is None or value is _django_atomic() or _is_instance(value, _DATABASES + _CURSORS)
+
+
 def is_sequential() -> bool:
     """Return whether the program runs no other thread or task that could share a connection."""
     return threading.active_count() == 1 and not running_loop() and "gevent" not in sys.modules
@@ -80,9 +95,9 @@ def commit_check(values: Iterable[object]) -> Callable[[], None] | None:
         if any(_has_writes(reference(), changes) for reference, changes in watched):
             raise UnsettledItem(
                 "the work on the item ended while a database transaction had uncommitted writes, "
-                "so an ack could lose the work. Nothing was acked. Commit before the job or the "
-                "`with` block ends, as in `with item, db:`. To commit several items together, "
-                "call ack_many() after the commit instead of using `with item:`"
+                "so an ack could lose the work. Nothing was acked. Commit before task_done(), or "
+                "before the job or `with` block ends, as in `with item, db:`. To commit several "
+                "items together, call ack_many() or task_done() for them after the commit"
             )
 
     return check if databases else None
@@ -129,9 +144,13 @@ def _weak_reference(database: Any) -> Callable[[], object]:
     return weak_reference(database)
 
 
+def _django_atomic() -> object:
+    return getattr(sys.modules.get("django.db.transaction"), "atomic", ...)
+
+
 def _databases_of(value: object) -> list[Any]:
     """Return the connections or sessions whose transactions `value` controls."""
-    if value is getattr(sys.modules.get("django.db.transaction"), "atomic", ...):
+    if value is _django_atomic():
         wrappers = sys.modules["django.db"].connections.all(initialized_only=True)
         # Django's TestCase runs each test in a transaction that is never meant to be committed.
         return [

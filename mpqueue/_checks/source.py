@@ -3,19 +3,64 @@
 from __future__ import annotations
 
 import ast
+import dis
 import inspect
 import linecache
+import os
+import sys
 from collections.abc import Iterable
-from types import CodeType, FrameType
+from types import CodeType, FrameType, ModuleType
+
+from mpqueue._util import log
 
 # The source file may have changed since its import, and some versions of ast.parse() raise
 # SystemError if two threads call it at once. Neither problem should cause the item to fail.
 UNREADABLE = SyntaxError, ValueError, RecursionError, SystemError
+_VARIABLE_LOADS = frozenset({"LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_GLOBAL", "LOAD_NAME"})
 
 
 def parse(code: CodeType) -> ast.Module:
     """Parse the file that defines `code`. This can raise the exceptions in UNREADABLE."""
-    return ast.parse("".join(linecache.getlines(code.co_filename)))
+    path = code.co_filename
+    for _ in range(2):
+        lines = linecache.getlines(path) or _lines_from_loader(code)
+        if lines and _matches(module := ast.parse("".join(lines)), code):
+            return module
+        linecache.checkcache(path)  # The cached lines may predate a reload of the module.
+    if lines and os.path.isfile(path):
+        log.warn_rarely(
+            "%s has changed since it was imported, so mpqueue cannot check whether its work is "
+            "finished before each ack; restart this process",
+            path,
+        )
+    raise ValueError(f"the source code of {code.co_qualname} is unavailable")
+
+
+def _lines_from_loader(code: CodeType) -> list[str]:
+    """Return the source lines of a module that is not a plain file, such as one in a zipapp."""
+    for module in list(sys.modules.values()):
+        if type(module) is ModuleType and vars(module).get("__file__") == code.co_filename:
+            return linecache.getlines(code.co_filename, vars(module))
+    return []
+
+
+def _matches(module: ast.Module, code: CodeType) -> bool:
+    """Return whether `module` has a node at each position where `code` reads a variable.
+
+    Comparing the bytecode would be too strict, because import hooks such as pytest's rewrite it.
+    They keep the positions of the original nodes.
+    """
+    names = "lineno", "end_lineno", "col_offset", "end_col_offset"
+    spans = {tuple(getattr(node, name, None) for name in names) for node in ast.walk(module)}
+    loads = (
+        each.positions for each in dis.get_instructions(code) if each.opname in _VARIABLE_LOADS
+    )
+    return all(each in spans for each in loads if each and each.col_offset != each.end_col_offset)
+
+
+def count_managers(code: CodeType) -> int:
+    """Return the number of context managers in the `with` statements of `code`."""
+    return code.co_code[::2].count(dis.opmap["WITH_EXCEPT_START"])
 
 
 def definition(code: CodeType) -> ast.AST:

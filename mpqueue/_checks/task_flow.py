@@ -21,7 +21,8 @@ import inspect
 import weakref
 from types import CodeType, FrameType
 
-from mpqueue._checks.buffered_output import flush_for_task_done, line_buffer_stdout
+from mpqueue._checks import task_resources
+from mpqueue._checks.buffered_output import line_buffer_stdout
 from mpqueue._checks.call_stack import is_application
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.control_flow import ControlFlow
@@ -77,24 +78,26 @@ class TaskFlow:
         `frames` is the stack of the get() call. A function needs checking if it is a generator, is
         a `__next__()` or `__anext__()` method, or mentions one of the exceptions in _INTERRUPTS.
 
-        This method also makes stdout line-buffered, before the work on the item can print.
+        This method also makes stdout line-buffered, and prepares the checks of `task_resources`.
         """
         line_buffer_stdout()
+        if frames:
+            task_resources.begin_work(frames[0])
         for frame in frames:
             code = frame.f_code
             if id(code) not in _unchecked and (gets := self._gets(code)) is not None:
                 gets.add(frame.f_lasti)
 
-    def check_done(self, frames: list[FrameType]) -> Verdict:
+    def check_done(self, frames: list[FrameType], is_only_item: bool) -> Verdict:
         """Decide from the bytecode of task_done()'s callers whether the item's work is finished.
 
         Return the most severe `Verdict` of the callers in `frames`. Instead of returning YIELDS,
         raise UnsettledItem, because the call might ack an unprocessed item.
 
-        This method also flushes the files that the calling function has written to.
+        This method also calls `task_resources.finish_work()` with `is_only_item`.
         """
-        has_outputs = frames and flush_for_task_done(frames[0])
-        worst = Verdict.FINISHED if has_outputs else Verdict.PLAIN
+        has_resources = frames and task_resources.finish_work(frames[0], is_only_item)
+        worst = Verdict.FINISHED if has_resources else Verdict.PLAIN
         for index, frame in enumerate(frames):
             if id(code := frame.f_code) in _unchecked:
                 continue

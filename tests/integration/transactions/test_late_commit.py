@@ -340,3 +340,56 @@ def test_an_item_is_not_acked_if_its_transaction_was_disconnected(
     with q.consumer() as consumer, pytest.raises(db.OperationalError):
         consume(consumer.reserve())
     assert len(q) == 1
+
+
+TASKS = """
+import contextlib, mpqueue, sqlite3
+db = sqlite3.connect({place!r})
+db.execute("CREATE TABLE effects (n UNIQUE)")
+INSERT = "INSERT INTO effects VALUES (?)"
+
+def save(n):
+    db.execute(INSERT, [n])
+
+def consume(q):
+{body}
+
+with mpqueue.Queue({path!r}, codec="json") as q:
+    q.put_many([1, 2, 2, 3])
+    with contextlib.suppress(mpqueue.UnsettledItem):
+        consume(q)
+    print(len(q))
+db.close()
+"""
+LOOP = "for _ in range(4):\n n = q.get()\n"
+
+
+@pytest.mark.parametrize(
+    ("body", "left"),
+    [
+        ("with db:\n for _ in range(2): save(q.get()); q.task_done()", 4),
+        (LOOP + " with db:\n  save(n); q.task_done()", 4),
+        # Only the last item is uncommitted, so the fast path must not have taken over.
+        (LOOP + " db.execute(INSERT, [_])\n if n < 3: db.commit()\n q.task_done()", 1),
+        (LOOP + " with db: db.execute(INSERT, [_])\n q.task_done()", 0),
+        # The rejected duplicate leaves a transaction open, but changes nothing.
+        (
+            LOOP + " try: db.execute(INSERT, [n]); db.commit()\n"
+            " except sqlite3.IntegrityError: pass\n q.task_done()",
+            0,
+        ),
+        (
+            "batch = [q.get() for _ in range(4)]\nfor n in range(4):\n db.execute(INSERT, [n])\n"
+            " if n == 3: db.commit()\n q.task_done()",
+            0,
+        ),
+    ],
+)
+def test_task_done_is_refused_only_before_the_commit(
+    run_python: RunPython, tmp_path: Path, body: str, left: int
+) -> None:
+    places = {"place": str(tmp_path / "db"), "path": str(tmp_path / "q")}
+    script = tmp_path / "program.py"
+    script.write_text(TASKS.format(body=textwrap.indent(body, "    "), **places))
+    code = "import runpy, warnings; warnings.simplefilter('ignore', RuntimeWarning)\n"
+    assert run_python(code + f"runpy.run_path({str(script)!r})") == f"{left}\n"
