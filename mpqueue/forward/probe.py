@@ -50,6 +50,7 @@ from mpqueue._model.ledger import (
     at_new_address,
     check_bases,
     checked,
+    count_certain,
     depart,
     end_of,
     invalidated,
@@ -631,7 +632,7 @@ class Prober:
             write_off=partial(self._note_removed, (uuid, name)) if any(share) else lambda _: True,
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self._ledger.between_seqs, *share),
-            count_presumed=self._count_presumed,
+            count_received=self._count_received,
             read_body=self._read_body,
             inherited=0 < share[1] < _NO_END,
             new_epoch=0 < state.epoch < queue._counter_stats().epoch,
@@ -642,7 +643,7 @@ class Prober:
             source = source._replace(decrypted_from=queue.options.codec)
         saved = self._file.state
         # `offered` is the offset of the last item that may have been sent. It is reset to zero
-        # after a loss or a rejection. In that case, assume that every item may have been sent.
+        # after a loss, rejection or conflict. Then assume that every item may have been sent.
         if not source.inherited:
             sent_until = (
                 saved.offered[1] if saved.offered_seq else queue._counter_stats().next_seq - 1
@@ -701,12 +702,18 @@ class Prober:
                 f"another program may have changed it. {messages.START_OVER}"
             ) from None
 
-    def _count_presumed(self, spans: Sequence[Span]) -> int:
-        """Implement `Source.count_presumed`."""
-        positions = list(history.presumed_items(self._queue, spans))
-        if not positions or (omissions := self._load_omissions()) is None:
-            return 0  # Without the sink's list of unsent items, any of these may be a dead letter.
-        return sum(not omissions.between(each - 1, each) for each in positions)
+    def _count_received(self, spans: Sequence[Span]) -> int:
+        """Implement `Source.count_received`."""
+        if (omissions := self._load_omissions()) is None:
+            # Without the sink's list of unsent items, any presumed item may be a dead letter.
+            return count_certain(spans)
+        presumed = history.presumed_items(self._queue, spans)
+        stored = sum(not omissions.between(each - 1, each) for each in presumed)
+        # A ledger that was reverted to a snapshot can list an unconfirmed item that the sink has
+        # since rejected. Confirmed items always count, because a merged range can include them.
+        omitted = omissions.between(self._ledger.confirmed, _NO_END)
+        rejected = (part for span in spans for each in omitted for part in span.clip(*each))
+        return stored + count_certain(spans) - count_certain(rejected)
 
 
 def _unconfirmed(state: State) -> State:

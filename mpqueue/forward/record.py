@@ -132,13 +132,13 @@ class Source(NamedTuple):
     """
     heartbeat: Callable[[], object] = lambda: None
     """For the built-in sinks only. A function to call regularly during a long check."""
-    count_presumed: Callable[[Sequence[Any]], int] = lambda spans: 0
-    """For the built-in sinks only. A function that counts items whose send was not recorded.
+    count_received: Callable[[Sequence[Any]], int] = ledger.count_certain
+    """For the built-in sinks only. A function that counts the items that the sink must have stored.
 
-    After a power cut, the ledger lists some ranges as only probably sent. The function takes ranges
-    from `sent()`, none of which may be above the sink offset. It returns a lower bound on the items
-    that the sink must have received from the uncertain ranges. The function may read the queue's
-    files and call the sink's `_load_omissions()`.
+    The function takes ranges from `sent()`, none of which may be above the sink offset, and returns
+    a lower bound. It includes the items that the ledger lists as only probably sent after a power
+    cut, and excludes unconfirmed items that the sink lists as omitted. The function may read the
+    queue's files and call the sink's `_load_omissions()`.
     """
     inherited: bool = False
     """For the built-in sinks only. Whether the queue has stopped using this `uuid` or `name`.

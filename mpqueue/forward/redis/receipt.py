@@ -125,13 +125,13 @@ class Receipt(NamedTuple):
         self,
         now: Receipt,
         sent: Sent,
-        count_presumed: Callable[[Sequence[Span]], int] = lambda spans: 0,
+        count_received: Callable[[Sequence[Span]], int] = count_certain,
     ) -> int:
         """Return a lower bound on the sent entries that were never added to the current stream.
 
         `self` and `now` are the earlier and the current counters. The result is positive if, for
-        example, the stream was replaced by an incomplete copy. `count_presumed` returns a lower
-        bound on the items in the ranges that the ledger lists as only probably sent.
+        example, the stream was replaced by an incomplete copy. `count_received` returns a lower
+        bound on the items in some ranges of the ledger that the stream must have received.
         """
         if not now.added and not (now.seq and self.is_counted):
             return 0
@@ -139,7 +139,7 @@ class Receipt(NamedTuple):
         if change > 0:
             spans = sent(self.seq, now.seq) if self.is_counted else ()
             short = now.added - self.added < count_possible(spans)
-            change = max(1, count_certain(spans) + (count_presumed(spans) if short else 0))
+            change = max(1, count_received(spans) if short else count_certain(spans))
         elif (undone := sent(now.seq, self.seq)) and offset_of(undone[-1].last)[1] == self.seq:
             change = max(change, -count_possible(undone))
         return max(0, self.added + change - now.added)

@@ -125,7 +125,7 @@ class RedisStream(BaseSink):
         self._key = f"mpq:{source.name}:{source.uuid}"
         self._receipt, self._acked = Receipt.unpack(source.receipt), source.acked
         self._sent, self._in_doubt = source.sent, source.in_doubt
-        self._count_presumed, self._heartbeat = source.count_presumed, source.heartbeat
+        self._count_received, self._heartbeat = source.count_received, source.heartbeat
         self._ledger_end = source.confirmed[1] if source.inherited and source.confirmed else None
         # Load the saved counts for the stream that is being opened. For other streams, such as that
         # of a former name, keep the counts in memory, which may be newer.
@@ -327,7 +327,7 @@ class RedisStream(BaseSink):
                 "whether entries were deleted, because that check requires Redis 7"
             )
             return
-        if absent := known.count_never_added(counters(stream), self._sent, self._count_presumed):
+        if absent := known.count_never_added(counters(stream), self._sent, self._count_received):
             problem = (
                 f"at least {count(absent, 'acked item', 'were')} never added to {self._key}. "
                 "Either the stream was replaced by a copy or another stream, or a failover has "
@@ -434,7 +434,7 @@ class RedisStream(BaseSink):
 
         def is_short(later: int) -> bool:
             then = now._replace(seq=end, added=max(0, now.added - later))
-            return known.count_never_added(then, self._sent, self._count_presumed) > 0
+            return known.count_never_added(then, self._sent, self._count_received) > 0
 
         if now.seq <= end or not is_short(now.seq - end):
             return False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
@@ -16,7 +17,9 @@ import mpqueue
 from brokers import Broker
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once
+from mpqueue._model.ledger import Omissions, position_of
 from mpqueue._sinks.offsets import Sequencer
+from mpqueue.cli.support.exit_codes import DEAD_LETTERS
 from mpqueue.forward import Forwarder, Record, SinkRefused, SinkUnavailable, open_sink
 from mpqueue.forward.log_writer import LogFile, LogWriter
 
@@ -197,6 +200,37 @@ def test_a_later_item_does_not_confirm_one_that_nats_rejects(
         Forwarder(q, sink, retry_timeout=0).run(once=True)
     assert "but this queue never sent that item" in forward_once(broker.url, code=7)
     assert len(q) == 3
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+@pytest.mark.parametrize("listed", [True, False])
+def test_an_item_that_was_dead_lettered_before_the_revert_is_not_a_loss(
+    broker: Any, open_queue: OpenQueue, forward_once: ForwardOnce, listed: bool
+) -> None:
+    """The snapshot was taken during a write. Afterward, item 3 was rejected and item 4 was sent."""
+
+    def fail(batch: Sequence[Record]) -> int:
+        assert write(batch) == 1
+        if listed:
+            rejected = position_of(batch[1].offset)
+            sink._save_omissions(json.dumps(Omissions(0, [(rejected - 1, rejected)])))
+        write(batch[2:])
+        raise SinkUnavailable("the connection was reset")
+
+    (q := open_queue(segment_size=1 << 23)).put(b"1")
+    forward_once(broker.url)
+    q.put_many([b"2", bytes(broker.too_large), b"4"])
+    sink: Any = open_sink(broker.url)
+    write, sink.write = sink.write, fail
+    with pytest.raises(SinkUnavailable, match="reset"):
+        Forwarder(q, sink, retry_timeout=0).run(once=True)
+    if not listed:
+        assert "never added" in forward_once(broker.url, code=7)
+        return
+    assert "0 lost by the sink, 1 dead letter" in forward_once(broker.url, code=DEAD_LETTERS)
+    q.put(b"5")
+    forward_once(broker.url)
+    assert bodies(broker, q) == [b"1", b"2", b"4", b"5"]
 
 
 def test_a_file_is_checked_before_a_new_item_enters_the_ledger(
