@@ -601,7 +601,10 @@ class Reconciler:
         """
         if end < self.ledger.end:
             self._file.apply(Change(end, self.ledger.end))
-            self._file.save(self._file.state._replace(passed=passed))
+            # Reset `offered` as withdraw() does. If a power cut or a full disk leaves the ledger
+            # incomplete, its reconstruction would otherwise presume that the batch was sent.
+            state, self._permitted = self._file.state._replace(passed=passed), (0, 0)
+            self._file.save(state._replace(offered_epoch=0, offered_seq=0))
             self._file.sync_or_discard_journal()
 
     def note_rejected(self, seq: int) -> None:

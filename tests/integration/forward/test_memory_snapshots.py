@@ -17,6 +17,7 @@ import mpqueue
 from brokers import Broker
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once
+from mpqueue._core.forward_state import StateFile
 from mpqueue._model.ledger import Omissions, position_of
 from mpqueue._sinks.offsets import Sequencer
 from mpqueue.cli.support.exit_codes import DEAD_LETTERS
@@ -327,3 +328,39 @@ def test_a_log_that_was_not_reverted_does_not_confirm_new_records(
     run()
     assert log.read_text().split()[-3:] == ["2", "3", "4"]
     assert len(q) == 0
+
+
+@pytest.mark.parametrize("kind", ["file", "log"])
+def test_a_withdrawn_batch_does_not_return_when_the_ledger_is_reconstructed(
+    tmp_path: Path, open_queue: OpenQueue, kind: str
+) -> None:
+    """The queue's disk is full, so the next run must reconstruct the ledger."""
+
+    def write_header(file: StateFile, data: bytes, offset: int) -> bool:
+        return not offset and write(file, data, offset)
+
+    def run(reverted: bool = False) -> None:
+        log = LogFile(str(output), q.uuid, synced=False, on_warning=print)
+        sink = log if kind == "log" else open_sink(f"file:{output}")
+        if reverted:
+            revert_before_a_write(sink, 2, "none")
+        options: dict[str, Any] = {"retry_timeout": 0, "on_warning": print}
+        if kind == "log":
+            LogWriter(q, log, lambda item: b"%b\n" % item.value, **options).run(once=True)
+        else:
+            Forwarder(q, sink, **options).run(once=True)
+
+    q, output, write = open_queue(), tmp_path / "output", StateFile._write
+    q.put(b"1")
+    run()
+    q.put_many([b"2", b"3", b"4"])
+    full = mock.patch.multiple(StateFile, _write=write_header, _rewrite=lambda file: None)
+    with full, pytest.raises(SinkUnavailable):
+        run(reverted=True)
+    if kind == "log":
+        run()
+        assert output.read_text().split()[-3:] == ["2", "3", "4"]
+    else:
+        with pytest.raises(SinkRefused, match="never sent that item"):
+            run()
+        assert len(q) == 3
