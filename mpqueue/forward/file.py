@@ -78,7 +78,7 @@ class LinesFile(BaseSink):
         self._warn = options.on_warning
         self._allow_weak = options.allow_weak
         self._file: RotatingFile | None = None
-        self._deletion = DeletionWatch()
+        self._deletion = DeletionWatch(self._warn)
         self._queue = self._decrypted_from = self._unsaved_omissions = ""
         self._is_backup = False
         self._acked: Callable[..., str | None]
@@ -303,7 +303,7 @@ class LinesFile(BaseSink):
     def close(self) -> None:
         """Implement `Sink.close`."""
         self._close_writer()
-        self._deletion.finish(self._warn)
+        self._deletion.finish()
 
     def _close_writer(self) -> None:
         if self._file is not None:

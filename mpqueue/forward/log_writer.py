@@ -192,12 +192,12 @@ class LogFile(BaseSink):
         if (log := self._file) is not None:
             # Check whether the log was deleted or rotated. That can be determined only while its
             # descriptor is open.
-            deletion = DeletionWatch()
+            deletion = DeletionWatch(log._warn)
             with suppress(OSError):
                 deletion.watch(log.path, None if log.stale else log._file)
             log.close()
             self._file = None
-            deletion.finish(log._warn)
+            deletion.finish()
 
 
 class _Lines(Records):

@@ -3,6 +3,10 @@
 A deletion can be told from a rotation only through an open descriptor. On a full copy-on-write
 filesystem such as btrfs, the checkpoint cannot be overwritten until that descriptor is closed and
 the file's space is freed. The deletion must therefore be remembered in memory in between.
+
+The disk can also stay full, for example because a snapshot keeps the file's data. The checkpoint
+file is then deleted, which needs no free space. A writer that finds no checkpoint cannot assume a
+rotation, and treats every item after the last remaining line as missing.
 """
 
 from __future__ import annotations
@@ -13,14 +17,15 @@ from contextlib import closing, suppress
 
 from mpqueue._sinks.files.checkpoint import CheckpointFile, read_newest
 from mpqueue._sinks.files.rotated_copies import was_unlinked
-from mpqueue._util.descriptors import Descriptor
+from mpqueue._util.descriptors import Descriptor, directory
 from mpqueue._util.linux import descriptor_link
 
 
 class DeletionWatch:
     """Keep an output file open while its writer is closed, and record the file's deletion."""
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Callable[[str], object]) -> None:
+        self._warn = warn
         self._file: Descriptor | None = None
         self._path = ""
         self._deleted_inode = 0
@@ -57,18 +62,32 @@ class DeletionWatch:
             checkpoints = CheckpointFile(self._path, 0o600)
             with closing(checkpoints.file):
                 checkpoints.lock()
-                saved = read_newest(checkpoints.file.fileno())
-                if saved and saved.inode == self._deleted_inode:
-                    checkpoints.write(saved._replace(turn=saved.turn + 1, inode=0), flush=True)
+                self._invalidate(checkpoints)
         self._deleted_inode = 0
 
-    def finish(self, warn: Callable[[str], object]) -> None:
-        """Record any deletion and stop watching. Call `warn` if a deletion cannot be recorded."""
+    def _invalidate(self, checkpoints: CheckpointFile) -> None:
+        saved = read_newest(checkpoints.file.fileno())
+        if not saved or saved.inode != self._deleted_inode:
+            return
+        try:
+            checkpoints.write(saved._replace(turn=saved.turn + 1, inode=0), flush=True)
+        except OSError as error:
+            os.unlink(f"{self._path}.mark")
+            self._warn(
+                f"{self._path}: the file was deleted without being renamed first, and its .mark "
+                f"file cannot be updated ({error.strerror}). The .mark file was deleted too, so "
+                "the items after the last rotated file count as missing"
+            )
+            with directory(os.path.dirname(self._path)) as fd:
+                os.fsync(fd)
+
+    def finish(self) -> None:
+        """Record any deletion and stop watching. Warn if a deletion cannot be recorded."""
         try:
             self.record()
         except OSError as error:
             if self._deleted_inode:
-                warn(
+                self._warn(
                     f"{self._path}: the file was deleted without being renamed first, so its lines "
                     f"may be lost. This cannot be recorded ({error.strerror}); delete the .mark "
                     "file to have all retained items written again"

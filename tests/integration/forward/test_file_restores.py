@@ -356,7 +356,8 @@ def test_a_deletion_is_remembered_while_the_checkpoint_cannot_be_written(
     error = OSError(errno.ENOSPC, "No space left on device")
     full = mock.patch.object(CheckpointFile, "write", side_effect=error)
     with mock.patch.object(Forwarder, "_pause", pause), mock.patch.object(LinesFile, "write", fill):
-        assert "deleted without being renamed first" in out.send("2", code=7)
+        assert "deleted without being renamed first" in out.send("2")
+    assert out.bodies() == set("012")
 
 
 @pytest.mark.parametrize("stop", [SinkUnavailable, Terminated])
@@ -388,7 +389,7 @@ def test_a_file_is_watched_even_if_the_disk_is_full_from_the_start(out: Output) 
 
 def test_the_space_of_a_rotated_and_deleted_file_is_freed(tmp_path: Path) -> None:
     (file := tmp_path / "F").touch()
-    before, watch = os.listdir("/proc/self/fd"), DeletionWatch()
+    before, watch = os.listdir("/proc/self/fd"), DeletionWatch(print)
     watch.watch_path(str(file))
     file.rename(tmp_path / "taken").unlink()
     watch.record()

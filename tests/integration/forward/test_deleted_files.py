@@ -1,0 +1,88 @@
+"""The deletion of an open output file must never be mistaken for a rotation."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import mpqueue
+from forward_rig import forward_once
+from mpqueue._sinks.files.checkpoint import CheckpointFile
+from mpqueue.forward import Forwarder
+from mpqueue.forward.file import LinesFile
+from mpqueue.forward.history import missing_records
+from mpqueue.forward.log_writer import LogWriter
+from test_file_restores import Output, out
+
+pytestmark = pytest.mark.extended
+
+__all__ = ["forward_once", "out"]  # fixtures
+
+
+def full_disk() -> Any:
+    """A full copy-on-write filesystem refuses even to overwrite the checkpoint."""
+    error = OSError(errno.ENOSPC, "No space left on device")
+    return mock.patch.object(CheckpointFile, "write", side_effect=error)
+
+
+def before(owner: type, name: str, action: Callable[[], object]) -> Any:
+    """Return a patch that runs `action` before the first call of a method."""
+
+    def call(*arguments: Any) -> Any:
+        while actions:
+            actions.pop()()
+        return method(*arguments)
+
+    method, actions = getattr(owner, name), [action]
+    return mock.patch.object(owner, name, call)
+
+
+def retain(out: Output) -> None:
+    mpqueue.Queue(out.spool, retain=600).close()
+
+
+@pytest.mark.parametrize("rotated", [False, True])
+@pytest.mark.parametrize("retained", [False, True])
+@pytest.mark.parametrize("end", ["timeout", "kill"])
+def test_a_deletion_is_not_forgotten_if_the_disk_stays_full(
+    out: Output, end: str, retained: bool, rotated: bool
+) -> None:
+    def pause(_: object, error: Exception, interval: float) -> None:
+        if not actions:
+            raise error
+        out.shell(actions.pop())
+
+    if retained:
+        retain(out)
+    if rotated:
+        out.send("r")
+        out.shell("mv o/F o/F.1")
+    out.send("01")
+    actions = ["rm o/F"]
+    close = LinesFile.close if end == "timeout" else lambda sink: sink._deletion.release()
+    ending = mock.patch.object(LinesFile, "close", close)
+    with full_disk(), ending, mock.patch.object(Forwarder, "_pause", pause):
+        out.send("2", code=74)
+    stored = missing_records if retained else lambda *_: iter(())
+    with mock.patch("mpqueue.forward.history.missing_records", stored):
+        text = out.send(code=0 if retained else 5)
+    assert ("2 resent, 0 lost" if retained else "0 resent, 2 lost") in text
+    assert out.bodies() - {"r"} == set("012" if retained else "2")
+
+
+def test_logd_does_not_forget_a_deletion_if_the_disk_stays_full(out: Output) -> None:
+    def delete(*_: object) -> None:
+        out.shell("rm o/F")
+        full.start()
+
+    retain(out)
+    full = full_disk()
+    with before(LogWriter, "_report_replication_lag", delete):
+        out.log("01")
+    full.stop()
+    out.log("2")
+    assert (out.root / "o/F").read_text().split() == list("012")
