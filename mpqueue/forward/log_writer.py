@@ -195,9 +195,12 @@ class LogFile(BaseSink):
             deletion = DeletionWatch(log._warn)
             with suppress(OSError):
                 deletion.watch(log.path, None if log.stale else log._file)
-            log.close()
             self._file = None
-            deletion.finish()
+            # Keep the lock meanwhile, or a waiting logd could take over and assume a rotation.
+            with log:
+                if log._file is not None:
+                    log._file.close()
+                deletion.finish(None if log._lost else log._checkpoints)
 
 
 class _Lines(Records):

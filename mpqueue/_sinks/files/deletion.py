@@ -47,18 +47,20 @@ class DeletionWatch:
         fd = os.open(source, os.O_RDONLY | os.O_CLOEXEC)
         self._path, self._file = path, Descriptor(fd, path)
 
-    def record(self) -> None:
-        """If the file was deleted, record that in its checkpoint. Its writer must be closed.
+    def record(self, locked: CheckpointFile | None = None) -> None:
+        """If the file was deleted, record that in its checkpoint. Its writer must have closed it.
 
         The next writer then treats the file's lines as lost. If OSError is raised, call this method
-        again before opening a writer.
+        again before opening a writer. `locked` is the checkpoint file, if the caller has its lock.
         """
         file = self._file
         if file is not None and not file.lost and not (found := os.fstat(file.fileno())).st_nlink:
             if was_unlinked(self._path, file):  # Otherwise the file was rotated first.
                 self._deleted_inode = found.st_ino
             self.release()
-        if self._deleted_inode and os.path.exists(f"{self._path}.mark"):
+        if self._deleted_inode and locked:
+            self._invalidate(locked)
+        elif self._deleted_inode and os.path.exists(f"{self._path}.mark"):
             checkpoints = CheckpointFile(self._path, 0o600)
             with closing(checkpoints.file):
                 checkpoints.lock()
@@ -81,10 +83,10 @@ class DeletionWatch:
             with directory(os.path.dirname(self._path)) as fd:
                 os.fsync(fd)
 
-    def finish(self) -> None:
+    def finish(self, locked: CheckpointFile | None = None) -> None:
         """Record any deletion and stop watching. Warn if a deletion cannot be recorded."""
         try:
-            self.record()
+            self.record(locked)
         except OSError as error:
             if self._deleted_inode:
                 self._warn(

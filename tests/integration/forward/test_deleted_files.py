@@ -12,10 +12,11 @@ import pytest
 import mpqueue
 from forward_rig import forward_once
 from mpqueue._sinks.files.checkpoint import CheckpointFile
+from mpqueue._util.descriptors import Descriptor
 from mpqueue.forward import Forwarder
 from mpqueue.forward.file import LinesFile
 from mpqueue.forward.history import missing_records
-from mpqueue.forward.log_writer import LogWriter
+from mpqueue.forward.log_writer import LogFile, LogWriter
 from test_file_restores import Output, out
 
 pytestmark = pytest.mark.extended
@@ -85,4 +86,26 @@ def test_logd_does_not_forget_a_deletion_if_the_disk_stays_full(out: Output) -> 
         out.log("01")
     full.stop()
     out.log("2")
+    assert (out.root / "o/F").read_text().split() == list("012")
+
+
+def test_a_waiting_logd_cannot_take_over_before_a_deletion_is_recorded(out: Output) -> None:
+    def close(file: Descriptor) -> None:
+        real_close(file)
+        if file is locks[0]:
+            locks[0] = None
+            out.log("2")
+
+    def release(log: LogFile) -> None:
+        if log._file and not locks:
+            locks.append(log._file._checkpoints.file)
+            out.shell("rm o/F")
+            with mock.patch.object(Descriptor, "close", close):
+                real_release(log)
+        real_release(log)
+
+    retain(out)
+    locks, real_close, real_release = list[Any](), Descriptor.close, LogFile.release
+    with mock.patch.object(LogFile, "release", release):
+        out.log("01")
     assert (out.root / "o/F").read_text().split() == list("012")
