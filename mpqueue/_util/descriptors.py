@@ -175,7 +175,7 @@ class Descriptor:
         # O_ASYNC. The tag reveals if other code closes `fd` and reopens the same file under the
         # same number.
         linux.set_io_signal(fd, next(_TAGS))
-        self._fd, self._path, self._identity = fd, path, _identify(fd)
+        self._fd, self.path, self._identity = fd, path, _identify(fd)
         self._closer = weakref.finalize(self, _close, fd, self._identity)
         self._closer.atexit = False  # Other exit handlers may still use the file.
         self._locker = 0  # The process_key() of the process that took the lock, or 0.
@@ -202,7 +202,7 @@ class Descriptor:
         if self.closed or self.lost:
             who = "" if self.closed else " by other code in this process"
             text = f"the file was closed{who}; open it again"
-            raise OSError(errno.EBADF, text, os.fspath(self._path))
+            raise OSError(errno.EBADF, text, os.fspath(self.path))
         if self._locker not in (0, process_key()):
             shared = self._locker_pid != os.getpid() and linux.process_exists(self._locker_pid)
             if not (self.lock() or shared):
@@ -210,7 +210,7 @@ class Descriptor:
                     "another process has locked the file since this process was forked; stop the "
                     "other process first"
                 )
-                raise BlockingIOError(errno.EAGAIN, text, os.fspath(self._path))
+                raise BlockingIOError(errno.EAGAIN, text, os.fspath(self.path))
         return self._fd
 
     def lock(self, wait: bool = False) -> bool:

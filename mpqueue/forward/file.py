@@ -24,7 +24,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import source_uuid
 from mpqueue._sinks.files.deletion import DeletionWatch
 from mpqueue._sinks.files.line_audit import Audit, FileVanished, Runs, checksum
-from mpqueue._sinks.files.line_files import newest_position
+from mpqueue._sinks.files.line_files import is_deleted, newest_position
 from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S
 from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue._util import linux
@@ -312,7 +312,7 @@ class LinesFile(BaseSink):
             # checked by the next connection instead.
             self._acked = lambda *_: None
             with suppress(OSError, SinkRefused):
-                if not (self._file._lost or os.fstat(self._file._fd).st_nlink):
+                if not self._file._lost and is_deleted(self._file._fd):
                     self._file.refresh(create=True)
             self._deletion.watch(self._file.path, self._file._file)
             self._file.close()

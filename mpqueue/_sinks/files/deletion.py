@@ -16,7 +16,8 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 
 from mpqueue._sinks.files.checkpoint import CheckpointFile, read_newest
-from mpqueue._sinks.files.rotated_copies import was_unlinked
+from mpqueue._sinks.files.line_files import is_deleted
+from mpqueue._sinks.files.rotated_copies import note_name, was_unlinked
 from mpqueue._util.descriptors import Descriptor, directory
 from mpqueue._util.linux import descriptor_link
 
@@ -35,17 +36,17 @@ class DeletionWatch:
         if file is not None:
             with suppress(OSError):  # Other code has closed the descriptor.
                 # Open the file again, because dup() would share and overwrite the descriptor's tag.
-                self._open(path, descriptor_link(file.fileno()))
+                self._open(path, descriptor_link(file.fileno()), os.fspath(file.path))
 
     def watch_path(self, path: str) -> None:
         """Start watching the file at `path`, unless it is missing or a file is already watched."""
         if self._file is None:
             with suppress(OSError):
-                self._open(path, path)
+                self._open(path, path, path)
 
-    def _open(self, path: str, source: str) -> None:
+    def _open(self, path: str, source: str, last_name: str) -> None:
         fd = os.open(source, os.O_RDONLY | os.O_CLOEXEC)
-        self._path, self._file = path, Descriptor(fd, path)
+        self._path, self._file = path, Descriptor(fd, last_name)
 
     def record(self, locked: CheckpointFile | None = None) -> None:
         """If the file was deleted, record that in its checkpoint. Its writer must have closed it.
@@ -54,9 +55,10 @@ class DeletionWatch:
         again before opening a writer. `locked` is the checkpoint file, if the caller has its lock.
         """
         file = self._file
-        if file is not None and not file.lost and not (found := os.fstat(file.fileno())).st_nlink:
+        note_name(file)
+        if file is not None and not file.lost and is_deleted(file.fileno()):
             if was_unlinked(self._path, file):  # Otherwise the file was rotated first.
-                self._deleted_inode = found.st_ino
+                self._deleted_inode = os.fstat(file.fileno()).st_ino
             self.release()
         if self._deleted_inode and locked:
             self._invalidate(locked)

@@ -33,7 +33,7 @@ from mpqueue._model.ledger import Kind, Span, offset_of
 from mpqueue._sinks.files import line_files
 from mpqueue._sinks.files.checkpoint import Checkpoint
 from mpqueue._util.descriptors import stat_first
-from mpqueue._util.linux import descriptor_link, descriptor_path, inode_generation
+from mpqueue._util.linux import descriptor_link, inode_generation
 
 Runs = list[tuple[int, int]]  # Disjoint, ascending, inclusive ranges of sequence numbers.
 
@@ -157,8 +157,8 @@ class Audit:
         sequence number `until`. `fd` is that file if it is still open, or None. It is searched even
         if it has been moved to another directory.
         """
-        deleted = f"{self._path} (deleted)"
-        if fd is not None and self.is_unchanged(fd, saved) and descriptor_path(fd) != deleted:
+        deleted = fd is not None and line_files.may_be_deleted_from(self._path, fd)
+        if fd is not None and self.is_unchanged(fd, saved) and not deleted:
             return False
         first, last = _first_of(saved), saved.seq
         found: Runs = []
@@ -195,7 +195,7 @@ class Audit:
 
     def _names(self, fd: int | None) -> Iterable[str]:
         yield self._path
-        if fd is not None and os.fstat(fd).st_nlink:
+        if fd is not None and not line_files.is_deleted(fd):
             current = stat_first(self._path)
             if not (current and os.path.samestat(current, os.fstat(fd))):
                 yield descriptor_link(fd)

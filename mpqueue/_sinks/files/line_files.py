@@ -22,6 +22,8 @@ BLANK = (b"", b"\n")  # The contents of an emptied file. `echo > FILE` leaves a 
 CHUNK = 1 << 16
 DECOMPRESSORS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "compression.zstd"}
 DATED = re.compile(r"\.\d{8}-\d{6}-\d{6}")  # Matches the dated names that `rotated_names` creates.
+# An NFS client does not delete an open file. It gives the file such a name until it is closed.
+_NFS_DELETED = re.compile(r"(.*)/\.nfs[0-9a-f]+", re.DOTALL)
 _TRUNCATE_WAIT_S = 300  # How long to postpone a rotation if logrotate may be copying the file.
 _MAGIC = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 
@@ -59,6 +61,27 @@ def find_inode(path: str, inode: int) -> str | None:
             if os.stat(name).st_ino == inode:
                 return name
     return None
+
+
+def is_deleted(fd: int) -> bool:
+    """Return whether an open file has been deleted."""
+    return not os.fstat(fd).st_nlink or bool(_NFS_DELETED.fullmatch(linux.descriptor_path(fd)))
+
+
+def may_be_deleted_from(path: str, fd: int) -> bool:
+    """Return whether an open file may have been deleted or replaced while its name was `path`.
+
+    NFS reveals only the directory of a deleted file, and not its last name.
+    """
+    name = linux.descriptor_path(fd)
+    hidden = _NFS_DELETED.fullmatch(name)
+    return hidden[1] == path.rpartition("/")[0] if hidden else name == f"{path} (deleted)"
+
+
+def count_newlines(fd: int, start: int, end: int) -> int:
+    """Return the number of newlines between two byte offsets of an open file."""
+    chunks = (os.pread(fd, min(CHUNK, end - at), at) for at in range(start, end, CHUNK))
+    return sum(chunk.count(b"\n") for chunk in chunks)
 
 
 def is_backdated(found: os.stat_result, since_ns: int) -> bool:

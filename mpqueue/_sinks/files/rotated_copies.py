@@ -89,7 +89,7 @@ class CopySearch(NamedTuple):
         It is complete if it has both that line and, at their original offset, the last 64 bytes
         that were written. Both results are false if the file is closed or deleted.
         """
-        if file is None or file.closed or not os.fstat(file.fileno()).st_nlink:
+        if file is None or file.closed or line_files.is_deleted(file.fileno()):
             return False, False
         if not self.head.matches(read_head(file.fileno())):
             return False, False
@@ -165,11 +165,23 @@ def is_current(path: str, file: Descriptor | None) -> bool:
     return os.path.samestat(os.fstat(file.fileno()), named)
 
 
+def note_name(file: Descriptor | None) -> None:
+    """Store the current name of an open file in `file.path`, unless the file was deleted."""
+    if file is not None and not (file.closed or file.lost):
+        name = descriptor_path(fd := file.fileno())
+        if name != file.path and not line_files.is_deleted(fd):
+            file.path = name
+
+
 def was_unlinked(path: str, file: Descriptor | None) -> bool:
-    """Return whether the open file was deleted or replaced while its name was `path`."""
-    if file is None or file.closed or os.fstat(file.fileno()).st_nlink:
+    """Return whether the open file was deleted or replaced while its name was `path`.
+
+    On NFS, that is assumed for a deleted file unless `note_name()` has seen it under another name.
+    """
+    if file is None or file.closed or not line_files.is_deleted(fd := file.fileno()):
         return False
-    return descriptor_path(file.fileno()) == f"{path} (deleted)"
+    renamed = os.fstat(fd).st_nlink and file.path != path
+    return not renamed and line_files.may_be_deleted_from(path, fd)
 
 
 def was_deleted(path: str, file: Descriptor | None) -> bool:
@@ -192,6 +204,6 @@ def was_emptied(path: str, file: Descriptor | None, checkpoint_file: Descriptor)
         # under another name and has data, draw no conclusion: the file was found by its inode
         # number, which an unrelated file may have reused.
         blank = os.pread(file.fileno(), 2, 0) in line_files.BLANK
-        if is_current(path, file) or (blank and os.fstat(file.fileno()).st_nlink > 0):
+        if is_current(path, file) or (blank and not line_files.is_deleted(file.fileno())):
             return True
     return line_files.has_empty_successor(path, os.fstat(checkpoint_file.fileno()).st_mtime_ns)

@@ -195,6 +195,7 @@ class RotatingFile:
             self._require_checkpoint()
         elif not self._on_missing:
             return  # The directory may be created again, so do not stop logd with an error.
+        rotated_copies.note_name(self._file)
         ready = not (self._resuming or self._lost)
         if ready and (create or os.path.exists(self.path) or self.was_deleted()):
             self._follow()
@@ -654,8 +655,7 @@ class RotatingFile:
         """Count the file's lines and have lost ones rewritten. Return False if it was emptied."""
         intact = same_inode and self._lines and bytes_before(fd, self._size) == self._tail
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
-        for at in range(start, size, line_files.CHUNK):
-            lines += os.pread(fd, min(line_files.CHUNK, size - at), at).count(b"\n")
+        lines += line_files.count_newlines(fd, start, size)
         ending = bytes_before(fd, size, line_files.CHUNK)
         changed = lines < self._lines or not (start or self._has_tail(fd))
         head = read_head(fd)  # Read the head last, to detect a truncation during the count.

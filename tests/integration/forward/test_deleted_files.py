@@ -23,6 +23,9 @@ pytestmark = pytest.mark.extended
 
 __all__ = ["forward_once", "out"]  # fixtures
 
+# If an open file is deleted, an NFS client renames it instead, and deletes it when it is closed.
+NFS_NAME = "o/.nfs00000000004a1b2c00000001"
+
 
 def full_disk() -> Any:
     """A full copy-on-write filesystem refuses even to overwrite the checkpoint."""
@@ -109,3 +112,49 @@ def test_a_waiting_logd_cannot_take_over_before_a_deletion_is_recorded(out: Outp
     with mock.patch.object(LogFile, "release", release):
         out.log("01")
     assert (out.root / "o/F").read_text().split() == list("012")
+
+
+@pytest.mark.parametrize("moment", ["write", "last_offset", "close"])
+def test_a_file_that_is_deleted_on_nfs_counts_as_lost(out: Output, moment: str) -> None:
+    out.send("01")
+    with before(LinesFile, moment, lambda: out.shell(f"mv o/F {NFS_NAME}")):
+        out.send("2", code=0 if moment == "close" else 7)
+    out.shell(f"rm {NFS_NAME}")
+    assert "deleted without being renamed first" in out.send(code=7)
+
+
+@pytest.mark.parametrize("moment", ["write", "close"])
+def test_a_log_that_is_deleted_on_nfs_is_written_again(out: Output, moment: str) -> None:
+    retain(out)
+    out.log("01")
+    with before(LogFile, moment, lambda: (out.root / "o/F").rename(out.root / NFS_NAME)):
+        out.log("2")
+    out.shell(f"rm {NFS_NAME}")
+    out.log()
+    assert (out.root / "o/F").read_text().split() == list("012")
+
+
+@pytest.mark.parametrize("moment", ["write", "close"])
+@pytest.mark.parametrize("how", ["seen", "compressed", "other directory"])
+def test_a_file_that_is_rotated_and_then_deleted_on_nfs_is_not_lost(
+    out: Output, how: str, moment: str
+) -> None:
+    def rotate(sink: LinesFile, *arguments: Any) -> Any:
+        if sink._file and not done:
+            done.append(True)
+            if how == "seen":
+                out.shell("mv o/F o/taken")
+                sink.last_offset()
+                out.shell(f"mv o/taken {NFS_NAME}")
+            elif how == "compressed":
+                out.shell(f"mv o/F o/F.1; gzip -k o/F.1; mv o/F.1 {NFS_NAME}")
+            else:
+                out.shell(f"mv o/F {NFS_NAME.removeprefix('o/')}")
+        return method(sink, *arguments)
+
+    out.send("01")
+    done, method = list[bool](), getattr(LinesFile, moment)
+    with mock.patch.object(LinesFile, moment, rotate):
+        out.send("2")
+    out.shell(f"rm -f {NFS_NAME}")
+    assert "0 resent, 0 lost" in out.send("3")
