@@ -32,6 +32,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from typing import Any, NamedTuple, Protocol, Self, cast
@@ -41,6 +42,7 @@ from mpqueue._util import log
 from mpqueue._util.extras import library, load_plugin
 from mpqueue.exceptions import MpqueueError
 from mpqueue.forward.record import Record, Source
+from mpqueue.forward.redaction import Redactor, secrets_in
 
 GROUP = "mpqueue.sinks"
 IN_DOUBT = "an earlier run found that unread items may have been lost"
@@ -66,6 +68,17 @@ _MODULES = {
 
 _CLIENTS = {"nats": "nats", "postgres": "psycopg", "redis": "redis"}
 """The client library of each module. The extra that installs it is named after the module."""
+
+_REQUESTS = (
+    "open",
+    "last_offset",
+    "write",
+    "_load_omissions",
+    "_save_omissions",
+    "_ends_with_other_item",
+    "_await_replicas",
+)
+"""The methods of `BaseSink` that contact the server, apart from the iterator `_read_back()`."""
 
 
 class SinkError(MpqueueError):
@@ -302,6 +315,30 @@ class BaseSink(Sink):
         return ""
 
 
+def _hide_secrets(sink: BaseSink, redactor: Redactor) -> BaseSink:
+    """Make a sink remove its secrets from every exception that it raises, and return the sink."""
+
+    @contextmanager
+    def scrubbing() -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if redactor.scrub(error):
+                raise
+            raise SinkUnavailable(redactor.redact(f"{type(error).__name__}: {error}")) from None
+
+    def request(name: str, *arguments: object, **options: object) -> Any:
+        with scrubbing():
+            return getattr(type(sink), name)(sink, *arguments, **options)
+
+    def read_back(first: Offset) -> Iterator[Offset]:
+        with scrubbing():
+            yield from type(sink)._read_back(sink, first)
+
+    vars(sink).update({name: partial(request, name) for name in _REQUESTS}, _read_back=read_back)
+    return sink
+
+
 def _delegated(name: str, default: object = None) -> Any:
     """Return a property that forwards to the wrapped sink's attribute `name`.
 
@@ -388,11 +425,13 @@ def open_sink(
         raise ValueError("the destination is not a URL; use a URL such as redis://HOST/0")
     if scheme in _MODULES:
         name = _MODULES[scheme]
-        if name in _CLIENTS:
-            library(_CLIENTS[name], name, "this sink")
-            name += ".sink"
-        module = import_module(f"mpqueue.forward.{name}")
-        return module.make(url, options)  # type: ignore[no-any-return]
+        if name not in _CLIENTS:
+            return cast(Sink, import_module(f"mpqueue.forward.{name}").make(url, options))
+        library(_CLIENTS[name], name, "this sink")
+        redactor, warn = Redactor(secrets_in(url)), options.on_warning
+        options = options._replace(on_warning=lambda text: warn(redactor.redact(text)))
+        sink = import_module(f"mpqueue.forward.{name}.sink").make(url, options)
+        return _hide_secrets(sink, redactor)
     if (plugin := load_plugin(GROUP, scheme)) is not None:
         return plugin(url, options)  # type: ignore[no-any-return]
     known = ", ".join(_MODULES)

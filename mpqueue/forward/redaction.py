@@ -1,0 +1,100 @@
+"""Remove a sink's credentials from the text that its server or client library has produced.
+
+A server or proxy can repeat the login in an error reply. `open_sink()` therefore passes the errors
+and warnings of every broker's sink through a `Redactor`, so the sinks can quote such text freely.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from itertools import takewhile
+from urllib.parse import unquote, unquote_plus
+
+from mpqueue.exceptions import MpqueueError
+
+# A reply can be truncated, so the beginning of a secret is hidden too if it has this many
+# characters. A shorter secret is hidden only as a whole word, or messages would become unreadable.
+_PREFIX_MIN = 8
+
+
+def secrets_in(url: str) -> set[str]:
+    """Return the passwords and tokens in a URL, or in a comma-separated list of URLs."""
+    found = re.findall(r"[?&]\w*(?:password|secret|_key)=([^&]*)", url)
+    for login in re.findall(r"://([^/]*)@", url):
+        user, _, password = login.partition(":")
+        # A lone user name is a token for NATS, and often a misplaced password for Redis.
+        found.append(password or ("" if url.startswith("postgres") else user))
+    return {form for each in found for form in (each, unquote(each), unquote_plus(each))}
+
+
+class Redactor:
+    """Replaces secrets with "...", even if they are escaped, truncated or in another case."""
+
+    def __init__(self, secrets: set[str]) -> None:
+        self._forms: set[str] = set()
+        for secret in secrets:
+            self._add(secret)
+
+    def _add(self, secret: str) -> None:
+        forms = {secret, json.dumps(secret)[1:-1], json.dumps(secret, ensure_ascii=False)[1:-1]}
+        for form in list(forms):
+            # Append a double quote, so that repr() also produces the form that escapes a quote.
+            data = form.encode(errors="replace")
+            forms |= {repr(form)[1:-1], repr(form + '"')[1:-2]}
+            forms |= {repr(data)[2:-1], repr(data + b'"')[2:-2]}
+        forms |= {" ".join(form.split()) for form in forms}
+        self._forms |= {form for form in forms if form.strip()}
+
+    def redact(self, text: str) -> str:
+        """Return `text` without the secrets."""
+        spans = sorted(span for form in self._forms for span in _occurrences(form, text))
+        parts, shown_from = list[str](), 0
+        for start, end in spans:
+            if start >= shown_from:
+                parts += text[shown_from:start], "..."
+            shown_from = max(shown_from, end)
+        return "".join(parts) + text[shown_from:]
+
+    def _reveals(self, error: BaseException) -> bool:
+        return self.redact(text := str(error)) != text
+
+    def scrub(self, error: Exception) -> bool:
+        """Remove the secrets from an exception, and detach its causes if they contain any.
+
+        Return False if the exception's class builds a message that still contains a secret.
+        """
+        chain = _chain(error)
+        for each in chain:
+            # libpq can also read the password from the environment or from a file.
+            if password := getattr(getattr(each, "pgconn", None), "password", None):
+                self._add(password.decode(errors="replace"))
+        if any(map(self._reveals, chain[1:])):
+            error.__cause__ = error.__context__ = None
+        # The error of a system call has no text from a server, and must keep its type.
+        is_local = isinstance(error, OSError) and error.errno is not None
+        if is_local or not self._reveals(error):
+            return True
+        error.args = (self.redact(str(error)),)
+        return isinstance(error, MpqueueError) or str(error) == error.args[0]
+
+
+def _occurrences(secret: str, text: str) -> Iterator[tuple[int, int]]:
+    pattern = re.escape(secret[:_PREFIX_MIN])
+    if len(secret) < _PREFIX_MIN:  # An escape sequence such as \n also ends a word.
+        pattern = rf"(?:(?<![^\W_])|(?<=\\[rnt])|(?<=\\x..)){pattern}(?![^\W_])"
+    for match in re.finditer(f"(?={pattern})", text, re.IGNORECASE):
+        start = match.start()
+        same = (one.lower() == two.lower() for one, two in zip(text[start:], secret, strict=False))
+        yield start, start + sum(takewhile(bool, same))
+
+
+def _chain(error: BaseException) -> list[BaseException]:
+    """Return an exception, followed by all of its causes and contexts."""
+    found = [error]
+    for each in found:
+        for link in each.__cause__, each.__context__:
+            if link is not None and link not in found:
+                found.append(link)
+    return found

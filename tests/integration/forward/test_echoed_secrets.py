@@ -1,0 +1,152 @@
+"""A server that repeats the login in its reply must not make the forwarder reveal the password."""
+
+from __future__ import annotations
+
+import socket
+import socketserver
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+from unittest import mock
+from urllib.parse import quote
+
+import pytest
+
+from brokers import Postgres
+from conftest import OpenQueue
+from forward_rig import run_server
+from mpqueue.cli import main
+from mpqueue.forward import Forwarder, SinkError, open_sink
+from mpqueue.forward.redaction import Redactor
+
+Echo = Callable[[socket.socket], None]
+
+
+def redis(client: socket.socket) -> None:
+    while request := client.recv(1 << 16):
+        client.sendall(b"-ERR rejected %b\r\n" % request.replace(b"\r\n", b" "))
+
+
+def redis_busy(client: socket.socket) -> None:
+    """The cluster client discards the text of most error replies, but not of this one."""
+    client.sendall(b"-LOADING rejected %b\r\n" % client.recv(1 << 16).replace(b"\r\n", b" "))
+
+
+def redis_truncating(client: socket.socket) -> None:
+    client.sendall(b"-ERR rejected %b\r\n" % client.recv(1 << 16).split(b"\r\n")[-2][:12])
+
+
+def nats(client: socket.socket) -> None:
+    client.sendall(b"INFO {}\r\n")
+    with client.makefile("rb") as file:
+        login, _ = file.readline(), file.readline()
+    client.sendall(b"-ERR 'rejected %b'\r\n" % login.strip())
+
+
+def postgres(client: socket.socket) -> None:
+    while len(client.recv(1 << 16)) == 8:  # Decline encryption.
+        client.sendall(b"N")
+    client.sendall(b"R\0\0\0\x08\0\0\0\x03")  # Request the password as plain text.
+    fields = b"SFATAL\0C28P01\0Mrejected %b\0\0" % client.recv(1 << 16)[5:-1]
+    client.sendall(b"E" + (len(fields) + 4).to_bytes(4) + fields)
+
+
+@contextmanager
+def serving(echo: Echo) -> Iterator[str]:
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            with suppress(OSError):
+                echo(self.request)
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            yield f"127.0.0.1:{server.server_address[1]}"
+        finally:
+            server.shutdown()
+
+
+@pytest.fixture
+def assert_hidden(open_queue: OpenQueue, capfd: pytest.CaptureFixture[str]) -> Any:
+    def check(url: str) -> None:
+        assert main(["forward", q.path, url, "--once"]) in (7, 74)
+        with pytest.raises(SinkError) as raised:
+            Forwarder(q, open_sink(url)).check()
+        for text in capfd.readouterr().err, "".join(traceback.format_exception(raised.value)):
+            assert "rejected" in text
+            assert "hunter" not in text.lower()
+
+    q = open_queue()
+    return check
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("password", ["Hunter2", "a \"'\\  \xe9%@/Hunter2"], ids=["plain", "odd"])
+@pytest.mark.parametrize(
+    ("url", "echo"),
+    [
+        ("redis://me:{}@{}", redis),
+        ("redis://{1}?password={0}", redis),
+        ("redis://:Hunter2-{}@{}", redis_truncating),
+        ("redis+cluster://:{}@{}", redis_busy),
+        ("redis+sentinel://{1}/main?sentinel_password={0}", redis),
+        ("nats://me:{}@{}", nats),
+        ("nats://{}@{}", nats),
+        ("nats://127.0.0.1:1,nats://{}@{}", nats),
+        ("postgresql://me:{}@{}/db", postgres),
+        ("postgresql://{1}/db?password={0}", postgres),
+    ],
+)
+def test_an_echoed_login_is_hidden(assert_hidden: Any, url: str, echo: Echo, password: str) -> None:
+    pytest.importorskip({nats: "nats", postgres: "psycopg"}.get(echo, "redis"))
+    with serving(echo) as address:
+        assert_hidden(url.format(quote(password, safe=""), address))
+
+
+@pytest.mark.parametrize(
+    "error", [ValueError("rejected Hunter2"), UnicodeDecodeError("", b"", 0, 1, "rejected Hunter2")]
+)
+def test_an_unexpected_exception_of_the_client_is_redacted(
+    open_queue: OpenQueue, error: Exception
+) -> None:
+    pytest.importorskip("redis")
+    forwarder = Forwarder(open_queue(), open_sink("redis://:Hunter2@127.0.0.1:1"))
+    failing = mock.patch("redis.Redis", side_effect=error)
+    with failing, pytest.raises((ValueError, SinkError), match="rejected") as raised:
+        forwarder.check()
+    assert "Hunter2" not in "".join(traceback.format_exception(raised.value))
+
+
+def test_a_short_password_is_hidden_only_as_a_word() -> None:
+    assert Redactor({"a"}).redact("bad password: 'a'") == "bad password: '...'"
+
+
+@pytest.mark.parametrize("variable", ["PGPASSWORD", "PGPASSFILE"])
+def test_a_postgres_password_from_outside_the_url_is_hidden(
+    assert_hidden: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    pytest.importorskip("psycopg")
+    (file := tmp_path / "pgpass").touch(0o600)
+    file.write_text("*:*:*:*:Hunter2\n")
+    monkeypatch.setenv(variable, "Hunter2" if variable == "PGPASSWORD" else str(file))
+    with serving(postgres) as address:
+        assert_hidden(f"postgresql://me@{address}/db")
+
+
+@pytest.mark.exhaustive
+def test_the_reason_for_a_dead_letter_does_not_include_the_password(open_queue: OpenQueue) -> None:
+    q, warnings = open_queue(), list[str]()
+    for server in run_server("postgres", Postgres):
+        sink = open_sink(f"{server.url}&password=Hunter2", create=True)
+        Forwarder(q, sink).check()
+        with server.client() as client:
+            client.execute('ALTER TABLE mpq_message ADD CONSTRAINT "Hunter2" CHECK (seq < 0)')
+        q.put(b"1")
+        Forwarder(q, sink, on_warning=warnings.append).run(once=True)
+    (letter,) = q.dead
+    for text in letter.reason, "".join(warnings):
+        assert "violates check constraint" in text and "Hunter2" not in text
