@@ -3,6 +3,10 @@
 A deletion can be told from a rotation only through an open descriptor. On a full copy-on-write
 filesystem such as btrfs, the checkpoint cannot be overwritten until that descriptor is closed and
 the file's space is freed. The deletion must therefore be remembered in memory in between.
+
+The disk can also stay full, for example because a snapshot keeps the file's data. The checkpoint
+file is then deleted, which needs no free space. A writer that finds no checkpoint cannot assume a
+rotation, and treats every item after the last remaining line as missing.
 """
 
 from __future__ import annotations
@@ -12,15 +16,17 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 
 from mpqueue._sinks.files.checkpoint import CheckpointFile, read_newest
-from mpqueue._sinks.files.rotated_copies import was_unlinked
-from mpqueue._util.descriptors import Descriptor
+from mpqueue._sinks.files.line_files import is_deleted
+from mpqueue._sinks.files.rotated_copies import note_name, was_unlinked
+from mpqueue._util.descriptors import Descriptor, directory
 from mpqueue._util.linux import descriptor_link
 
 
 class DeletionWatch:
     """Keep an output file open while its writer is closed, and record the file's deletion."""
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Callable[[str], object]) -> None:
+        self._warn = warn
         self._file: Descriptor | None = None
         self._path = ""
         self._deleted_inode = 0
@@ -30,45 +36,62 @@ class DeletionWatch:
         if file is not None:
             with suppress(OSError):  # Other code has closed the descriptor.
                 # Open the file again, because dup() would share and overwrite the descriptor's tag.
-                self._open(path, descriptor_link(file.fileno()))
+                self._open(path, descriptor_link(file.fileno()), os.fspath(file.path))
 
     def watch_path(self, path: str) -> None:
         """Start watching the file at `path`, unless it is missing or a file is already watched."""
         if self._file is None:
             with suppress(OSError):
-                self._open(path, path)
+                self._open(path, path, path)
 
-    def _open(self, path: str, source: str) -> None:
+    def _open(self, path: str, source: str, last_name: str) -> None:
         fd = os.open(source, os.O_RDONLY | os.O_CLOEXEC)
-        self._path, self._file = path, Descriptor(fd, path)
+        self._path, self._file = path, Descriptor(fd, last_name)
 
-    def record(self) -> None:
-        """If the file was deleted, record that in its checkpoint. Its writer must be closed.
+    def record(self, locked: CheckpointFile | None = None) -> None:
+        """If the file was deleted, record that in its checkpoint. Its writer must have closed it.
 
         The next writer then treats the file's lines as lost. If OSError is raised, call this method
-        again before opening a writer.
+        again before opening a writer. `locked` is the checkpoint file, if the caller has its lock.
         """
         file = self._file
-        if file is not None and not file.lost and not (found := os.fstat(file.fileno())).st_nlink:
+        note_name(file)
+        if file is not None and not file.lost and is_deleted(file.fileno()):
             if was_unlinked(self._path, file):  # Otherwise the file was rotated first.
-                self._deleted_inode = found.st_ino
+                self._deleted_inode = os.fstat(file.fileno()).st_ino
             self.release()
-        if self._deleted_inode and os.path.exists(f"{self._path}.mark"):
+        if self._deleted_inode and locked:
+            self._invalidate(locked)
+        elif self._deleted_inode and os.path.exists(f"{self._path}.mark"):
             checkpoints = CheckpointFile(self._path, 0o600)
             with closing(checkpoints.file):
                 checkpoints.lock()
-                saved = read_newest(checkpoints.file.fileno())
-                if saved and saved.inode == self._deleted_inode:
-                    checkpoints.write(saved._replace(turn=saved.turn + 1, inode=0), flush=True)
+                self._invalidate(checkpoints)
         self._deleted_inode = 0
 
-    def finish(self, warn: Callable[[str], object]) -> None:
-        """Record any deletion and stop watching. Call `warn` if a deletion cannot be recorded."""
+    def _invalidate(self, checkpoints: CheckpointFile) -> None:
+        saved = read_newest(checkpoints.file.fileno())
+        if not saved or saved.inode != self._deleted_inode:
+            return
         try:
-            self.record()
+            checkpoints.write(saved._replace(turn=saved.turn + 1, inode=0), flush=True)
+        except OSError as error:
+            os.unlink(f"{self._path}.mark")
+            self._warn(
+                f"{self._path}: the file was deleted without being renamed first, and its .mark "
+                f"file cannot be updated ({error.strerror}). The .mark file was deleted too, so "
+                "the items after the last rotated file count as missing"
+            )
+            with directory(os.path.dirname(self._path)) as fd:
+                os.fsync(fd)
+
+    def finish(self, locked: CheckpointFile | None = None) -> None:
+        """Record any deletion and stop watching. Warn if a deletion cannot be recorded."""
+        try:
+            self.record(locked)
         except OSError as error:
             if self._deleted_inode:
-                warn(
+                self._warn(
                     f"{self._path}: the file was deleted without being renamed first, so its lines "
                     f"may be lost. This cannot be recorded ({error.strerror}); delete the .mark "
                     "file to have all retained items written again"
