@@ -48,6 +48,7 @@ RECALL_SECONDS = 0.06
 BATCH_BYTES = 1 << 20
 QUIT_SECONDS = 5.0  # The minimum time that a worker gets to exit, even after the grace period.
 LINGER_POLL_SECONDS = 0.05
+LINGER_REPORT_SECONDS = 2.0
 # While the pool is starting, a worker that is killed before it is ready is replaced. The pool stops
 # if this many workers in a row are killed in that way in the same slot.
 KILLED_STARTS = 10
@@ -492,11 +493,20 @@ class Scheduler(Supervisor):
         for worker in [each for each in self._workers if each.quitting]:
             if self.shutdown.immediate:
                 worker.quit_by = min(worker.quit_by, time.monotonic() + QUIT_SECONDS)
-            worker.lingering = worker.has_exited()
+            if not worker.lingering and worker.has_exited():
+                worker.lingering = True
+                worker.linger_report_at = time.monotonic() + LINGER_REPORT_SECONDS
             if worker.lingering and not worker.has_subprocesses():
                 self._remove(worker)
             elif kill or time.monotonic() >= worker.quit_by:
                 self._remove(worker, _SLOW_SUBPROCESSES if worker.lingering else _SLOW_EXIT)
+            elif time.monotonic() >= worker.linger_report_at:
+                worker.linger_report_at = math.inf
+                self.monitor.report(
+                    f"worker {worker.pid} has exited, and the pool is waiting for its subprocesses "
+                    "because they may still be writing output. If one of them never exits by "
+                    "itself, stop it in an atexit function"
+                )
 
     def close(self) -> None:
         self.stopping = True

@@ -140,6 +140,8 @@ class Worker(Child):
         """The path of a compressed file that a successful job left open, or ""."""
         self.lingering = False
         """Whether the process has quit, but its subprocesses are still running."""
+        self.linger_report_at = math.inf
+        """The monotonic time at which to report that the pool is waiting for the subprocesses."""
         self.quit_by = math.inf
         """The monotonic time at which to kill a process that has been told to quit."""
         self.tasks_left = tasks

@@ -6,6 +6,7 @@ import itertools
 import multiprocessing
 import os
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -232,3 +233,23 @@ def test_a_failed_fork_does_not_close_reused_descriptors(
     assert [os.path.realpath(f"/proc/self/fd/{fd}") for fd in reused[::2]] == [os.devnull] * 2
     for fd in reused:
         os.close(fd)
+
+
+@pytest.mark.extended
+def test_a_wait_for_the_subprocesses_of_an_exited_worker_is_reported(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pid_file, reports = rig.directory / "server", []
+
+    def start_server() -> None:
+        pid_file.write_text(str(subprocess.Popen(["sleep", "1000"]).pid))
+
+    def report(_: Monitor, text: str) -> None:
+        reports.append(text)
+        os.kill(int(pid_file.read_text()), signal.SIGKILL)
+
+    monkeypatch.setattr(Monitor, "report", report)
+    rig.put("ok")
+    summary = make_pool(rig, {0}, start_server, max_tasks_per_worker=None).run(until_empty=True)
+    assert summary == mpqueue.Summary(done=1)
+    assert ["waiting for its subprocesses" in text for text in reports] == [True]
