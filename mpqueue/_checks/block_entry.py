@@ -8,7 +8,6 @@ from types import CodeType
 
 from mpqueue._checks.background_work import candidate_blocks, refuse_background_work
 from mpqueue._checks.block_resources import nested_blocks, watch_resources
-from mpqueue._checks.buffered_output import line_buffer_stdout
 from mpqueue._checks.yield_check import refuse_yield
 
 _GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
@@ -20,7 +19,6 @@ def check_block(depth: int = 0) -> bool:
     `depth` is the number of frames to skip, starting with the caller's. Return False if no block of
     the calling function can be refused, so that the function need not be checked again.
     """
-    line_buffer_stdout()
     frame = sys._getframe(1 + depth)
     if not _needs_check(frame.f_code):
         return False

@@ -46,8 +46,10 @@ def watch_resources(frame: FrameType) -> None:
     if (files := block.files) is None:
         files = _possible_files(frame, block)
         blocks[line] = block._replace(files=files, has_databases=bool(check))
-    flush = files and partial(buffered_output.flush_in_caller, frame.f_code, files)
-    if actions := [action for action in (flush, check) if callable(action)]:
+    actions = [check] if check else []
+    if files:
+        actions.insert(0, partial(buffered_output.flush_in_caller, frame.f_code, files))
+    if actions:
         uncommitted.before_ack(frame, actions)
         return
     # Looking up the names is slow, so accept this block from now on without checking it. Do the

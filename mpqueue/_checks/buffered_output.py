@@ -3,9 +3,11 @@
 After `file.write(line)` or `print(line)`, the line is normally still in the process's buffer. If
 the item were acked and the process then killed, both the item and the line would be lost.
 
-Any function can print, so stdout is made line-buffered. Python has no list of the other open files,
-so this module finds them in the source code. An *output* is the dotted name of an object that the
-code writes to, such as "self.log" for `self.log.write(line)`.
+Python has no list of open files, so this module finds them in the source code. An *output* is the
+dotted name of an object that the code writes to, such as "self.log" for `self.log.write(line)`.
+
+Making stdout line-buffered would be simpler, but a signal handler that prints would then often
+raise RuntimeError, because it can interrupt the flush of another print() call.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from contextlib import suppress
 from traceback import walk_stack
 from types import CodeType, FrameType
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 from mpqueue._checks import source
 
@@ -35,20 +37,6 @@ _STDOUT = "<stdout>"  # The output of print(). This cannot be the name of a vari
 # Concurrent flushes of a text file could reorder its data, so each file has a lock.
 _locks: WeakKeyDictionary[Any, threading.RLock] = WeakKeyDictionary()
 os.register_at_fork(after_in_child=_locks.clear)
-_reconfigured: WeakSet[io.TextIOWrapper] = WeakSet()
-
-
-def line_buffer_stdout() -> None:
-    """Make stdout write each line at once, as it does on a terminal.
-
-    Each stream is changed only once, so the application can turn line buffering off again.
-    """
-    for stream in sys.stdout, sys.__stdout__:
-        if type(stream) is io.TextIOWrapper and stream not in _reconfigured:
-            # The stream may be broken, closed, or in use by the code that a signal has interrupted.
-            with suppress(OSError, ValueError, RuntimeError):
-                stream.reconfigure(line_buffering=True)
-                _reconfigured.add(stream)
 
 
 def outputs_in(node: ast.AST) -> set[str]:

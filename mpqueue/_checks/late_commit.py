@@ -61,9 +61,9 @@ def names_in(entry: ast.withitem) -> list[str]:
     return [ast.unparse(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)]
 
 
-def may_be_database(value: object) -> bool:
-    """Return whether `value` is None, or is an object that can have a transaction to check."""
-    return value is None or value is _django_atomic() or _is_instance(value, _DATABASES + _CURSORS)
+def is_database(value: object) -> bool:
+    """Return whether `value` is a connection, a session or Django's `atomic` function."""
+    return value is _django_atomic() or _is_instance(value, _DATABASES)
 
 
 def is_sequential() -> bool:
@@ -95,9 +95,9 @@ def commit_check(values: Iterable[object]) -> Callable[[], None] | None:
         if any(_has_writes(reference(), changes) for reference, changes in watched):
             raise UnsettledItem(
                 "the work on the item ended while a database transaction had uncommitted writes, "
-                "so an ack could lose the work. Nothing was acked. Commit before task_done(), or "
-                "before the job or `with` block ends, as in `with item, db:`. To commit several "
-                "items together, call ack_many() or task_done() for them after the commit"
+                "so an ack could lose the work. Nothing was acked. Commit first: use "
+                "`with item, db:`, or commit before the job returns or task_done() is called. To "
+                "commit several items together, call ack_many() or task_done() after the commit"
             )
 
     return check if databases else None
@@ -181,16 +181,13 @@ def _has_writes(database: Any, earlier_changes: int | None) -> bool:
     if _is_instance(database, _SESSION):
         if database.new or database.deleted or any(map(database.is_modified, database.dirty)):
             return True
-        # SQLAlchemy has no public list of a session's connections. Session.connection() is
-        # unsuitable, because it connects an unused session and raises if there are several engines.
-        entries = getattr(database.is_active and database.get_transaction(), "_connections", {})
-        return any(_has_writes(each, None) for each in {entry[0] for entry in entries.values()})
+        return any(_has_writes(each, None) for each in _connections_of_session(database))
     if _is_instance(database, _ENGINE_CONNECTION):
         driver = database.in_transaction() and database.connection.dbapi_connection
         return _has_writes(driver, earlier_changes)
     if _is_instance(database, _SQLITE):
         with suppress(database.ProgrammingError):  # The connection is closed.
-            if database.in_transaction and database.total_changes != earlier_changes:
+            if database.in_transaction and _has_changed_rows(database, earlier_changes):
                 return _writes_to_file(database)
     if not _is_instance(database, _POSTGRES) or database.closed:
         return False
@@ -202,6 +199,29 @@ def _has_writes(database: Any, earlier_changes: int | None) -> bool:
         # The application may have changed the type of the rows, so count them instead.
         cursor.execute(_WRITTEN_TABLES)
         return bool(cursor.rowcount > 0)
+
+
+def _connections_of_session(session: Any) -> set[Any]:
+    """Return the connections that a SQLAlchemy session is using.
+
+    SQLAlchemy has no public list of them. Session.connection() is unsuitable, because it connects
+    an unused session and raises if there are several engines.
+    """
+    transaction = session.get_transaction() if session.is_active else None
+    return {entry[0] for entry in getattr(transaction, "_connections", {}).values()}
+
+
+def _has_changed_rows(connection: Any, earlier_changes: int | None) -> bool:
+    """Return whether a SQLite connection has changed rows since it had `earlier_changes` changes.
+
+    If that number is unknown, return whether the most recent write changed a row. An INSERT that
+    ignores a duplicate takes the write lock, but needs no commit.
+    """
+    import sqlite3
+
+    if earlier_changes is None:
+        return bool(sqlite3.Cursor(connection).execute("SELECT changes()").fetchall()[0][0])
+    return bool(connection.total_changes != earlier_changes)
 
 
 def _writes_to_file(connection: Any) -> bool:

@@ -6,9 +6,9 @@ import ast
 import dis
 import inspect
 import linecache
-import os
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from types import CodeType, FrameType, ModuleType
 
 from mpqueue._util import log
@@ -24,10 +24,11 @@ def parse(code: CodeType) -> ast.Module:
     path = code.co_filename
     for _ in range(2):
         lines = linecache.getlines(path) or _lines_from_loader(code)
-        if lines and _matches(module := ast.parse("".join(lines)), code):
-            return module
+        with suppress(SyntaxError):
+            if lines and _matches(module := ast.parse("".join(lines)), code):
+                return module
         linecache.checkcache(path)  # The cached lines may predate a reload of the module.
-    if lines and os.path.isfile(path):
+    if lines and path.endswith(".py"):
         log.warn_rarely(
             "%s has changed since it was imported, so mpqueue cannot check whether its work is "
             "finished before each ack; restart this process",

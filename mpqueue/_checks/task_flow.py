@@ -22,7 +22,6 @@ import weakref
 from types import CodeType, FrameType
 
 from mpqueue._checks import task_resources
-from mpqueue._checks.buffered_output import line_buffer_stdout
 from mpqueue._checks.call_stack import is_application
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.control_flow import ControlFlow
@@ -78,9 +77,8 @@ class TaskFlow:
         `frames` is the stack of the get() call. A function needs checking if it is a generator, is
         a `__next__()` or `__anext__()` method, or mentions one of the exceptions in _INTERRUPTS.
 
-        This method also makes stdout line-buffered, and prepares the checks of `task_resources`.
+        This method also records the state of the caller's database connections.
         """
-        line_buffer_stdout()
         if frames:
             task_resources.begin_work(frames[0])
         for frame in frames:
@@ -88,15 +86,15 @@ class TaskFlow:
             if id(code) not in _unchecked and (gets := self._gets(code)) is not None:
                 gets.add(frame.f_lasti)
 
-    def check_done(self, frames: list[FrameType], is_only_item: bool) -> Verdict:
+    def check_done(self, frames: list[FrameType], is_last_item: bool) -> Verdict:
         """Decide from the bytecode of task_done()'s callers whether the item's work is finished.
 
         Return the most severe `Verdict` of the callers in `frames`. Instead of returning YIELDS,
         raise UnsettledItem, because the call might ack an unprocessed item.
 
-        This method also calls `task_resources.finish_work()` with `is_only_item`.
+        This method also flushes the caller's files and, if `is_last_item`, checks its transactions.
         """
-        has_resources = frames and task_resources.finish_work(frames[0], is_only_item)
+        has_resources = frames and task_resources.finish_work(frames[0], is_last_item)
         worst = Verdict.FINISHED if has_resources else Verdict.PLAIN
         for index, frame in enumerate(frames):
             if id(code := frame.f_code) in _unchecked:

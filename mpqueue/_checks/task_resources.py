@@ -23,7 +23,10 @@ _commit_check: ContextVar[tuple[int, Callable[[], None] | None]] = ContextVar(
 
 
 class _Names(NamedTuple):
-    """The dotted names of a function's resources. Names that refer to other objects are removed."""
+    """The dotted names that may refer to a function's files and connections.
+
+    The lists are cached. A name is removed once it is seen to refer to another kind of object.
+    """
 
     outputs: list[str]  # The names that the work writes to.
     entered: list[str]  # The names in the `with` statements that contain a task_done() call.
@@ -35,20 +38,23 @@ def begin_work(frame: FrameType) -> None:
     names = _names_in(frame.f_code)
     if not (names.entered or names.connections):
         return
-    for group in names.entered, names.connections:
-        group[:] = [x for x in group if late_commit.may_be_database(source.look_up(frame, x))]
-    values = [source.look_up(frame, name) for name in names.entered]
-    # A connection that the function has not entered could have another thread's transaction.
-    if late_commit.is_sequential():
-        values += [late_commit.connection_of(source.look_up(frame, x)) for x in names.connections]
-    _commit_check.set((id(frame), late_commit.commit_check(values)))
+    # In a concurrent program, an open transaction could belong to another thread or task.
+    lookups = names.entered + names.connections if late_commit.is_sequential() else []
+    values = {name: source.look_up(frame, name) for name in lookups}
+    names.entered[:] = [x for x in names.entered if late_commit.is_database(values.get(x))]
+    names.connections[:] = [
+        x for x in names.connections if late_commit.connection_of(values.get(x))
+    ]
+    databases = [values[name] for name in names.entered]
+    databases += [late_commit.connection_of(values[name]) for name in names.connections]
+    _commit_check.set((id(frame), late_commit.commit_check(databases)))
 
 
-def finish_work(frame: FrameType, is_only_item: bool) -> bool:
+def finish_work(frame: FrameType, is_last_item: bool) -> bool:
     """Flush the outputs of a function that calls task_done(), and check its transactions.
 
-    Transactions are checked only if `is_only_item`, because the uncommitted writes could otherwise
-    belong to another item. Return False if the function's later calls need no flush or check.
+    Transactions are checked only if no other item is unfinished, because the uncommitted writes
+    could belong to that item. Return False if the function's later calls need no flush or check.
 
     Raises:
         OSError: A flush failed.
@@ -60,7 +66,10 @@ def finish_work(frame: FrameType, is_only_item: bool) -> bool:
         buffered_output.flush(frame, outputs)
     if names.entered or names.connections:
         owner, check = _commit_check.get()
-        if check and is_only_item and owner == id(frame):
+        if owner != id(frame):  # Another function called get(), as a comprehension can.
+            names.entered.clear()
+            names.connections.clear()
+        elif check and is_last_item and late_commit.is_sequential():
             check()
     return any(names)
 
@@ -72,9 +81,10 @@ def _names_in(code: CodeType) -> _Names:
     if "task_done" in code.co_names and (source.count_managers(code) or uses & {*code.co_names}):
         with suppress(*source.UNREADABLE):
             function = source.definition(code)
-            work = [loop for loop in _loops_in(function) if _calls_task_done(loop)] or [function]
+            work = [loop for loop in _loops_in(function) if _task_queues(loop)] or [function]
             outputs = set().union(*map(buffered_output.outputs_in, work))
-            if "get" not in code.co_names and "get_nowait" not in code.co_names:
+            # With several queues, the uncommitted writes could belong to another queue's item.
+            if len(_task_queues(function)) > 1:
                 return _Names(sorted(outputs), [], [])
             connections = set().union(*map(late_commit.connections_in, work))
             return _Names(sorted(outputs), sorted(_entered_in(function)), sorted(connections))
@@ -91,10 +101,12 @@ def _loops_in(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def _entered_in(function: ast.AST) -> set[str]:
-    blocks = (x for x in ast.walk(function) if isinstance(x, ast.With) and _calls_task_done(x))
+    blocks = (x for x in ast.walk(function) if isinstance(x, ast.With) and _task_queues(x))
     entries = (entry for block in blocks for entry in block.items)
     return {name for entry in entries for name in late_commit.names_in(entry)}
 
 
-def _calls_task_done(node: ast.AST) -> bool:
-    return any(getattr(each, "attr", "") == "task_done" for each in ast.walk(node))
+def _task_queues(node: ast.AST) -> set[str]:
+    """Return the expressions on which `node` calls task_done(), such as "self.queue"."""
+    attributes = (each for each in ast.walk(node) if isinstance(each, ast.Attribute))
+    return {ast.unparse(each.value) for each in attributes if each.attr == "task_done"}

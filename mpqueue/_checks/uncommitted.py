@@ -56,9 +56,9 @@ _FAILED = "ran a put in a task that failed, and did not retrieve the exception",
 
 
 class _Step(NamedTuple):
-    """The arguments of a before_ack() call."""
+    """The actions that must run before one block acks its item. See before_ack()."""
 
-    number: int  # The serial number of the call.
+    number: int  # Comes from the same counter as the serial numbers of puts.
     actions: Sequence[Callable[[], None]]
     frame_id: int
     offset: int  # The bytecode offset at which the frame entered the item.
@@ -302,12 +302,11 @@ def before_ack(frame: FrameType, actions: Sequence[Callable[[], None]]) -> None:
     # The step of a block that failed never runs. It is obsolete once the frame enters that block
     # again or has returned.
     steps = [s for s in puts.steps if (s.frame_id, s.offset) != (new.frame_id, new.offset)]
-    if older := steps[:-_SUSPENDED_STEPS_MAX]:
-        # A suspended generator is not on the stack although it has not returned, so the newest
-        # steps are always kept.
-        running = {id(each) for each, _ in walk_stack(frame)}
-        steps[: len(older)] = (step for step in older if step.frame_id in running)
-    puts.steps = *steps, new
+    older, newest = steps[:-_SUSPENDED_STEPS_MAX], steps[-_SUSPENDED_STEPS_MAX:]
+    # A frame that is not on the stack has usually returned. It can also be a suspended generator,
+    # so the newest steps are kept in any case.
+    running = {id(each) for each, _ in walk_stack(frame)} if older else ()
+    puts.steps = *(step for step in older if step.frame_id in running), *newest, new
 
 
 def _record(key: int, is_unfinished: Callable[[], object], advice: tuple[str, str]) -> None:

@@ -461,9 +461,10 @@ class Tasks(FastTasks):
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
         # If other items are unfinished, the call may refer to one of them.
-        if (is_only_item := self._count == 1) and stack.frames and not found:
+        if stack.frames and not found and self._count == 1:
             refuse_early_task_done(stack.frames[0])
-        verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames, is_only_item)
+        is_last = self._count - self.deferred == 1
+        verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames, is_last)
         caught_ctrl_c = not found and thread.interrupts not in (None, interrupts())
         # Treat the work as interrupted if the process is exiting after Ctrl-C. Executors reject new
         # work at that point, so the job may have failed unnoticed.

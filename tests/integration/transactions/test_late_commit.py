@@ -378,8 +378,16 @@ LOOP = "for _ in range(4):\n n = q.get()\n"
             " except sqlite3.IntegrityError: pass\n q.task_done()",
             0,
         ),
+        ("with db:\n for n in range(4): q.get(); save(n)\n for n in range(4): q.task_done()", 4),
         (
-            "batch = [q.get() for _ in range(4)]\nfor n in range(4):\n db.execute(INSERT, [n])\n"
+            "other = mpqueue.Queue(f'{q.path}2'); other.put_many([b''] * 4)\n"
+            + LOOP
+            + " other.get(); db.execute(INSERT, [_]); other.task_done(); db.commit(); q.task_done()"
+            "\nother.close()",
+            0,
+        ),
+        (
+            "for n in range(4): q.get()\nfor n in range(4):\n db.execute(INSERT, [n])\n"
             " if n == 3: db.commit()\n q.task_done()",
             0,
         ),
@@ -393,3 +401,20 @@ def test_task_done_is_refused_only_before_the_commit(
     script.write_text(TASKS.format(body=textwrap.indent(body, "    "), **places))
     code = "import runpy, warnings; warnings.simplefilter('ignore', RuntimeWarning)\n"
     assert run_python(code + f"runpy.run_path({str(script)!r})") == f"{left}\n"
+
+
+def test_a_duplicate_that_a_session_ignores_needs_no_commit(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    sqlalchemy, orm = pytest.importorskip("sqlalchemy"), pytest.importorskip("sqlalchemy.orm")
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/db")
+    insert = sqlalchemy.text("INSERT OR IGNORE INTO effects VALUES (1)")
+    (q := open_queue()).put_many([b"job"] * 2)
+    with q.consumer() as consumer, orm.Session(engine) as session:
+        session.execute(sqlalchemy.text("CREATE TABLE effects (n UNIQUE)"))
+        for item in consumer.drain():
+            with item:
+                if session.execute(insert).rowcount:
+                    session.commit()
+    engine.dispose()
+    assert len(q) == 0

@@ -4,7 +4,6 @@ import contextlib
 import errno
 import os
 import runpy
-import sys
 import textwrap
 from pathlib import Path
 from typing import Any
@@ -21,9 +20,6 @@ import contextlib, csv, json, sys, types
 def save(file):
     file.write("1")
 
-def report():
-    print(1)
-
 def main(q, out, path, check):
     self = types.SimpleNamespace(out=out)
     rows, records, late = csv.writer(out), csv.DictWriter(out, ["n"]), None
@@ -36,7 +32,6 @@ WRITES = [
     "json.dump(1, out)",
     "print(1, file=out)",
     "print(1)",
-    "report()",
     "sys.stdout.write('1')",
     "json.dump(1, fp=out)",
     "csv.writer(out).writerow([1])",
@@ -66,9 +61,7 @@ def run(q: Any, code: str, directory: Path, path: Path) -> list[int]:
     script, counts = directory / f"program{len(list(directory.iterdir()))}.py", []
     script.write_text(PROGRAM.format(textwrap.indent(code, "    ")))
     q.put_many([b"job"] * 3)
-    # Redirect stdout only if the code uses it, because stdout becomes line-buffered.
-    uses_stdout = "stdout" in code or "print(1)" in code or "report()" in code
-    with path.open("w") as out, contextlib.redirect_stdout(out if uses_stdout else sys.stdout):
+    with path.open("w") as out, contextlib.redirect_stdout(out):
         main = runpy.run_path(str(script))["main"]
         main(q, out, path, lambda: counts.append(path.read_text().count("1")))
     return counts
