@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import threading
 from collections.abc import Coroutine, Iterator, Sequence
 from concurrent.futures import CancelledError
 from functools import partial
@@ -37,6 +36,7 @@ from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
 from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, check_numbers, sink_error
 from mpqueue.forward.nats.evidence import Evidence, describe_gap, list_warnings
 from mpqueue.forward.nats.gaps import AT_START, Gap, GapSearch, Missing, ask, read_anchor
+from mpqueue.forward.nats.loop import LoopThread
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
 from mpqueue.forward.nats.publisher import Publisher, limit_resend, predecessors
@@ -68,7 +68,6 @@ from mpqueue.forward.sink import (
 )
 
 T = TypeVar("T")
-_HEARTBEAT_S = 0.25
 
 
 class NatsSubject(BaseSink):
@@ -84,8 +83,7 @@ class NatsSubject(BaseSink):
         self._topology = Topology(urls, options.timeout_s)
         self._options = options
         self.write_timeout = options.timeout_s
-        self._loop: asyncio.AbstractEventLoop
-        self._thread: threading.Thread | None = None
+        self._background = LoopThread()
         self._client: Any = None
         self._failures: list[Exception] = []  # The errors that the client reported by callback.
         self._warned: set[str] = set()
@@ -116,7 +114,7 @@ class NatsSubject(BaseSink):
         self._offset_read = False  # Whether last_offset() was called on this connection.
         self._writing: asyncio.Task[Any] | None = None
 
-    # ---- Blocking methods. The event loop has its own thread so that it answers pings while idle.
+    # ---- Blocking methods
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
@@ -139,9 +137,7 @@ class NatsSubject(BaseSink):
         own = loaded.get(self._subject, Baseline())
         self._saved_findings = own.findings
         self._baselines = loaded | self._baselines | {self._subject: own.caught_up(source)}
-        self._loop = asyncio.new_event_loop()
-        (thread := threading.Thread(target=self._loop.run_forever, daemon=True)).start()
-        self._thread = thread  # close() would wait forever for a thread that was never started.
+        self._background.start()
         self._run(self._connect())
 
     def last_offset(self) -> Offset | None:
@@ -169,15 +165,8 @@ class NatsSubject(BaseSink):
 
     def close(self) -> None:
         """Implement `Sink.close`."""
-        if self._thread is None:
-            return
-        work, self._client = disconnect(self._client, self._options.timeout_s), None
-        asyncio.run_coroutine_threadsafe(work, self._loop).result()
-        # If a signal interrupts this call, the next one must not wait for a stopped event loop.
-        thread, self._thread = self._thread, None
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        thread.join()
-        self._loop.close()
+        self._background.stop(partial(disconnect, self._client, self._options.timeout_s))
+        self._client = None
 
     def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:
         seq = Receipt.unpack(self.receipt).seq
@@ -192,15 +181,8 @@ class NatsSubject(BaseSink):
         return self._messages.read_back(first, self._last, self._run)
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
-            while not future.done():
-                with contextlib.suppress(TimeoutError):
-                    return future.result(_HEARTBEAT_S)
-                if self._scanning:
-                    self._save_findings()
-                    self._heartbeat()
-            return future.result()
+            return self._background.run(work, self._report_progress)
         except CancelledError:
             closed = OSError("the connection was closed")
             raise self._client.explain(sink_error(closed, self._failures)) from None
@@ -209,8 +191,12 @@ class NatsSubject(BaseSink):
         finally:
             self._scanning = False
             self._slow_link |= bool(self._client and self._client.was_cut_off)
-            future.cancel()
             self._save_findings()
+
+    def _report_progress(self) -> None:
+        if self._scanning:
+            self._save_findings()
+            self._heartbeat()
 
     def _save_findings(self) -> None:
         findings = self._baselines[self._subject].findings

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from contextlib import closing
+import signal
+import threading
+from contextlib import closing, suppress
 from typing import Any
 from unittest import mock
 
@@ -22,7 +24,10 @@ def test_close_does_not_wait_for_a_thread_that_never_started() -> None:
     with interrupted, pytest.raises(KeyboardInterrupt):
         sink.open(Source("0" * 32, "spool", "host", None))
     hang = AssertionError("no thread runs the event loop")
-    with closing(sink._loop), mock.patch("asyncio.run_coroutine_threadsafe", side_effect=hang):
+    with (
+        closing(sink._background.loop),
+        mock.patch("asyncio.run_coroutine_threadsafe", side_effect=hang),
+    ):
         sink.close()
 
 
@@ -62,3 +67,49 @@ def test_a_disconnect_with_unsent_messages_does_not_fail_a_background_task() -> 
         assert client.is_closed
 
     asyncio.run(disconnect())
+
+
+def test_work_that_outlives_an_interrupted_connection_logs_no_error(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def connect() -> None:
+        sink._client = mock.Mock(drop=drop)
+        tasks.append(asyncio.current_task())
+        try:
+            asyncio.get_running_loop().call_soon(started.set)
+            await asyncio.Future()
+        except asyncio.CancelledError:  # The client ignores a cancellation during a flush.
+            await dropped.wait()
+            raise ConnectionError from None
+
+    async def drop(timeout_s: float) -> None:
+        dropped.set()
+        await asyncio.wait([tasks.pop()])
+
+    def interrupt(*_: object) -> None:
+        started.wait()
+        raise KeyboardInterrupt
+
+    started, dropped = threading.Event(), asyncio.Event()
+    tasks: list[Any] = []
+    sink: Any = open_sink("nats://127.0.0.1:1")
+    sink._connect = connect
+    with mock.patch("concurrent.futures.Future.result", interrupt), suppress(KeyboardInterrupt):
+        sink.open(Source("0" * 32, "spool", "host", None))
+    sink.close()
+    gc.collect()
+    assert "never retrieved" not in caplog.text
+
+
+def test_a_signal_does_not_interrupt_the_construction_of_the_event_loop() -> None:
+    def construct() -> asyncio.AbstractEventLoop:
+        signal.raise_signal(signal.SIGINT)
+        loops.append(original())
+        return loops[0]
+
+    original, loops = asyncio.new_event_loop, list[asyncio.AbstractEventLoop]()
+    sink = open_sink("nats://127.0.0.1:1")
+    with mock.patch("asyncio.new_event_loop", construct), pytest.raises(KeyboardInterrupt):
+        sink.open(Source("0" * 32, "spool", "host", None))
+    assert loops
+    loops[0].close()

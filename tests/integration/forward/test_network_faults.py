@@ -295,7 +295,7 @@ def test_responses_restart_the_timeout_of_a_check(total: bool, expected: int) ->
 def test_the_timeout_of_a_write_excludes_its_checks(link: Link, open_queue: OpenQueue) -> None:
     def delay(data: bytes) -> None:
         if b"STREAM.INFO" in data:
-            loop, now = link.sink._loop, link.sink._loop.time() + 4
+            loop, now = link.sink._background.loop, link.sink._background.loop.time() + 4
             loop.time = lambda: now
 
     (q := open_queue()).put_many([b"1", b"2"])
@@ -373,13 +373,16 @@ def test_an_interrupted_close_can_be_repeated(broker: Broker) -> None:
     sink: Any = open_sink(broker.url, create=True)
     sink.open(Source("4" * 32, "spool", "host", None))
     with (
-        mock.patch.object(thread := sink._thread, "join", side_effect=Terminated),
+        mock.patch.object(thread := sink._background.thread, "join", side_effect=Terminated),
         pytest.raises(Terminated),
     ):
         sink.close()
     thread.join()
     hang = AssertionError("no thread runs the event loop")
-    with closing(sink._loop), mock.patch("asyncio.run_coroutine_threadsafe", side_effect=hang):
+    with (
+        closing(sink._background.loop),
+        mock.patch("asyncio.run_coroutine_threadsafe", side_effect=hang),
+    ):
         sink.close()
 
 
