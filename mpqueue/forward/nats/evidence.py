@@ -28,6 +28,10 @@ UNVERIFIED_IN_CLUSTER = (
     "can lose messages that then appear to have been purged or consumed"
 )
 UNLISTED = "whether removed messages were delivered, because the consumers could not be listed"
+UNLISTED_REMOVALS = (
+    "whether unreadable messages were removed or are corrupt, because the server's list of removed "
+    "messages is too long or contradicts its counters"
+)
 
 
 class Verdict(Enum):
@@ -209,7 +213,7 @@ class Evidence:
         if self.corrupt:
             missing = "may lack messages"
         elif gap:
-            missing = f"has a gap {describe_gap(gap[0])}"
+            missing = describe_gap(gap[0])
             missing += f" (stream sequence {gap[1]})" if gap[1] else ""
         total = items and f"In total, {items}. "
         return (
@@ -266,8 +270,8 @@ def _describe_doubt(unproven: Sequence[Finding], elected: bool) -> str:
 
 
 def describe_gap(after: Offset) -> str:
-    """Describe where a gap begins, given the offset of the item before it or (0, 0)."""
-    return f"after item {after[1]}" if any(after) else "at the first item"
+    """Say what a stream lacks, given the offset of the item before the gap or (0, 0)."""
+    return f"has a gap after item {after[1]}" if any(after) else "lacks the queue's oldest items"
 
 
 def list_warnings(seen: Evidence, stream: str, has_gaps: bool) -> Iterator[str]:

@@ -171,7 +171,8 @@ class GapSearch:
         if self.seen.corrupt or self.seen.leader_is_intact:
             return Missing()  # The messages that can be read do not show what is missing.
         read_all = self._is_unlisted or self.saved.repaired or self.receipt < 0
-        deleted, sent = None if read_all else (await list_deleted())[1], self.source.sent
+        deleted = None if read_all or self.seen.lost else (await list_deleted())[1]
+        sent = self.source.sent
         gaps = await self.messages.list_gaps(deleted, self.last.seq, until, sent)
         listed = {after: spans for after, last in gaps if (spans := sent(after[1], last[1]))}
         # Read the oldest message only now, because a purge during the search also causes a gap.
@@ -297,10 +298,11 @@ class GapSearch:
             return None
 
         # It is normally enough to read the neighbors of the removed messages. However, resent
-        # messages are stored out of order, so all messages must be read after a resend.
+        # messages are stored out of order, so all messages must be read after a resend. They
+        # are also read if the server reports a loss, because its lists are then unreliable.
         read_all = unlisted or (seen.suspect and bool(saved.repaired or self.receipt < 0))
         gap = await self.messages.find_gap(
-            deleted=None if read_all else (await list_deleted())[1],
+            deleted=None if read_all or seen.lost else (await list_deleted())[1],
             whole=seen.suspect or undone,
             reordered=read_all and not readers_remove,
             until=seen.confirmed if saved.reordered and last.seq >= saved.seq else NO_OFFSET,

@@ -1,8 +1,12 @@
 """Read which messages a NATS server lists as removed or lost.
 
 A server that finds a missing or corrupt file lists the file's messages as lost. The list stays
-until the server restarts. After a crash, the list can also include messages that readers had
-removed.
+until the server restarts.
+
+Neither list is exact. NATS 2.9 omits lost messages, and whole files, from the list of removed ones.
+The list of lost messages can include messages that readers had removed, and even messages that are
+still stored. A list that is too long hides a gap, as does one that is too short. The sink therefore
+uses a list only if its length agrees with the stream's counters.
 """
 
 from __future__ import annotations
@@ -54,7 +58,7 @@ class Removals:
     async def deleted(self, state: Any) -> tuple[int, set[int] | None]:
         """Return the stream's first sequence number and the set of removed numbers after it.
 
-        The set is None if the list is too long to request, or if the server's list is incomplete.
+        The set is None if the list is too long to request, or if it contradicts the counters.
         """
         return _deleted(await self._details(state), state)
 
@@ -92,10 +96,11 @@ def _deleted(details: Any, state: Any) -> tuple[int, set[int] | None]:
         return state.first_seq, None
     # A new stream reports a `first_seq` of 0, but sequence numbers start at 1.
     first, last = max(1, details["first_seq"]), details["last_seq"]
-    # Add the lost messages, because NATS 2.9 lists them separately from the deleted ones.
-    listed = (*(details.get("deleted") or ()), *_lost(details))
-    deleted = {seq for seq in listed if first <= seq <= last}
-    return first, deleted if len(deleted) >= last - first + 1 - details["messages"] else None
+    missing = last - first + 1 - details["messages"]
+    deleted = {seq for seq in details.get("deleted") or () if first <= seq <= last}
+    if len(deleted) < missing:  # NATS 2.9 lists the lost messages separately.
+        deleted.update(seq for seq in _lost(details) if first <= seq <= last)
+    return first, deleted if len(deleted) == missing else None
 
 
 def _lost(details: Any) -> list[int]:

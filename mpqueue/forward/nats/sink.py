@@ -444,6 +444,8 @@ class NatsSubject(BaseSink):
         if seen.skipped and not seen.corrupt:
             await self._read_skipped(seen.skipped)
             seen.corrupt = self._baselines[self._subject].corrupt
+        if self._removals.gaps() is None:
+            self.unverified += (evidence.UNLISTED_REMOVALS,)
         return baseline
 
     async def _find_end(
@@ -632,8 +634,8 @@ class NatsSubject(BaseSink):
         contiguous = end_of_chain(links, contiguous, end, intact)
         if last and self._messages.offset(last) > contiguous and not self._readers_remove:
             self._warn_once(
-                f"the stream has a gap {describe_gap(contiguous)}; the missing items will be sent "
-                "again and arrive out of order"
+                f"the stream {describe_gap(contiguous)}; the missing items will be sent again and "
+                "arrive out of order"
             )
         if contiguous == NO_OFFSET:
             return None, self._receipt_for(0, NO_OFFSET)
