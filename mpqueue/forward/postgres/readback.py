@@ -1,4 +1,4 @@
-"""Read the rows that mpq_message still has after it was replaced or rewritten."""
+"""Read the rows that mpq_message still has, for example after it was replaced or rewritten."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from mpqueue.pipeline import ONCE_ID
 
 _PAGE = 20_000
 _PAGE_BYTES = 16 << 20
+_COUNT_MAX = 100_000  # Counting more rows could exceed the timeout.
 _OFFSETS = (
     # Appending '' forces the server to read each whole value, which proves that it is readable.
     # Otherwise, the server could take the keys from a stale index, and the lengths from the row
@@ -69,6 +70,15 @@ def offsets(
             yield from (row[:2] for row in rows)
             after = rows[-1][:2]
             heartbeat()
+
+
+def has_rows(session: Any, queue: UUID, last: Offset, count: int) -> bool:
+    """Return whether the queue is known to have `count` or more rows up to the offset `last`."""
+    if count <= _COUNT_MAX:
+        query = f"SELECT count(*) FROM (SELECT {_IN_RANGE} LIMIT %s) AS found"
+        with suppress(errors.InsufficientPrivilege):
+            return bool(session.execute(query, [queue, 0, 0, *last, count]).fetchone()[0] == count)
+    return False
 
 
 def compare(session: Any, queue: UUID, batch: Sequence[Record]) -> set[Offset]:

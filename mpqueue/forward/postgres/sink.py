@@ -39,9 +39,11 @@ records. Any other name is a separate source, with a UUID derived from the queue
 from __future__ import annotations
 
 import re
+import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from functools import partial
 from itertools import takewhile
 from typing import Any
@@ -238,6 +240,7 @@ class PostgresTables(BaseSink):
         self._acked: Callable[..., str | None]
         self._plain = False  # Whether both tables are ordinary, without triggers or partitions.
         self._has_triggers = False
+        self._may_lack_rows = False  # Only `forward --check` sets this.
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
         self._newest_row: Offset = (0, 0)  # The highest offset in mpq_message at the last check.
 
@@ -249,6 +252,11 @@ class PostgresTables(BaseSink):
             found.append("whether a trigger changes or deletes earlier rows of mpq_message")
         if has_dropped(Receipt.unpack(self.receipt).partitions):
             found.append("whether the rows of a dropped partition of mpq_message were read")
+        if self._may_lack_rows:
+            found.append(
+                "whether readers processed any rows that are gone from mpq_message, because a "
+                "data-only restore or a mistaken DELETE looks the same"
+            )
         return found + self._hosts.unverified
 
     def open(self, source: Source) -> None:
@@ -258,6 +266,7 @@ class PostgresTables(BaseSink):
         self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
         self._decrypted, self._in_doubt = bool(source.decrypted_from), source.in_doubt
         self._has_sent, self._heartbeat = source.confirmed is not None, source.heartbeat
+        self._count_sent = source.count_possible
         prefix = f"mpqueue forward {(source.origin_uuid or source.uuid)[-12:]}"
         with concealing(self._url), self._errors(hidden=self._server_options):
             self._session = self._hosts.connect(f"{prefix} {source.name}", self._wanted)
@@ -477,6 +486,9 @@ class PostgresTables(BaseSink):
             last = epoch, next_seq - 1
             self._newest_row = read_newest_row(self._session, self._queue)
             replaced = self._table_was_replaced(last)
+            if self._checking and epoch:
+                sent = self._count_sent(0, last[1])
+                self._may_lack_rows = not readback.has_rows(self._session, self._queue, last, sent)
         if self._in_doubt or (replaced and (epoch or self._has_sent)):
             # _must_resend() may scan the whole queue, so call it outside the watchdog's time limit.
             if resend := bool(epoch and self._must_resend(replaced, last)):
@@ -523,11 +535,8 @@ class PostgresTables(BaseSink):
                         stored = self._stored_offsets(batch)
                     elif len(batch) > 1:
                         batch = batch[: len(batch) // 2]  # Isolate the rejected row.
-                    elif error.diag.source_function == "ExecFindPartition":
-                        # No partition accepts the row. That is the table's fault, not the row's.
-                        raise SinkUnavailable(
-                            f"{one_line(error)}; create that partition or a default partition"
-                        ) from error
+                    elif _lacks_partition(error):
+                        raise self._explain_missing_partition(batch[0], error) from error
                     else:
                         with self._watchdog.limit():
                             # Repeat the write with no rows. If that fails too, the row was not the
@@ -582,20 +591,48 @@ class PostgresTables(BaseSink):
         """
         if error.sqlstate not in _OVERFLOWS:
             return
+        control = self._try_insert(record._replace(body=b"", headers={}))
+        if control and control.sqlstate == error.sqlstate:
+            raise SinkUnavailable(
+                f"{one_line(error)}, even for an empty item; widen the column that overflows, "
+                "which is an extra column of mpq_message or one that a trigger writes"
+            ) from error
+
+    def _explain_missing_partition(self, record: Record, error: psycopg.Error) -> Exception:
+        """Return the exception to raise for a record that no partition accepts.
+
+        The record is rejected if it would have a partition had it been enqueued now. It would
+        otherwise block every later record. In all other cases, the table is at fault.
+        """
+        when = datetime.fromtimestamp(record.enqueued_at, UTC).isoformat(" ")
+        text = f"{one_line(error)} (seq {record.offset[1]}, enqueued_at {when})"
+        with self._watchdog.limit():
+            incomplete = find_incomplete(self._session)
+        if (
+            incomplete
+            or _lacks_partition(self._try_insert(record._replace(enqueued_at=time.time())))
+            # The operator may have created the record's partition since the write failed.
+            or not _lacks_partition(self._try_insert(record))
+        ):
+            return SinkUnavailable(f"{text}; create that partition or a default partition")
+        return RecordRefused(
+            f"{text}, although current items have one; create that partition or a default "
+            "partition before the item is sent again"
+        )
+
+    def _try_insert(self, record: Record) -> psycopg.Error | None:
+        """Insert a record and roll back. Return the error with which the row was rejected."""
         request = b"SET CONSTRAINTS ALL IMMEDIATE; %bROLLBACK" % _COPY
-        row = rows.encode(self._queue, [record._replace(body=b"", headers={})])
+        row = rows.encode(self._queue, [record])
         try:
-            with self._watchdog.limit():
+            with self._watchdog.limit(self.write_timeout):
                 Copy(self._session.pgconn, request).run(rows.BEGIN + row + rows.END)
-        except psycopg.Error as control:
-            self._conceal(control)
-            if not control.sqlstate or _NON_ROW_ERRORS.match(control.sqlstate):
+        except psycopg.Error as error:
+            self._conceal(error)
+            if not error.sqlstate or _NON_ROW_ERRORS.match(error.sqlstate):
                 raise
-            if control.sqlstate == error.sqlstate:
-                raise SinkUnavailable(
-                    f"{one_line(error)}, even for an empty item; widen the column that overflows, "
-                    "which is an extra column of mpq_message or one that a trigger writes"
-                ) from error
+            return error
+        return None
 
     def _conceal(self, error: psycopg.Error) -> None:
         """If the items were decrypted, replace the text of `error`, which could quote them."""
@@ -708,6 +745,10 @@ class PostgresTables(BaseSink):
                 self._acked(Doubt.STORAGE)
                 raise SinkRefused(f"{one_line(error)}; {CORRUPT}") from error
             raise to_sink_error(error, hidden) from error
+
+
+def _lacks_partition(error: psycopg.Error | None) -> bool:
+    return error is not None and error.diag.source_function == "ExecFindPartition"
 
 
 make = PostgresTables

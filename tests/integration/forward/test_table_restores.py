@@ -12,6 +12,7 @@ import mpqueue
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
 from mpqueue._model.ledger import offset_of
+from mpqueue.cli import main
 from test_refusals import Schema, postgres, schema
 
 pytestmark = pytest.mark.extended
@@ -147,3 +148,20 @@ def test_a_resend_does_not_duplicate_rows_in_a_table_without_a_key(
     forward_once(url, "--acked=resend", "--batch=1")
     rows = client.execute("SELECT seq FROM mpq_message ORDER BY seq")
     assert [seq for (seq,) in rows] == list(range(1, 101))
+
+
+def test_check_reports_the_rows_that_a_data_only_restore_removed_as_unknown(
+    schema: Schema, forward_once: ForwardOnce, capfd: pytest.CaptureFixture[str]
+) -> None:
+    def is_unknown() -> bool:
+        q.put_many([b"x"] * 5)
+        forward_once(url)
+        assert main(["forward", q.path, url, "--check"]) == 0
+        return "unknown: whether readers processed" in capfd.readouterr().err
+
+    q, url, client = schema
+    assert not is_unknown()
+    client.execute("CREATE TABLE dump AS TABLE mpq_message")
+    assert not is_unknown()
+    client.execute("DELETE FROM mpq_message; INSERT INTO mpq_message TABLE dump")
+    assert is_unknown()

@@ -536,9 +536,13 @@ def test_the_session_that_finds_the_primary_is_used_for_writing(
     assert login.kwargs["application_name"].startswith("mpqueue forward")
 
 
-@pytest.mark.parametrize("drained", [False, True])
+@pytest.mark.parametrize(("dropped", "drained"), [("a", False), ("b", False), ("a", True)])
 def test_check_lists_a_dropped_partition_as_unknown(
-    schema: Schema, forward_once: ForwardOnce, capfd: pytest.CaptureFixture[str], drained: bool
+    schema: Schema,
+    forward_once: ForwardOnce,
+    capfd: pytest.CaptureFixture[str],
+    dropped: str,
+    drained: bool,
 ) -> None:
     q, url, client = schema
     partition(client, "seq", add("a", 0, 5) + add("b", 5, 20))
@@ -547,7 +551,7 @@ def test_check_lists_a_dropped_partition_as_unknown(
     if drained:
         client.execute("DELETE FROM mpq_message")
         forward_once(url)
-    client.execute("DROP TABLE a")
+    client.execute(f"DROP TABLE {dropped}")
     for _ in range(2):
         assert main(["forward", q.path, url, "--check"]) == 0
         assert ("unknown: whether the rows of a dropped" in capfd.readouterr().err) != drained
