@@ -152,12 +152,23 @@ class LinesFile(BaseSink):
         """
         if file_type(self._path) not in (0, stat.S_IFREG):
             raise SinkRefused("the path is not a regular file; use exec: for pipes and devices")
-        queue = source_uuid(self._path)
-        if queue not in (None, self._queue):
-            raise SinkRefused("the file has the items of another queue; choose a different file")
-        return queue is not None
+        queue = source_uuid(self._path) or ""
+        self._check_owner(queue)
+        return bool(queue)
 
-    def _open_file(self) -> RotatingFile:
+    def _check_owner(self, queue: str, *, expects_new: bool = False) -> None:
+        """Raise unless this sink may use a file whose checkpoint names `queue` ("" for none)."""
+        if queue not in ("", self._queue):
+            raise SinkRefused("the file has the items of another queue; choose a different file")
+        if queue and expects_new:
+            raise WriteConflict("a copy of this queue has started writing to the file")
+
+    def _open_file(self, *, expects_new: bool = False) -> RotatingFile:
+        def resume(queue: str, position: Offset) -> Offset:
+            # Another forwarder can claim the file at any time until this one holds the lock.
+            self._check_owner(queue, expects_new=expects_new and self._file is None)
+            return position
+
         self._file = RotatingFile(
             self._path,
             self._queue,
@@ -168,6 +179,7 @@ class LinesFile(BaseSink):
             audit=self._audit,
             private=bool(self._decrypted_from),
             position_of=partial(offset_in, self._queue),
+            resume=resume,
             on_missing=self._must_resend,
             on_warning=self._warn,
         )
@@ -256,7 +268,7 @@ class LinesFile(BaseSink):
         self._require_unchanged()
         try:
             if (file := self._file) is None:
-                file = self._open_file()
+                file = self._open_file(expects_new=True)
                 self._verify(file.position)
             if self._unsaved_omissions:
                 file._checkpoints.write_omissions(self._unsaved_omissions)
@@ -280,7 +292,7 @@ class LinesFile(BaseSink):
             if self._file is not None:
                 self._file._require_checkpoint()
             elif self._has_checkpoint():
-                raise WriteConflict("a copy of this queue has started writing to the file")
+                self._check_owner(self._queue, expects_new=True)
         except OSError as error:
             raise WriteConflict(str(error)) from error
 

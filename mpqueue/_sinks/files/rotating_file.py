@@ -111,7 +111,7 @@ class RotatingFile:
             recognize: Is used with `rewind` if the file should be new, as after a rotation. It
                 receives the last position, and returns an earlier one if the file is an older log.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
-                is none, and returns the position to use. It is called before `rewind`.
+                is none, and returns the position to use. It runs under the lock, before any write.
             audit: Compares a changed file with the ledger. It requires `on_missing`.
             on_missing: Receives True if some of the file's entries are gone, or False if all are.
                 It returns whether to treat all entries as lost, or raises to postpone the decision.
@@ -686,9 +686,9 @@ class RotatingFile:
         if self._audit:
             self._audit.load(self._checkpoints.file.fileno(), saved)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
+        if saved is None and self._choose_position and not self._position_of:
+            saved = describe(self.path, self._queue)  # This detects changes during the call below.
         if self._choose_position is not None:
-            # If there is no checkpoint, build one now, to detect changes during the call below.
-            saved = saved or describe(self.path, self._queue)
             self._position = self._choose_position(queue, position)
         elif queue == self._queue:
             self._position = position

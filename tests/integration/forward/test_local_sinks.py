@@ -24,6 +24,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from forward_rig import Forward, ForwardOnce, forward, forward_once
+from mpqueue._sinks.files.checkpoint import CheckpointFile
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, forwarder, open_sink
 from mpqueue.forward.feed import Feed
@@ -136,6 +137,27 @@ def test_a_file_of_another_queue_is_refused(
     options = ("max=1", "backups=x", "backups=1", "max_bytes=0", "max_bytes=9&backups=0")
     for url in ("file:", "file://host/out", *(f"file:/out?{each}" for each in options)):
         forward_once(url, code=2)
+    assert len(q) == 1
+
+
+def test_a_file_that_another_queue_claims_just_before_the_lock_is_refused(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    def lock(checkpoints: CheckpointFile) -> None:
+        with mock.patch.object(CheckpointFile, "lock", original):
+            Forwarder(other, open_sink(url)).run(once=True)
+        original(checkpoints)
+
+    (q := open_queue()).put(b"second")
+    url, original = f"file:{tmp_path}/out", CheckpointFile.lock
+    with mpqueue.Queue(tmp_path / "other") as other:
+        other.put(b"first")
+        with mock.patch.object(CheckpointFile, "lock", lock):
+            assert "choose a different file" in forward_once(url, code=7)
+        other.put(b"third")
+    forward_once(url, path=tmp_path / "other")
+    mpqueue.destroy(tmp_path / "other")
+    assert [each["body"] for each in lines(tmp_path / "out")] == ["first", "third"]
     assert len(q) == 1
 
 
