@@ -275,7 +275,8 @@ def _start(failing: Node, script: Node, command: str) -> _Shell:
         failing,
         errexit=any(map(_ENABLES_ERREXIT.match, settings)),
         pipefail=not last_only and any("pipefail" in each for each in settings),
-        inherit_errexit=not command.startswith("bash") or "inherit_errexit" in command,
+        inherit_errexit=not re.match(r"\W*(?:bash|BASH|SHELL)", command)
+        or "inherit_errexit" in command,
         last_only=last_only,
     )
 

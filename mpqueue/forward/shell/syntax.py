@@ -12,9 +12,13 @@ from dataclasses import dataclass, field
 
 _HERE_DOCUMENT = re.compile(r"""(?ms)(?<!<)<<-? *(['"\\]?)(\w+)['"]?([^\n]*)\n(.*?)^\t*\2$""")
 _QUOTED = r"""'[^']*'|\\.|"(?:\\.|[^"\\])*\""""
+_ANSI_QUOTED = r"\$'(?:\\.|[^'\\])*'"
+_SHELL = r"""['"]?(?:(?:a|ba|da|k|mk|z)?sh|\$\{?(?:SHELL|BASH)\}?)['"]?"""
+_SHELL_OPTION = r"\s+(?:(?:[-+]\w*[oO]|--rcfile|--init-file)\s+\S+|[-+][-\w]+)"
 _NESTED_SHELL = re.compile(
-    r"(?:^|[ /])((?:ba|da)?sh [-\w ]*c|(?:flock|su|runuser) (?:(?!\S*sh )\S+ )*?-c) +(?:-- +)?"
-    rf"((?:{_QUOTED})+)"
+    rf"(?:^|[\s/])(?:(?P<shell>{_SHELL}(?=(?:{_SHELL_OPTION})*?\s+-\w*c)(?:{_SHELL_OPTION})++)\s+"
+    rf"|(?:flock|su|runuser)\s+(?:(?!(?:\S*/)?{_SHELL}\s)\S+\s+)*?(?:-c\s+|--command(?:=|\s+)))"
+    rf"""(?P<script>(?:{_ANSI_QUOTED}|{_QUOTED}|[^\s;&|()<>'"\\])+)"""
 )
 _TRAP = re.compile(rf"trap +(?:-- +)?(?!-)((?:{_QUOTED}|\S)+) (.*)", re.DOTALL)
 _SPACE = r"(?:[ \t]|\\\n|#[^\n]*)*"
@@ -168,8 +172,11 @@ class _Parser:
         if trap := _TRAP.match(node.source):
             action = _Parser(_unquote(trap[1]), self._functions).sequence()
             node.parts.append(Node("trap", [action], trap[2]))
-        elif re.search(r" -\w*c ", node.text) and (nested := _NESTED_SHELL.search(node.source)):
-            node.parts.append(Node("shell", [parse(_unquote(nested[2]))], nested[1]))
+        elif re.search(r" -(?:\w*c\w* |-command\b)", node.text) and (
+            nested := _NESTED_SHELL.search(node.source.replace("\\\n", ""))
+        ):
+            shell = " ".join((nested["shell"] or "$SHELL -c").split())
+            node.parts.append(Node("shell", [parse(_unquote(nested["script"]))], shell))
         return node
 
 
@@ -181,11 +188,13 @@ def _unquote(word: str) -> str:
 
     def contents(quoted: re.Match[str]) -> str:
         text = quoted[0]
+        if text[0] == "$":
+            return re.sub(r"\\(.)", lambda each: "\n" if each[1] == "n" else each[1], text[2:-1])
         if text[0] == '"':
             return re.sub(r'\\([$`"\\])|\$\?', lambda each: each[1] or "0", text[1:-1])
         return text[1:-1] if text[0] == "'" else text[1:]
 
-    return re.sub(_QUOTED, contents, word, flags=re.DOTALL)
+    return re.sub(f"{_ANSI_QUOTED}|{_QUOTED}", contents, word, flags=re.DOTALL)
 
 
 def _replace_here_document(document: re.Match[str]) -> str:

@@ -375,3 +375,27 @@ def test_a_batch_is_sent_again_if_the_whole_service_was_signaled(
     monkeypatch.setattr(ProcessReaper, "register", register)
     assert main(["forward", str(q.path), "exec:cat >>received", "--once"]) == 0
     assert (len(Path("received").read_text().splitlines()), len(q)) == (2, 0)
+
+
+@pytest.mark.parametrize("wrapper", ["", "xargs -d '\\n' -n1", "timeout 5"])
+@pytest.mark.parametrize(
+    "shell",
+    [
+        "sh -c '{}'",
+        "sh -cx '{}'",
+        "sh -c -x '{}'",
+        "sh -c -- '{}'",
+        "bash +x --rcfile /dev/null -c '{}'",
+        "zsh -c '{}'",
+        "busybox ash -c '{}'",
+        "\"$SHELL\" -c '{}'",
+        "sh \\\n -c \\\n\t'{}'",
+        "sh -c $'{}'",
+        "sh -c 'cd '$HOME' || exit; {}'",
+        "flock -e lock -c '{}'",
+        "flock publish --command '{}'",
+    ],
+)
+def test_a_nested_shell_is_checked_however_it_is_started(wrapper: str, shell: str) -> None:
+    assert "nested" in (find_problem(f"{wrapper} {shell.format('send; date')}") or "")
+    assert find_problem(f"{wrapper} {shell.format('set -e; send; date')}") is None
