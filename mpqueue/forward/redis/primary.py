@@ -127,6 +127,8 @@ class Primary:
                     f"option number {number} in the URL's query string is unknown or has a bad "
                     "value; correct or remove it"
                 )
+        database = "" if scheme == "unix" else path.strip("/")
+        _check_selectors(selectors, db=database, host=parts.hostname, port=parts.port)
         first = f"{scheme}://{parts.netloc}{path}?{urlencode(query)}"
         self._settings: dict[str, Any] = {
             "socket_timeout": timeout_s,
@@ -477,6 +479,18 @@ def _sentinel_error(address: str, error: Exception, reached: bool) -> SinkError:
     return sink_error(error, reached)
 
 
+def _check_selectors(options: list[tuple[str, str]], **given: str | int | None) -> None:
+    """Raise ValueError if a URL has two different values for its database, host or port.
+
+    `options` has the values from the query string, and `given` those from the rest of the URL.
+    """
+    for name, own in given.items():
+        values = [str(own or ""), *(value for key, value in options if key == name)]
+        if len({int(each) if each.isdecimal() else each.lower() for each in values if each}) > 1:
+            what = "database" if name == "db" else name
+            raise ValueError(f"the URL names more than one {what}; remove the option {name}=")
+
+
 def sink_error(error: BaseException, reached: bool, key: str = "the stream's key") -> SinkError:
     """Translate an exception of the client. `reached` is true if the URL has worked before."""
     if isinstance(error, errors.RedisClusterException) and error.__cause__:
@@ -488,6 +502,11 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
         return SinkUnavailable(
             "the primary rejects writes because it has fewer working replicas than "
             "min-replicas-to-write; start a replica or lower that setting"
+        )
+    if "used memory > 'maxmemory'" in text:
+        return SinkUnavailable(
+            "the server rejects writes because it has reached maxmemory (OOM); trim the entries "
+            "that readers have processed, or raise that setting"
         )
     if text.startswith("WRONGTYPE"):
         return SinkRefused(
@@ -501,6 +520,11 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
     if "ACL failure" in text or "The user executing the script" in text:
         # Some versions of Redis do not name the command that a script was denied.
         return SinkRefused(f"{text.rstrip('.')}; permit XADD, EXISTS and XINFO STREAM for {key}")
+    if isinstance(error, errors.NoPermissionError):
+        return SinkRefused(
+            f"{text.rstrip('.')}; use ACL SETUSER to permit the command and the keys mpq:* and "
+            "mpq-omitted:*, or put another user in the URL"
+        )
     if isinstance(error, _DENIED) or text.startswith(_REFUSALS):
         return SinkRefused(text)
     if text.startswith("DB index"):  # A Valkey cluster also gives this reply.
