@@ -17,6 +17,8 @@ from mpqueue.exceptions import MpqueueError
 # A reply can be truncated, so the beginning of a secret is hidden too if it has this many
 # characters. A shorter secret is hidden only as a whole word, or messages would become unreadable.
 _PREFIX_MIN = 8
+# A password such as "postgres123" must not hide the word "postgres" in mpqueue's own messages.
+_OWN_WORDS = re.compile(r"(database|jetstream|password|postgres(ql)?|sentinel)\W?", re.IGNORECASE)
 
 
 def secrets_in(url: str) -> set[str]:
@@ -87,7 +89,9 @@ def _occurrences(secret: str, text: str) -> Iterator[tuple[int, int]]:
     for match in re.finditer(f"(?={pattern})", text, re.IGNORECASE):
         start = match.start()
         same = (one.lower() == two.lower() for one, two in zip(text[start:], secret, strict=False))
-        yield start, start + sum(takewhile(bool, same))
+        length = sum(takewhile(bool, same))
+        if length == len(secret) or not _OWN_WORDS.fullmatch(secret[:length]):
+            yield start, start + length
 
 
 def _chain(error: BaseException) -> list[BaseException]:
