@@ -39,7 +39,6 @@ records. Any other name is a separate source, with a UUID derived from the queue
 from __future__ import annotations
 
 import re
-import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -535,8 +534,9 @@ class PostgresTables(BaseSink):
                         stored = self._stored_offsets(batch)
                     elif len(batch) > 1:
                         batch = batch[: len(batch) // 2]  # Isolate the rejected row.
-                    elif _lacks_partition(error):
-                        raise self._explain_missing_partition(batch[0], error) from error
+                    elif error.diag.source_function == "ExecFindPartition":
+                        # No partition accepts the row. That is the table's fault, not the row's.
+                        raise _missing_partition(batch[0], error) from error
                     else:
                         with self._watchdog.limit():
                             # Repeat the write with no rows. If that fails too, the row was not the
@@ -591,48 +591,20 @@ class PostgresTables(BaseSink):
         """
         if error.sqlstate not in _OVERFLOWS:
             return
-        control = self._try_insert(record._replace(body=b"", headers={}))
-        if control and control.sqlstate == error.sqlstate:
-            raise SinkUnavailable(
-                f"{one_line(error)}, even for an empty item; widen the column that overflows, "
-                "which is an extra column of mpq_message or one that a trigger writes"
-            ) from error
-
-    def _explain_missing_partition(self, record: Record, error: psycopg.Error) -> Exception:
-        """Return the exception to raise for a record that no partition accepts.
-
-        The record is rejected if it would have a partition had it been enqueued now. It would
-        otherwise block every later record. In all other cases, the table is at fault.
-        """
-        when = datetime.fromtimestamp(record.enqueued_at, UTC).isoformat(" ")
-        text = f"{one_line(error)} (seq {record.offset[1]}, enqueued_at {when})"
-        with self._watchdog.limit():
-            incomplete = find_incomplete(self._session)
-        if (
-            incomplete
-            or _lacks_partition(self._try_insert(record._replace(enqueued_at=time.time())))
-            # The operator may have created the record's partition since the write failed.
-            or not _lacks_partition(self._try_insert(record))
-        ):
-            return SinkUnavailable(f"{text}; create that partition or a default partition")
-        return RecordRefused(
-            f"{text}, although current items have one; create that partition or a default "
-            "partition before the item is sent again"
-        )
-
-    def _try_insert(self, record: Record) -> psycopg.Error | None:
-        """Insert a record and roll back. Return the error with which the row was rejected."""
         request = b"SET CONSTRAINTS ALL IMMEDIATE; %bROLLBACK" % _COPY
-        row = rows.encode(self._queue, [record])
+        row = rows.encode(self._queue, [record._replace(body=b"", headers={})])
         try:
-            with self._watchdog.limit(self.write_timeout):
+            with self._watchdog.limit():
                 Copy(self._session.pgconn, request).run(rows.BEGIN + row + rows.END)
-        except psycopg.Error as error:
-            self._conceal(error)
-            if not error.sqlstate or _NON_ROW_ERRORS.match(error.sqlstate):
+        except psycopg.Error as control:
+            self._conceal(control)
+            if not control.sqlstate or _NON_ROW_ERRORS.match(control.sqlstate):
                 raise
-            return error
-        return None
+            if control.sqlstate == error.sqlstate:
+                raise SinkUnavailable(
+                    f"{one_line(error)}, even for an empty item; widen the column that overflows, "
+                    "which is an extra column of mpq_message or one that a trigger writes"
+                ) from error
 
     def _conceal(self, error: psycopg.Error) -> None:
         """If the items were decrypted, replace the text of `error`, which could quote them."""
@@ -747,8 +719,13 @@ class PostgresTables(BaseSink):
             raise to_sink_error(error, hidden) from error
 
 
-def _lacks_partition(error: psycopg.Error | None) -> bool:
-    return error is not None and error.diag.source_function == "ExecFindPartition"
+def _missing_partition(record: Record, error: psycopg.Error) -> SinkUnavailable:
+    when = datetime.fromtimestamp(record.enqueued_at, UTC).isoformat(" ")
+    return SinkUnavailable(
+        f"{one_line(error)} (seq {record.offset[1]}, enqueued_at {when}); create that partition or "
+        "a default partition. If the row's range was dropped, use a default partition, because a "
+        "recreated partition looks like a restore"
+    )
 
 
 make = PostgresTables

@@ -1,11 +1,9 @@
-"""A missing PostgreSQL partition blocks the queue only if it also affects current items."""
+"""A missing PostgreSQL partition is an outage, so its items stay queued."""
 
 from __future__ import annotations
 
 import time
-from datetime import UTC, datetime
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -24,33 +22,34 @@ def payloads(client: Any) -> list[bytes]:
     return [row[0] for row in client.execute("SELECT payload FROM mpq_message ORDER BY seq")]
 
 
-def test_an_old_item_without_a_partition_does_not_block_current_items(
-    schema: Schema, forward_once: ForwardOnce
-) -> None:
+def test_an_old_backlog_waits_for_its_partition(schema: Schema, forward_once: ForwardOnce) -> None:
     q, url, client = schema
     q.put(b"old")
     start = f"to_timestamp({time.time()})"
     partition(client, "enqueued_at", CREATE.format("present", start, "MAXVALUE"))
     q.put(b"new")
-    text = forward_once(url, "--retry-timeout=1ms", code=9)
-    assert "seq 1, enqueued_at 2" in text and "1 dead letter" in text
-    assert (payloads(client), len(q)) == ([b"new"], 0)
+    assert "seq 1, enqueued_at 2" in forward_once(url, "--retry-timeout=1ms", code=74)
+    assert (len(q), len(q.dead)) == (2, 0)
+    client.execute(CREATE.format("past", "MINVALUE", start))
+    forward_once(url)
+    assert payloads(client) == [b"old", b"new"]
 
 
-@pytest.mark.parametrize("created", [False, True], ids=["missing", "created during the write"])
-def test_current_items_without_a_partition_stay_queued(
-    schema: Schema, forward_once: ForwardOnce, created: bool
+def test_a_default_partition_accepts_an_item_whose_partition_was_dropped(
+    schema: Schema, forward_once: ForwardOnce
 ) -> None:
-    from mpqueue.forward.postgres.sink import PostgresTables
-
-    def conceal(*_: object) -> None:
-        if created and not client.execute("SELECT to_regclass('present')").fetchone()[0]:
-            client.execute(CREATE.format("present", "'2000-01-01'", "MAXVALUE"))
-
     q, url, client = schema
-    partition(client, "enqueued_at", CREATE.format("past", "MINVALUE", "'2000-01-01'"))
-    year = datetime.now(UTC).year
+    q.put_many([b"read", b"late"])
+    start = f"to_timestamp({time.time()})"
+    ranges = CREATE.format("past", "MINVALUE", start), CREATE.format("present", start, "MAXVALUE")
+    partition(client, "enqueued_at", "".join(ranges))
     q.put(b"new")
-    with mock.patch.object(PostgresTables, "_conceal", conceal):
-        text = forward_once(url, "--retry-timeout=0s", code=74)
-    assert f"enqueued_at {year}-" in text and len(q) == 1
+    forward_once(url)
+    client.execute("DROP TABLE past")
+    forward_once(url)
+    client.execute("DELETE FROM mpq_message; UPDATE mpq_source SET next_seq = 2")
+    assert "use a default partition" in forward_once(url, "--retry-timeout=1ms", code=74)
+    client.execute("CREATE TABLE other PARTITION OF mpq_message DEFAULT")
+    for _ in range(2):
+        assert " 0 lost" in forward_once(url)
+    assert payloads(client) == [b"late", b"new"]
