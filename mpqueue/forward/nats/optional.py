@@ -20,8 +20,6 @@ _ACCOUNT, _CONSUMERS, _CREATE = "$JS.API.INFO", "CONSUMER.LIST", "CONSUMER.DURAB
 # How long a routine check waits for the list of consumers. If a consumer is offline, the server
 # delays its response for longer than this.
 _CONSUMER_WAIT_S = 2.0
-# The oldest version that was tested to rewind its consumers when their stream is rolled back.
-_REWINDS_CONSUMERS = (2, 15)
 
 
 class OptionalChecks:
@@ -44,13 +42,15 @@ class OptionalChecks:
                 return True
         return False
 
-    async def check_consumers(self, version: tuple[int, ...], allow_weak: bool) -> None:
+    async def check_consumers(self, *, clustered: bool, allow_weak: bool) -> None:
         """Raise SinkRefused if a consumer is beyond the end of a stream that was rolled back.
 
         Unless `allow_weak` is true, also raise it if the consumers cannot be listed.
+
+        The stream's end is read last, so concurrent messages cannot cause an error. In a cluster,
+        however, a new or deposed leader can report an end that the consumer's replica has already
+        passed. The error is therefore SinkUnavailable there, so that the check is repeated.
         """
-        if version >= _REWINDS_CONSUMERS:
-            return
         found = await self._unless_denied(_CONSUMERS, self._list_all)
         if not (found or allow_weak):
             raise SinkRefused(
@@ -60,10 +60,11 @@ class OptionalChecks:
         end = (await self._request("STREAM.INFO"))["state"]["last_seq"]
         for each in found.get("consumers") or ():
             if each["delivered"]["consumer_seq"] and each["delivered"]["stream_seq"] > end:
-                raise SinkRefused(
+                raise (SinkUnavailable if clustered else SinkRefused)(
                     f"the stream ends at message {end}, but its consumer {each['name']} has read "
                     f"up to {each['delivered']['stream_seq']}, so it would skip new messages; "
-                    "delete that consumer and create it again"
+                    f"{'if this error persists, ' if clustered else ''}delete that consumer and "
+                    "create it again"
                 )
 
     async def list_consumers(self, required: bool) -> Any:

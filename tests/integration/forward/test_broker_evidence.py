@@ -181,7 +181,6 @@ def test_a_nats_consumer_that_would_skip_messages_is_refused(
     server: Any, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     """The position is simulated, because only some versions keep it after a rollback."""
-    from mpqueue.forward.nats import optional
     from mpqueue.forward.nats import sink as nats
 
     async def request(sink: Any, operation: str, **arguments: Any) -> Any:
@@ -194,10 +193,9 @@ def test_a_nats_consumer_that_would_skip_messages_is_refused(
     open_queue().put(b"1")
     server.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"]))
     server.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
-    with mock.patch.object(optional, "_REWINDS_CONSUMERS", (99,)):
-        with mock.patch.object(nats.NatsSubject, "_request", request):
-            assert "would skip new messages" in forward_once(server.url, code=7)
-        assert "1 sent" in forward_once(server.url)
+    with mock.patch.object(nats.NatsSubject, "_request", request):
+        assert "would skip new messages" in forward_once(server.url, code=7)
+    assert "1 sent" in forward_once(server.url)
 
 
 def test_a_nats_user_must_be_able_to_check_the_consumers(
@@ -207,7 +205,6 @@ def test_a_nats_user_must_be_able_to_check_the_consumers(
     user = f"{{user: limited, password: x, {rules}}}, {{user: me, password: x}}"
     monkeypatch.setattr(Nats, "settings", f"authorization {{users: [{user}]}}")
     monkeypatch.setattr(Nats, "credentials", "me:x")
-    monkeypatch.setattr("mpqueue.forward.nats.optional._REWINDS_CONSUMERS", (99,))
     open_queue().put(b"1")
     for server in run_server("nats"):
         url = "nats://limited:x@127.0.0.1:" + server.url.rpartition(":")[2]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,6 +12,7 @@ from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
 from mpqueue.cli import main
+from mpqueue.forward.sink import SinkUnavailable
 from test_nats_removals import stored_bodies
 
 pytestmark = pytest.mark.extended
@@ -112,3 +114,49 @@ def test_a_gap_at_the_start_is_described_as_missing_oldest_items(
     nats.process.wait()
     nats.start()
     assert "mpq lacks the queue's oldest items on the subject" in forward_once(nats.url, code=7)
+
+
+def test_no_item_is_sent_while_a_consumer_is_beyond_the_end_of_the_stream(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    async def publish_and_read(js: Any) -> None:
+        for _ in range(60):
+            await js.publish("mpq.other", bytes(200_000))
+        reader = await js.pull_subscribe("mpq.>", durable="reader", stream="mpq")
+        for _ in range(61):
+            await (await reader.fetch(1))[0].ack_sync()
+
+    async def is_ahead(js: Any) -> bool:
+        position = (await js.consumer_info("mpq", "reader")).delivered.stream_seq
+        return bool(position > (await js.stream_info("mpq")).state.last_seq)
+
+    q = open_queue()
+    q.put(b"read")
+    forward_once(nats.url, "--create")
+    nats.call(publish_and_read)
+    nats.process.terminate()
+    nats.process.wait()
+    with sorted(nats.directory.glob("data/**/msgs/*.blk"))[-1].open("r+b") as file:
+        file.write(bytes(512))
+    nats.start()
+    if not nats.call(is_ahead):
+        pytest.skip("this server has rewound the consumer")
+    q.put(b"new")
+    assert "would skip new messages" in forward_once(nats.url, code=7)
+    assert len(q) == 1
+
+
+def test_an_outdated_stream_state_in_a_cluster_causes_only_a_retry() -> None:
+    pytest.importorskip("nats")
+    from mpqueue.forward.nats.optional import OptionalChecks
+
+    async def request(operation: str) -> Any:
+        if operation == "STREAM.INFO":
+            return {"state": {"last_seq": ends.pop(0)}}
+        consumer = {"name": "reader", "delivered": {"consumer_seq": 5, "stream_seq": 5}}
+        return {"limit": 256, "total": 1, "consumers": [consumer], "missing": ["offline"]}
+
+    ends = [4, 5]
+    with pytest.raises(SinkUnavailable, match="if this error persists"):
+        asyncio.run(OptionalChecks(request).check_consumers(clustered=True, allow_weak=False))
+    asyncio.run(OptionalChecks(request).check_consumers(clustered=True, allow_weak=False))
