@@ -12,7 +12,12 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise, takewhile
 
-from mpqueue.forward.shell.simulation import DISABLES_ERREXIT, RUNS_EVAL, find_hidden_failure
+from mpqueue.forward.shell.simulation import (
+    DISABLES_ERREXIT,
+    RUNS_EVAL,
+    find_hidden_failure,
+    programs,
+)
 from mpqueue.forward.shell.syntax import Node, parse
 
 _RETURNS_STATUS = ("exit", "exit $?", "return", "return $?", 'exit "$?"', 'return "$?"')
@@ -42,6 +47,11 @@ _UNREADABLE_STATUS = (
     "'status=0; A || status=$?', and end with 'exit $status'"
 )
 _EVAL = "a failure inside 'eval' could go unnoticed. Write the commands without 'eval'"
+_HIDDEN_SCRIPT = (
+    "the forwarder cannot read the script of a nested shell, so a failure in it could go "
+    "unnoticed. Put the script in a file, or pass it in single quotes, as in "
+    "bash -e -o pipefail -O inherit_errexit -c 'SCRIPT' or su USER -c 'SCRIPT'"
+)
 _RETRIES_WITHOUT_INPUT = (
     "'until A' would retry A with empty input, because the first attempt reads the batch. Run A "
     "once, because the forwarder retries it"
@@ -110,6 +120,8 @@ def _problems(tree: Node) -> Iterator[str]:
     checked = _with_errexit(tree)
     if any(RUNS_EVAL.match(each.text) for each in checked.walk()):
         yield _EVAL
+    if any(each.hides_script for each in programs(checked)):
+        yield _HIDDEN_SCRIPT
     if _waits_for_several(checked):
         yield _WAITS_FOR_SEVERAL
     if failing := find_hidden_failure(tree):

@@ -281,7 +281,7 @@ def _start(failing: Node, script: Node, command: str) -> _Shell:
     )
 
 
-def _programs(node: Node, substituted: bool = False, negated: bool = False) -> Iterator[Node]:
+def programs(node: Node, substituted: bool = False, negated: bool = False) -> Iterator[Node]:
     """Yield the simple commands whose failure may mean that items were not sent.
 
     `substituted` is true if `node` is inside `$(...)` or `<(...)`. `negated` is true if it directly
@@ -294,12 +294,12 @@ def _programs(node: Node, substituted: bool = False, negated: bool = False) -> I
     if not (node.kind or ignored):
         yield node
     for part in node.parts:
-        yield from _programs(part, substituted or node.kind in ("$(", "<("), node.kind == "!")
+        yield from programs(part, substituted or node.kind in ("$(", "<("), node.kind == "!")
 
 
 def find_hidden_failure(script: Node) -> Node | None:
     """Return a command whose failure can leave the script with the exit status 0, if any."""
-    for command in _programs(script):
+    for command in programs(script):
         shell = _start(command, script, "sh -e -o pipefail")
         if any(each.ok and each.lost for each in shell.run_to_exit(script, _State())):
             return command

@@ -20,6 +20,12 @@ _NESTED_SHELL = re.compile(
     rf"|(?:flock|su|runuser)\s+(?:(?!(?:\S*/)?{_SHELL}\s)\S+\s+)*?(?:-c\s+|--command(?:=|\s+)))"
     rf"""(?P<script>(?:{_ANSI_QUOTED}|{_QUOTED}|[^\s;&|()<>'"\\])+)"""
 )
+# Matches a command that starts a shell, unless that shell runs a script file.
+_SHELL_WITHOUT_FILE = re.compile(
+    rf"^sg |(?:^| )(?:\S*bin/)?(?:su|runuser(?!.* (?:-u|--user))|{_SHELL}"
+    rf"(?!(?:(?!\s+-\w*[cs]){_SHELL_OPTION})*+ +(?!/dev/|/proc/)[^-+ ]))(?!\S)"
+)
+_WORD = rf"(?:{_ANSI_QUOTED}|{_QUOTED}|\S)+"
 _TRAP = re.compile(rf"trap +(?:-- +)?(?!-)((?:{_QUOTED}|\S)+) (.*)", re.DOTALL)
 _SPACE = r"(?:[ \t]|\\\n|#[^\n]*)*"
 _WORD_END = r"(?![^\s;&|()<>])"
@@ -38,7 +44,8 @@ class Node:
 
     The `parts` of a simple command are its substitutions. Its `text` omits their contents and the
     contents of single quotes, whereas its `source` is complete. `only_assigns` is true if it sets
-    variables without running a program.
+    variables without running a program. `hides_script` is true if it starts a shell whose script is
+    neither a file nor a literal argument that was parsed.
 
     Some kinds use these fields in a special way:
 
@@ -56,6 +63,7 @@ class Node:
     text: str = ""
     source: str = ""
     only_assigns: bool = False
+    hides_script: bool = False
 
     def walk(self) -> Iterator[Node]:
         """Yield this node and all of its descendants."""
@@ -177,7 +185,25 @@ class _Parser:
         ):
             shell = " ".join((nested["shell"] or "$SHELL -c").split())
             node.parts.append(Node("shell", [parse(_unquote(nested["script"]))], shell))
+            # Skip the first word after the script, because it only sets `$0`.
+            arguments = re.findall(_WORD, nested.string[nested.end() :])[1:]
+            node.hides_script = _expands(nested["script"]) or _starts_shell(" ".join(arguments))
+        else:
+            node.hides_script = _starts_shell(node.text)
         return node
+
+
+def _expands(word: str) -> bool:
+    """Return whether the shell substitutes a variable or a command's output in `word`."""
+    parts = re.findall(f"{_ANSI_QUOTED}|{_QUOTED}|.", word, re.DOTALL)
+    active = "".join(part for part in parts if not part.startswith(("'", "$'")))
+    return bool(re.search("[$`]", re.sub(r"\\.", "", active)))
+
+
+def _starts_shell(command: str) -> bool:
+    """Return whether a simple command starts a shell other than to run a script file."""
+    command = re.sub(_QUOTED, lambda quoted: re.sub(r"[\s<>]", "_", quoted[0]), command)
+    return bool(_SHELL_WITHOUT_FILE.search(re.sub(r"[\d&]*[<>]+ *\S*", "", command)))
 
 
 def _unquote(word: str) -> str:

@@ -391,7 +391,7 @@ def test_a_batch_is_sent_again_if_the_whole_service_was_signaled(
         "\"$SHELL\" -c '{}'",
         "sh \\\n -c \\\n\t'{}'",
         "sh -c $'{}'",
-        "sh -c 'cd '$HOME' || exit; {}'",
+        "sh -c 'cd '/tmp' || exit; {}'",
         "flock -e lock -c '{}'",
         "flock publish --command '{}'",
     ],
@@ -399,3 +399,44 @@ def test_a_batch_is_sent_again_if_the_whole_service_was_signaled(
 def test_a_nested_shell_is_checked_however_it_is_started(wrapper: str, shell: str) -> None:
     assert "nested" in (find_problem(f"{wrapper} {shell.format('send; date')}") or "")
     assert find_problem(f"{wrapper} {shell.format('set -e; send; date')}") is None
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        'sh -c "$SEND"',
+        "timeout 5 bash -ec $SEND",
+        'sh -ec "cd /tmp; $(cat commands)"',
+        'flock lock -c "`cat commands`"',
+        "su -lc 'send; date' user",
+        "su -c'send; date' user",
+        "su -s /bin/sh user -c 'send; date'",
+        "runuser -lc 'send; date' user",
+        "sg group 'send; date'",
+        "cat >b; bash <<'X'\nsend <b\nrm b\nX",
+        "cat >b; /bin/bash -s b 2> log <<X\nsend <b\nrm b\nX",
+        "bash /dev/fd/3 3<<'X'\nsend\ndate\nX",
+        "cat >b; bash -o pipefail <<<'send <b; date'",
+        "cat >b; echo 'send <b; date' | sudo sh",
+        "bash <(echo 'send; date')",
+        "sh -c 'exec \"$@\"' _ sh -c 'send; date'",
+    ],
+)
+def test_a_nested_shell_with_an_unreadable_script_is_refused(command: str) -> None:
+    assert "cannot read the script" in (find_problem(command) or "")
+    assert find_problem(f"set +e; {command}") is None
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        'bash -eo pipefail "$HOME/send.sh" -c x 2>log',
+        'xargs sh -c \'send "$URL" "$@"\' sh',
+        'sh -c "send \\$URL"',
+        "su user -c 'send $URL'",
+        "runuser -u user -- send -c x",
+        'command -v bash >/dev/null; send "a sh b" --region sg out/sh',
+    ],
+)
+def test_a_script_file_or_a_literal_script_is_accepted(command: str) -> None:
+    assert find_problem(command) is None
