@@ -145,6 +145,26 @@ class CheckpointFile:
         except OSError as error:
             raise OSError(error.errno, error.strerror, self._path) from error
 
+    def record_loss(self, saved: Checkpoint, warn: Callable[[str], object]) -> OSError | None:
+        """Durably write a checkpoint that records lost lines, or else delete the checkpoint file.
+
+        The deletion needs no free space, and also keeps the next writer from assuming a rotation.
+        Return the error that made it necessary, if any. The caller must then close this file.
+        """
+        try:
+            self.write(saved, flush=True)
+        except OSError as error:
+            os.unlink(self._path)
+            warn(
+                f"{self._data_path}: the file has lost lines or was deleted without being renamed "
+                f"first, and its .mark file cannot be updated ({error.strerror}). The .mark file "
+                "was deleted, so the items that are not in the remaining files count as missing"
+            )
+            with descriptors.directory(os.path.dirname(self._path)) as fd:
+                os.fsync(fd)
+            return error
+        return None
+
     def read_omissions(self) -> str:
         """Return the saved JSON list of the items that the data file lacks, or ""."""
         fd = self.file.fileno()

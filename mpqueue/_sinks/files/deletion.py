@@ -18,7 +18,7 @@ from contextlib import closing, suppress
 from mpqueue._sinks.files.checkpoint import CheckpointFile, read_newest
 from mpqueue._sinks.files.line_files import is_deleted
 from mpqueue._sinks.files.rotated_copies import note_name, was_unlinked
-from mpqueue._util.descriptors import Descriptor, directory
+from mpqueue._util.descriptors import Descriptor
 from mpqueue._util.linux import descriptor_link
 
 
@@ -71,19 +71,8 @@ class DeletionWatch:
 
     def _invalidate(self, checkpoints: CheckpointFile) -> None:
         saved = read_newest(checkpoints.file.fileno())
-        if not saved or saved.inode != self._deleted_inode:
-            return
-        try:
-            checkpoints.write(saved._replace(turn=saved.turn + 1, inode=0), flush=True)
-        except OSError as error:
-            os.unlink(f"{self._path}.mark")
-            self._warn(
-                f"{self._path}: the file was deleted without being renamed first, and its .mark "
-                f"file cannot be updated ({error.strerror}). The .mark file was deleted too, so "
-                "the items after the last rotated file count as missing"
-            )
-            with directory(os.path.dirname(self._path)) as fd:
-                os.fsync(fd)
+        if saved and saved.inode == self._deleted_inode:
+            checkpoints.record_loss(saved._replace(turn=saved.turn + 1, inode=0), self._warn)
 
     def finish(self, locked: CheckpointFile | None = None) -> None:
         """Record any deletion and stop watching. Warn if a deletion cannot be recorded."""

@@ -532,11 +532,10 @@ class RotatingFile:
         """
         if (before := self.position) is None:
             return
-        path, checkpoint_file = self.path, self._checkpoints.file
-        erased = known_loss or rotated_copies.was_emptied(path, self._file, checkpoint_file)
+        path = self.path
+        erased = known_loss or rotated_copies.was_emptied(path, self._file, self._checkpoints.file)
         current = line_files.read(path, lambda file: line_files.summarize(file, self._position_of))
-        ending = current.ending if current else b""
-        has_entries = bool(current and current.last)
+        ending, has_entries = (current.ending, bool(current.last)) if current else (b"", False)
 
         if self._rewind is not None:  # logd rewrites lines without asking the operator.
             # If a deleted file was replaced by one with data, let _locate() examine that first.
@@ -576,12 +575,13 @@ class RotatingFile:
     def _decide(self, *, gap: bool) -> None:
         if self._audit and self._saved is not None:
             self._audit.distrust()
-            self._saved = self._saved._replace(stamp=self._audit.stamp)
             # Save an inode of 0, which means that lines are missing and the operator has not yet
             # chosen what to do. Otherwise, a rotation before the next run would hide the loss.
-            self._saved, self._undecided = self._saved._replace(turn=self._turn + 1, inode=0), True
+            saved = self._saved._replace(turn=self._turn + 1, inode=0, stamp=self._audit.stamp)
+            self._saved, self._undecided = saved, True
             self._require_checkpoint()
-            self._checkpoints.write(self._saved, flush=self._synced)
+            if error := self._checkpoints.record_loss(saved, self._warn):
+                raise error
             self._turn += 1
         if self._on_missing and self._on_missing(gap):
             self._position = (0, 0)

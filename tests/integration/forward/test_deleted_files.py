@@ -158,3 +158,24 @@ def test_a_file_that_is_rotated_and_then_deleted_on_nfs_is_not_lost(
         out.send("2")
     out.shell(f"rm -f {NFS_NAME}")
     assert "0 resent, 0 lost" in out.send("3")
+
+
+@pytest.mark.parametrize("running", [False, True])
+def test_an_emptied_file_is_not_forgotten_if_the_disk_stays_full(
+    out: Output, running: bool
+) -> None:
+    def empty() -> None:
+        out.shell(": >o/F")
+        full.start()
+
+    retain(out)
+    out.send("01")
+    full = full_disk()
+    try:
+        with before(LinesFile, "write" if running else "open", empty):
+            out.send("2", "--retry-timeout=0s", code=74)
+    finally:
+        full.stop()
+    out.shell("mv o/F taken; rm taken")
+    assert "2 resent, 0 lost" in out.send()
+    assert out.bodies() == set("012")
