@@ -17,17 +17,29 @@ from mpqueue.exceptions import MpqueueError
 # A reply can be truncated, so the beginning of a secret is hidden too if it has this many
 # characters. A shorter secret is hidden only as a whole word, or messages would become unreadable.
 _PREFIX_MIN = 8
-# A password such as "postgres123" must not hide the word "postgres" in mpqueue's own messages.
-_OWN_WORDS = re.compile(r"(database|jetstream|password|postgres(ql)?|sentinel)\W?", re.IGNORECASE)
+# Hiding one of mpqueue's own words would make messages unreadable, and would reveal that the word
+# is the password or its beginning, as with "postgres" or "postgres123".
+_OWN_WORDS = (
+    "(?i)(database|default|jetstream|mpqueue|nats|password|postgres(ql)?|queue|redis|sentinel"
+    "|server|stream|user)"
+)
 
 
 def secrets_in(url: str) -> set[str]:
-    """Return the passwords and tokens in a URL, or in a comma-separated list of URLs."""
+    """Return the passwords and tokens in a URL, or in a comma-separated list of URLs.
+
+    A password that equals a user name is omitted, because hiding that name would reveal it.
+    """
     found = re.findall(r"[?&]\w*(?:password|secret|_key)=([^&]*)", url)
+    users = re.findall(r"[?&]\w*user(?:name)?=([^&]*)", url)
     for login in re.findall(r"://([^/]*)@", url):
         user, _, password = login.partition(":")
-        # A lone user name is a token for NATS, and often a misplaced password for Redis.
-        found.append(password or ("" if url.startswith("postgres") else user))
+        if password or url.startswith("postgres"):
+            found.append(password)
+            users.append(user)
+        else:  # A lone user name is a token for NATS, and often a misplaced password for Redis.
+            found.append(user)
+    found = [each for each in found if unquote(each) not in map(unquote, users)]
     return {form for each in found for form in (each, unquote(each), unquote_plus(each))}
 
 
@@ -40,6 +52,8 @@ class Redactor:
             self._add(secret)
 
     def _add(self, secret: str) -> None:
+        if re.fullmatch(_OWN_WORDS, secret):
+            return
         forms = {secret, json.dumps(secret)[1:-1], json.dumps(secret, ensure_ascii=False)[1:-1]}
         for form in list(forms):
             # Append a double quote, so that repr() also produces the form that escapes a quote.
@@ -70,7 +84,8 @@ class Redactor:
         chain = _chain(error)
         for each in chain:
             # libpq can also read the password from the environment or from a file.
-            if password := getattr(getattr(each, "pgconn", None), "password", None):
+            login = getattr(each, "pgconn", None)
+            if login and (password := getattr(login, "password", None)) and password != login.user:
                 self._add(password.decode(errors="replace"))
         if any(map(self._reveals, chain[1:])):
             error.__cause__ = error.__context__ = None
@@ -90,7 +105,7 @@ def _occurrences(secret: str, text: str) -> Iterator[tuple[int, int]]:
         start = match.start()
         same = (one.lower() == two.lower() for one, two in zip(text[start:], secret, strict=False))
         length = sum(takewhile(bool, same))
-        if length == len(secret) or not _OWN_WORDS.fullmatch(secret[:length]):
+        if length == len(secret) or not re.fullmatch(rf"{_OWN_WORDS}\W?", secret[:length]):
             yield start, start + length
 
 

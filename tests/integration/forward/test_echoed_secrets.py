@@ -20,7 +20,7 @@ from conftest import OpenQueue
 from forward_rig import run_server
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkError, open_sink
-from mpqueue.forward.redaction import Redactor
+from mpqueue.forward.redaction import Redactor, secrets_in
 
 Echo = Callable[[socket.socket], None]
 
@@ -123,6 +123,31 @@ def test_an_unexpected_exception_of_the_client_is_redacted(
 
 def test_a_short_password_is_hidden_only_as_a_word() -> None:
     assert Redactor({"a"}).redact("bad password: 'a'") == "bad password: '...'"
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://:password@host",
+        "redis://:Redis@host",
+        "nats://tester:tester@host",
+        "postgresql://host?user=tester&password=tester",
+    ],
+)
+def test_a_password_is_not_revealed_by_hiding_an_ordinary_word(url: str) -> None:
+    text = "redis://host: the password of the user tester is wrong"
+    assert Redactor(secrets_in(url)).redact(text) == text
+
+
+def test_a_password_that_only_resembles_an_ordinary_word_is_hidden() -> None:
+    secrets = secrets_in("nats://me:password!@a,nats://token@b,nats://you:you2@c")
+    assert Redactor(secrets).redact("password! token you2 password") == "... ... ... password"
+
+
+def test_a_password_from_libpq_is_not_hidden_if_it_is_the_user_name() -> None:
+    error: Any = ValueError("the role tester does not exist")
+    error.pgconn = mock.Mock(user=b"tester", password=b"tester")
+    assert Redactor(set()).scrub(error) and "tester" in str(error)
 
 
 @pytest.mark.parametrize("variable", ["PGPASSWORD", "PGPASSFILE"])
