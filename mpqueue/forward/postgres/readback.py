@@ -73,9 +73,9 @@ def offsets(
 
 
 def has_rows(session: Any, queue: UUID, last: Offset, count: int) -> bool:
-    """Return whether the queue is known to have `count` or more rows up to the offset `last`."""
+    """Return whether the queue is known to have rows for `count` distinct offsets up to `last`."""
     if count <= _COUNT_MAX:
-        query = f"SELECT count(*) FROM (SELECT {_IN_RANGE} LIMIT %s) AS found"
+        query = f"SELECT count(*) FROM (SELECT DISTINCT epoch, seq {_IN_RANGE} LIMIT %s) AS found"
         with suppress(errors.InsufficientPrivilege):
             return bool(session.execute(query, [queue, 0, 0, *last, count]).fetchone()[0] == count)
     return False

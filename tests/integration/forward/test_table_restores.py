@@ -165,3 +165,16 @@ def test_check_reports_the_rows_that_a_data_only_restore_removed_as_unknown(
     assert not is_unknown()
     client.execute("DELETE FROM mpq_message; INSERT INTO mpq_message TABLE dump")
     assert is_unknown()
+
+
+def test_duplicate_rows_do_not_hide_missing_rows_from_check(
+    schema: Schema, forward_once: ForwardOnce, capfd: pytest.CaptureFixture[str]
+) -> None:
+    q, url, client = schema
+    q.put_many([b"x"] * 4)
+    forward_once(url)
+    client.execute("ALTER TABLE mpq_message DROP CONSTRAINT mpq_message_pkey")
+    client.execute("DELETE FROM mpq_message WHERE seq > 2")
+    client.execute("INSERT INTO mpq_message TABLE mpq_message")
+    assert main(["forward", q.path, url, "--check"]) == 0
+    assert "unknown: whether readers processed" in capfd.readouterr().err
