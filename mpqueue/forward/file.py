@@ -24,14 +24,14 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import source_uuid
 from mpqueue._sinks.files.deletion import DeletionWatch
 from mpqueue._sinks.files.line_audit import Audit, FileVanished, Runs, checksum
-from mpqueue._sinks.files.line_files import is_deleted, newest_position
+from mpqueue._sinks.files.line_files import is_deleted, newest_position, read
 from mpqueue._sinks.files.rotated_copies import COPY_WINDOW_S
 from mpqueue._sinks.files.rotating_file import RotatingFile
 from mpqueue._util import linux
 from mpqueue._util.paths import file_type
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
-from mpqueue.forward.jsonl import line, offset_in
+from mpqueue.forward.jsonl import line, offset_in, queue_in
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     BaseSink,
@@ -140,6 +140,8 @@ class LinesFile(BaseSink):
                 self._open_file()
             else:  # Create no file yet, because Forwarder.check() must not leave one behind.
                 _check_writable(path)
+                # The file may belong to another queue whose checkpoint file was deleted.
+                self._check_owner(queue_in(read(path, lambda file: file.read(128)) or b""))
         except FileVanished as error:
             self._vanished_at = error.args[0]
         except OSError as error:
@@ -157,7 +159,7 @@ class LinesFile(BaseSink):
         return bool(queue)
 
     def _check_owner(self, queue: str, *, expects_new: bool = False) -> None:
-        """Raise unless this sink may use a file whose checkpoint names `queue` ("" for none)."""
+        """Raise unless this sink may use a file that belongs to `queue` ("" for none)."""
         if queue not in ("", self._queue):
             raise SinkRefused("the file has the items of another queue; choose a different file")
         if queue and expects_new:

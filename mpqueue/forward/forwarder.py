@@ -39,6 +39,7 @@ from mpqueue._core.consumer import Item
 from mpqueue._core.forward_state import SYNC_S, StateFile
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._core.retention import NEVER_CHECKED_NS, forwarder_consumer
+from mpqueue._model.forward_messages import EXTENT_SEPARATOR
 from mpqueue._model.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets, Sequencer
@@ -481,10 +482,9 @@ class Forwarder:
             for problem, reported in self._problems.items():
                 if (choice := self._acked) and not reported:
                     self._problems[problem] = True
-                    self._warn(
-                        f"{self._sink.name}: the sink may lack items that were already acked; "
-                        f"the option --acked {choice} applies because {problem}"
-                    )
+                    # The state file has a hash of `problem`, so shorten it only for display.
+                    reason = problem.replace(EXTENT_SEPARATOR, ": ")
+                    self._warn(f"{self._sink.name}: --acked {choice} applies because {reason}")
 
     def _forward(
         self, feed: Feed, reconciler: Reconciler, file: StateFile, once: bool, interval: float

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 from mpqueue._model.offset import Offset
 from mpqueue._util.json_bytes import text_or_base64
@@ -27,6 +28,12 @@ def line(queue: str, record: Record, decrypted_from: str) -> bytes:
     if decrypted_from:
         value["codec"] = decrypted_from
     return json.dumps(value, ensure_ascii=False).encode("utf-8", "surrogatepass") + b"\n"
+
+
+def queue_in(text: bytes) -> str:
+    """Return the UUID in the id of the JSON line that starts with `text`, or "" if it has none."""
+    found = re.match(rb'\{"id": "([0-9a-f]{32}):\d+:\d+"', text)
+    return found[1].decode() if found else ""
 
 
 def offset_in(queue: str, text: bytes) -> Offset | None:

@@ -25,6 +25,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from mpqueue._model.ledger import count_certain
+from mpqueue._util.plural import count
 from mpqueue.forward.nats import consumers, retention
 from mpqueue.forward.nats.chain import locate_removal
 from mpqueue.forward.nats.consumers import Baseline, Consumers, Snapshot
@@ -128,8 +129,9 @@ class DeliveryCheck:
                 return before  # The next check will classify the concurrent removal.
             for each in skipping:
                 self.warn(
-                    f"the consumer {each.name} has skipped at least {each.missed} messages, unless "
-                    "it was reset; the stream may still have them, so read them before purging it"
+                    f"the consumer {each.name} has skipped at least "
+                    f"{count(each.missed, 'message')}, unless it was reset; the stream may still "
+                    "have the skipped messages, so read them before purging it"
                 )
 
         return Baseline(

@@ -416,3 +416,23 @@ def test_nothing_is_written_to_a_mounted_file_that_was_deleted(out: Output) -> N
             assert len(q) == 1
     finally:
         out.shell("umount o/F")
+
+
+def test_another_queue_cannot_take_over_a_file_without_a_checkpoint(
+    out: Output, forward_once: ForwardOnce
+) -> None:
+    out.send("01")
+    out.shell("rm o/F.mark")
+    mpqueue.Queue(other := out.root / "other").close()
+    assert "another queue" in forward_once(f"file:{out.root}/o/F", code=7, path=other)
+    out.send("2")
+    assert out.bodies() == set("012")
+
+
+def test_the_notice_about_a_choice_states_the_problem_once(out: Output) -> None:
+    out.send("012")
+    out.shell("sed -i 2d o/F")
+    assert (
+        "/o/F: --acked skip applies because the sink may have lost items that were not read: the "
+        "current and rotated files lack up to 1 item"
+    ) in out.send("", "--acked=skip")

@@ -180,7 +180,7 @@ def test_the_removal_of_a_skipped_message_is_a_loss_unless_it_was_received_later
     forward_once(nats.url)
     consume(nats, 10)
     replicas.skipped = 1
-    assert "has skipped at least 1" in forward_once(nats.url)
+    assert "has skipped at least 1 message," in forward_once(nats.url)
     nats.call(lambda js: js.purge_stream("mpq", seq=11))
     assert "cannot verify" not in forward_once(nats.url)
     if receiver == "reader":
