@@ -174,7 +174,8 @@ def _flattened(body: list[ast.stmt]) -> Iterator[ast.stmt]:
                 yield from _flattened([get, *statement.orelse, *statement.finalbody])
             case ast.Try(tried, handlers, orelse, finalbody):
                 yield from _flattened(tried)
-                yield ast.Try([], handlers, [], [])  # An `except` clause may do the work itself.
+                # Include the `except` clauses, because one of them may process the item.
+                yield ast.Try([], handlers, [], [])
                 yield from _flattened(orelse + finalbody)
             case _:
                 yield statement

@@ -60,7 +60,7 @@ def _matches(module: ast.Module, code: CodeType) -> bool:
 
 
 def count_managers(code: CodeType) -> int:
-    """Return the number of context managers in the `with` statements of `code`."""
+    """Return an upper bound on the number of context managers that `code` enters."""
     return code.co_code[::2].count(dis.opmap["WITH_EXCEPT_START"])
 
 

@@ -134,8 +134,9 @@ class LinesFile(BaseSink):
             if has_checkpoint or newest_position(path, position_of):
                 if source.renamed:
                     raise SinkRefused(
-                        f"--name {source.name} is a change of name, but the file already has this "
-                        "queue's items; omit --name to continue, or forward to another file"
+                        f"--name {source.name} differs from the name last used for this queue, and "
+                        "the file already contains this queue's items; omit --name to keep the "
+                        "previous name, or forward to another file"
                     )
                 self._open_file()
             else:  # Create no file yet, because Forwarder.check() must not leave one behind.

@@ -105,17 +105,17 @@ class RotatingFile:
                 entry. It is needed to detect that the file was replaced by an older copy.
             rewind: Used instead of `position_of` if entries lack positions. If the file loses
                 lines, it receives the last position and a `Delta`, and returns the new position.
-            locate: Is used with `rewind` if the file was replaced and no rotated copy is found. It
-                receives the last position, the last bytes of the new file, and whether that file
-                predates the checkpoint. It returns the new position, or None for a new log.
-            recognize: Is used with `rewind` if the file should be new, as after a rotation. It
-                receives the last position, and returns an earlier one if the file is an older log.
+            locate: With `rewind`, runs if the file was replaced and no rotated copy is found. It
+                receives the last position, the replacement's last bytes, and whether it predates
+                the checkpoint. It returns the position to resume after, or None for an unused file.
+            recognize: With `rewind`, runs if the file should be empty, as after a rotation. It
+                receives the last position, and returns an earlier one for a restored older copy.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It runs under the lock, before any write.
             audit: Compares a changed file with the ledger. It requires `on_missing`.
-            on_missing: Receives True if some of the file's entries are gone, or False if all are.
-                It returns whether to treat all entries as lost, or raises to postpone the decision.
-                It is used only with `position_of`.
+            on_missing: With `position_of`, runs if entries are missing. It receives whether the
+                file still has any, and returns whether to write all entries again. It can raise an
+                exception to postpone that decision.
             on_warning: Receives warnings for the operator.
 
         Raises:

@@ -34,7 +34,9 @@ class LoopThread:
 
         signals.call_uninterrupted(create)  # The finalizer of a partly constructed loop fails.
         (thread := threading.Thread(target=self.loop.run_forever, daemon=True)).start()
-        self.thread = thread  # stop() would wait forever for a thread that was never started.
+        # Set `self.thread` only after the thread has started. Otherwise, if the start failed,
+        # stop() would wait forever for an event loop that is not running.
+        self.thread = thread
 
     def run(self, work: Coroutine[Any, Any, T], heartbeat: Callable[[], object]) -> T:
         """Return the result of `work`, and call `heartbeat` regularly while waiting for it."""
