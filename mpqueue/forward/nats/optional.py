@@ -20,6 +20,7 @@ _ACCOUNT, _CONSUMERS, _CREATE = "$JS.API.INFO", "CONSUMER.LIST", "CONSUMER.DURAB
 # How long a routine check waits for the list of consumers. If a consumer is offline, the server
 # delays its response for longer than this.
 _CONSUMER_WAIT_S = 2.0
+_REWINDS_CONSUMERS = 2, 15
 
 
 class OptionalChecks:
@@ -42,16 +43,27 @@ class OptionalChecks:
                 return True
         return False
 
-    async def check_consumers(self, *, clustered: bool, allow_weak: bool) -> None:
+    async def check_consumers(
+        self, version: tuple[int, ...], *, clustered: bool, allow_weak: bool
+    ) -> tuple[str, ...]:
         """Raise SinkRefused if a consumer is beyond the end of a stream that was rolled back.
 
-        Unless `allow_weak` is true, also raise it if the consumers cannot be listed.
+        Unless `allow_weak` is true, also raise it if the consumers cannot be listed. Return the
+        phrases that describe what could not be verified.
 
         The stream's end is read last, so concurrent messages cannot cause an error. In a cluster,
         however, a new or deposed leader can report an end that the consumer's replica has already
         passed. The error is therefore SinkUnavailable there, so that the check is repeated.
         """
-        found = await self._unless_denied(_CONSUMERS, self._list_all)
+        # An offline consumer must not stop forwarding while a cluster has a quorum. Skip the check
+        # in that case, unless the cluster is too old to rewind its consumers after a crash.
+        wait = _CONSUMER_WAIT_S if clustered and version >= _REWINDS_CONSUMERS else None
+        try:
+            found = await asyncio.wait_for(self._unless_denied(_CONSUMERS, self._list_all), wait)
+        except TimeoutError:
+            if wait:
+                return ("whether a consumer would skip new messages, because one is offline",)
+            raise
         if not (found or allow_weak):
             raise SinkRefused(
                 "cannot check whether a consumer would skip new messages after a power cut; "
@@ -59,13 +71,16 @@ class OptionalChecks:
             )
         end = (await self._request("STREAM.INFO"))["state"]["last_seq"]
         for each in found.get("consumers") or ():
-            if each["delivered"]["consumer_seq"] and each["delivered"]["stream_seq"] > end:
+            # An unused consumer may have been told to start at a future sequence number.
+            waits = not each["delivered"]["consumer_seq"] and each["config"].get("opt_start_seq")
+            if each["delivered"]["stream_seq"] > end and not waits:
                 raise (SinkUnavailable if clustered else SinkRefused)(
-                    f"the stream ends at message {end}, but its consumer {each['name']} has read "
-                    f"up to {each['delivered']['stream_seq']}, so it would skip new messages; "
+                    f"the stream ends at message {end}, but its consumer {each['name']} is at "
+                    f"message {each['delivered']['stream_seq']}, so it would skip new messages; "
                     f"{'if this error persists, ' if clustered else ''}delete that consumer and "
                     "create it again"
                 )
+        return ()
 
     async def list_consumers(self, required: bool) -> Any:
         """Return the descriptions of all consumers, or () if the user may not list them.

@@ -430,8 +430,10 @@ class NatsSubject(BaseSink):
             # Wait for all ids, because a server whose id is unchanged has not restarted.
             await self._running.await_all()
         if self._has_consumers() and not self._offset_read:
-            await self._optional.check_consumers(
-                clustered=self._clustered, allow_weak=self._options.allow_weak
+            self.unverified += await self._optional.check_consumers(
+                self._running.version,
+                clustered=self._clustered,
+                allow_weak=self._options.allow_weak,
             )
 
     async def _examine_storage(self, saved: Receipt, seen: Evidence, ends: list[int]) -> Baseline:

@@ -13,19 +13,20 @@ from dataclasses import dataclass, field
 _HERE_DOCUMENT = re.compile(r"""(?ms)(?<!<)<<-? *(['"\\]?)(\w+)['"]?([^\n]*)\n(.*?)^\t*\2$""")
 _QUOTED = r"""'[^']*'|\\.|"(?:\\.|[^"\\])*\""""
 _ANSI_QUOTED = r"\$'(?:\\.|[^'\\])*'"
-_SHELL = r"""['"]?(?:(?:a|ba|da|k|mk|z)?sh|\$\{?(?:SHELL|BASH)\}?)['"]?"""
-_SHELL_OPTION = r"\s+(?:(?:[-+]\w*[oO]|--rcfile|--init-file)\s+\S+|[-+][-\w]+)"
+_SHELL = r"""['"\\]?(?:(?:a|ba|da|k|mk|rba|z)?sh|\$\{?(?:SHELL|BASH))['")}]*"""
+_SHELL_OPTION = r"\s+(?:(?:[-+]\w*[oO]|--rcfile|--init-file)\s+\S+|'?[-+][-\w]+'?)"
 _NESTED_SHELL = re.compile(
-    rf"(?:^|[\s/])(?:(?P<shell>{_SHELL}(?=(?:{_SHELL_OPTION})*?\s+-\w*c)(?:{_SHELL_OPTION})++)\s+"
-    rf"|(?:flock|su|runuser)\s+(?:(?!(?:\S*/)?{_SHELL}\s)\S+\s+)*?(?:-c\s+|--command(?:=|\s+)))"
+    rf"(?:^|[\s/])(?:(?P<shell>(?:--entrypoint[= ](?:\S*/)?{_SHELL}(?:\s+\S+)+?|{_SHELL})"
+    rf"(?=(?:{_SHELL_OPTION})*?\s+'?-\w*c)(?:{_SHELL_OPTION})++)\s+"
+    rf"|(?:flock|su|runuser)\s+(?:(?:-s\s+|(?!(?:\S*/)?{_SHELL}\s))\S+\s+)*?"
+    r"(?:-\w*c(?:\s+|\b)|--command(?:=|\s+)))"
     rf"""(?P<script>(?:{_ANSI_QUOTED}|{_QUOTED}|[^\s;&|()<>'"\\])+)"""
 )
-# Matches a command that starts a shell, unless that shell runs a script file.
+# Matches a shell that is the command's program, unless that shell runs a script file.
 _SHELL_WITHOUT_FILE = re.compile(
-    rf"^sg |(?:^| )(?:\S*bin/)?(?:su|runuser(?!.* (?:-u|--user))|{_SHELL}"
-    rf"(?!(?:(?!\s+-\w*[cs]){_SHELL_OPTION})*+ +(?!/dev/|/proc/)[^-+ ]))(?!\S)"
+    rf"(?:sudo )?(?:\S*/)?{_SHELL}"
+    rf"(?!(?:(?!\s+-\w*[cs]){_SHELL_OPTION})*+ +(?!/dev/(?:fd|stdin)|/proc/)[^-+ ])(?!\S)"
 )
-_WORD = rf"(?:{_ANSI_QUOTED}|{_QUOTED}|\S)+"
 _TRAP = re.compile(rf"trap +(?:-- +)?(?!-)((?:{_QUOTED}|\S)+) (.*)", re.DOTALL)
 _SPACE = r"(?:[ \t]|\\\n|#[^\n]*)*"
 _WORD_END = r"(?![^\s;&|()<>])"
@@ -44,8 +45,8 @@ class Node:
 
     The `parts` of a simple command are its substitutions. Its `text` omits their contents and the
     contents of single quotes, whereas its `source` is complete. `only_assigns` is true if it sets
-    variables without running a program. `hides_script` is true if it starts a shell whose script is
-    neither a file nor a literal argument that was parsed.
+    variables without running a program. `hides_script` is true if it starts a shell that gets its
+    commands from its input or from a variable.
 
     Some kinds use these fields in a special way:
 
@@ -180,14 +181,15 @@ class _Parser:
         if trap := _TRAP.match(node.source):
             action = _Parser(_unquote(trap[1]), self._functions).sequence()
             node.parts.append(Node("trap", [action], trap[2]))
-        elif re.search(r" -(?:\w*c\w* |-command\b)", node.text) and (
+        elif re.search(r" (?:''|-\w*c|--command)", node.text) and (
             nested := _NESTED_SHELL.search(node.source.replace("\\\n", ""))
         ):
-            shell = " ".join((nested["shell"] or "$SHELL -c").split())
-            node.parts.append(Node("shell", [parse(_unquote(nested["script"]))], shell))
-            # Skip the first word after the script, because it only sets `$0`.
-            arguments = re.findall(_WORD, nested.string[nested.end() :])[1:]
-            node.hides_script = _expands(nested["script"]) or _starts_shell(" ".join(arguments))
+            shell = " ".join((nested["shell"] or "$SHELL -c").replace("'", "").split())
+            script = parse(_unquote(nested["script"]))
+            node.parts.append(Node("shell", [script], shell))
+            # In `sh -c "$SEND"`, the variable can contain any number of commands.
+            has_variable_command = any(re.fullmatch(r"\$\S*", x.text) for x in script.walk())
+            node.hides_script = has_variable_command and _expands(nested["script"])
         else:
             node.hides_script = _starts_shell(node.text)
         return node
@@ -203,7 +205,7 @@ def _expands(word: str) -> bool:
 def _starts_shell(command: str) -> bool:
     """Return whether a simple command starts a shell other than to run a script file."""
     command = re.sub(_QUOTED, lambda quoted: re.sub(r"[\s<>]", "_", quoted[0]), command)
-    return bool(_SHELL_WITHOUT_FILE.search(re.sub(r"[\d&]*[<>]+ *\S*", "", command)))
+    return bool(_SHELL_WITHOUT_FILE.match(re.sub(r"[\d&]*[<>]+ *\S*", "", command)))
 
 
 def _unquote(word: str) -> str:

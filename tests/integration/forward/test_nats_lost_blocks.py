@@ -116,14 +116,17 @@ def test_a_gap_at_the_start_is_described_as_missing_oldest_items(
     assert "mpq lacks the queue's oldest items on the subject" in forward_once(nats.url, code=7)
 
 
+@pytest.mark.parametrize("has_read", [True, False])
 def test_no_item_is_sent_while_a_consumer_is_beyond_the_end_of_the_stream(
-    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, has_read: bool
 ) -> None:
     async def publish_and_read(js: Any) -> None:
         for _ in range(60):
             await js.publish("mpq.other", bytes(200_000))
-        reader = await js.pull_subscribe("mpq.>", durable="reader", stream="mpq")
-        for _ in range(61):
+        policy = "all" if has_read else "new"
+        await js.add_consumer("mpq", durable_name="reader", deliver_policy=policy)
+        reader = await js.pull_subscribe_bind("reader", "mpq")
+        for _ in range(61 * has_read):
             await (await reader.fetch(1))[0].ack_sync()
 
     async def is_ahead(js: Any) -> bool:
@@ -158,5 +161,18 @@ def test_an_outdated_stream_state_in_a_cluster_causes_only_a_retry() -> None:
 
     ends = [4, 5]
     with pytest.raises(SinkUnavailable, match="if this error persists"):
-        asyncio.run(OptionalChecks(request).check_consumers(clustered=True, allow_weak=False))
-    asyncio.run(OptionalChecks(request).check_consumers(clustered=True, allow_weak=False))
+        asyncio.run(
+            OptionalChecks(request).check_consumers((2, 15), clustered=True, allow_weak=False)
+        )
+    asyncio.run(OptionalChecks(request).check_consumers((2, 15), clustered=True, allow_weak=False))
+
+
+def test_an_offline_consumer_does_not_keep_a_recent_cluster_from_accepting_items() -> None:
+    pytest.importorskip("nats")
+    from mpqueue.forward.nats.optional import OptionalChecks
+
+    async def never_respond(_: str) -> None:
+        await asyncio.Event().wait()
+
+    check = OptionalChecks(never_respond).check_consumers((2, 15), clustered=True, allow_weak=False)
+    assert "one is offline" in asyncio.run(asyncio.wait_for(check, 60))[0]
