@@ -14,10 +14,13 @@ _HERE_DOCUMENT = re.compile(r"""(?ms)(?<!<)<<-? *(['"\\]?)(\w+)['"]?([^\n]*)\n(.
 _QUOTED = r"""'[^']*'|\\.|"(?:\\.|[^"\\])*\""""
 _ANSI_QUOTED = r"\$'(?:\\.|[^'\\])*'"
 _SHELL = r"""['"\\]?(?:(?:a|ba|da|k|mk|rba|z)?sh|\$\{?(?:SHELL|BASH))['")}]*"""
-_SHELL_OPTION = r"\s+(?:(?:[-+]\w*[oO]|--rcfile|--init-file)\s+\S+|'?[-+][-\w]+'?)"
+# The lookaheads keep an option from matching partly. Possessive quantifiers would be shorter, but
+# before Python 3.11.5 they match incorrectly if their group can backtrack.
+_HAS_VALUE = r"(?:[-+]\w*[oO]|--rcfile|--init-file)\s"
+_SHELL_OPTION = rf"\s+(?:{_HAS_VALUE}\s*\S+|(?!{_HAS_VALUE})'?[-+][-\w]+'?)(?!\S)"
 _NESTED_SHELL = re.compile(
     rf"(?:^|[\s/])(?:(?P<shell>(?:--entrypoint[= ](?:\S*/)?{_SHELL}(?:\s+\S+)+?|{_SHELL})"
-    rf"(?=(?:{_SHELL_OPTION})*?\s+'?-\w*c)(?:{_SHELL_OPTION})++)\s+"
+    rf"(?=(?:{_SHELL_OPTION})*?\s+'?-\w*c)(?:{_SHELL_OPTION})+)(?!{_SHELL_OPTION})\s+"
     rf"|(?:flock|su|runuser)\s+(?:(?:-s\s+|(?!(?:\S*/)?{_SHELL}\s))\S+\s+)*?"
     r"(?:-\w*c(?:\s+|\b)|--command(?:=|\s+)))"
     rf"""(?P<script>(?:{_ANSI_QUOTED}|{_QUOTED}|[^\s;&|()<>'"\\])+)"""
@@ -25,7 +28,7 @@ _NESTED_SHELL = re.compile(
 # Matches a shell that is the command's program, unless that shell runs a script file.
 _SHELL_WITHOUT_FILE = re.compile(
     rf"(?:sudo )?(?:\S*/)?{_SHELL}"
-    rf"(?!(?:(?!\s+-\w*[cs]){_SHELL_OPTION})*+ +(?!/dev/(?:fd|stdin)|/proc/)[^-+ ])(?!\S)"
+    rf"(?!(?:(?!\s+-\w*[cs]){_SHELL_OPTION})* +(?!/dev/(?:fd|stdin)|/proc/)[^-+ ])(?!\S)"
 )
 _TRAP = re.compile(rf"trap +(?:-- +)?(?!-)((?:{_QUOTED}|\S)+) (.*)", re.DOTALL)
 _SPACE = r"(?:[ \t]|\\\n|#[^\n]*)*"
