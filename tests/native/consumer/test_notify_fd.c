@@ -116,6 +116,11 @@ static void run(uint32_t durability, bool one_by_one)
     pthread_join(producer, NULL);
     struct mpq_error error;
     struct mpq_item none;
+    /* The last item may have been reserved before the fd was signaled, so wait for another one. */
+    put_ok(queue, "last", 4);
+    CHECK(readable(fd, -1));
+    struct mpq_item last = next(consumer, fd);
+    ack_ok(consumer, &last);
     CHECK(readable(fd, 0));
     CHECK(mpq_reserve_try(consumer, &none, &error) == MPQ_EMPTY);
     CHECK(!readable(fd, 0));
