@@ -118,10 +118,13 @@ class Children:
         terminated = by_signal and dead.si_status == signal.SIGTERM
         child = self.running.pop(dead.si_pid, None)
         if child is None:
-            if not by_signal and dead.si_status:
+            # If `timeout` is killed, its `mpqueue put` keeps running and can find the disk full.
+            outputs = self._directory.glob("cli-*.err")
+            disk_was_full = dead.si_status == os.EX_IOERR and any(map(self._hit_full_disk, outputs))
+            if not by_signal and dead.si_status and not disk_was_full:
                 self.errors.append(f"an orphan exited with status {dead.si_status}")
             return True
-        if child.kind == "cli" and self._hit_full_disk(child):
+        if child.kind == "cli" and self._hit_full_disk(child.stderr):
             return True
         if child.kind == "cli" and dead.si_status in (0, 128 + signal.SIGKILL, signal.SIGKILL):
             if dead.si_status and not child.killed:  # It was killed by `timeout -s KILL`.
@@ -133,8 +136,8 @@ class Children:
             self.errors.append(f"{child.name} stderr: {unexpected[-2000:]}")
         return True
 
-    def _hit_full_disk(self, child: Child) -> bool:
-        message = child.stderr.read_text() if child.stderr.exists() else ""
+    def _hit_full_disk(self, stderr: Path) -> bool:
+        message = stderr.read_text() if stderr.exists() else ""
         return self._full_disk and os.strerror(errno.ENOSPC) in message
 
     def wait_for(self, kinds: tuple[str, ...], seconds: float) -> bool:
