@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from brokers import Nats
+from clusters import nats_version
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
 from mpqueue.cli import main
@@ -120,6 +121,9 @@ def test_a_gap_at_the_start_is_described_as_missing_oldest_items(
 def test_no_item_is_sent_while_a_consumer_is_beyond_the_end_of_the_stream(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, has_read: bool
 ) -> None:
+    if nats_version() < (2, 15):
+        pytest.skip("NATS before 2.15 may keep the sequence numbers of a corrupt block")
+
     async def publish_and_read(js: Any) -> None:
         for _ in range(60):
             await js.publish("mpq.other", bytes(200_000))
@@ -142,8 +146,7 @@ def test_no_item_is_sent_while_a_consumer_is_beyond_the_end_of_the_stream(
     with sorted(nats.directory.glob("data/**/msgs/*.blk"))[-1].open("r+b") as file:
         file.write(bytes(512))
     nats.start()
-    if not nats.call(is_ahead):
-        pytest.skip("this server has rewound the consumer")
+    assert nats.call(is_ahead)
     q.put(b"new")
     assert "would skip new messages" in forward_once(nats.url, code=7)
     assert len(q) == 1
