@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 from mpqueue.forward.shell.syntax import Node
 
-_VALUE = r"""(?:"(?:\\.|[^"\\])*"|\$'(?:\\.|[^'\\])*'|\$\{[^{}]*\}|\\.|[^ ])*+"""
-_ASSIGNED = rf"(?:\w+={_VALUE} +)*+"
+_VALUE = r"""(?>(?:"(?:\\.|[^"\\])*"|\$'(?:\\.|[^'\\])*'|\$\{[^{}]*\}|\\.|[^ ])*)"""
+_ASSIGNED = rf"(?>(?:\w+={_VALUE} +)*)"
 _WRITES_FILE = re.compile(r"[^[(].*?>(?!&|>? ?/dev/null)", re.DOTALL)
 # These commands test a condition, so a nonzero exit status means false and is not a failure.
 _TEST = re.compile(

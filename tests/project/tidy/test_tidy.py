@@ -95,6 +95,11 @@ def test_no_local_paths_registry_hosts_or_unfinished_work_markers() -> None:
     assert not _violations(FORBIDDEN)
 
 
+def test_no_regular_expression_has_a_possessive_group() -> None:
+    """Python 3.11.2, which Debian 12 ships, matches them incorrectly. Use an atomic group."""
+    assert not [each for each in _violations(re.compile(r"\)[*+?]\+")) if ".py:" in each]
+
+
 @pytest.mark.parametrize("subcommand", sorted(SUBCOMMANDS))
 def test_every_subcommand_is_documented(subcommand: str) -> None:
     assert f"\nmpqueue {subcommand} " in (ROOT / "docs/reference/cli.md").read_text()
