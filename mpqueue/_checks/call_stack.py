@@ -120,7 +120,7 @@ def _resembles_to_thread(work: Any) -> bool:
 
 
 def _to_thread_is_submitting() -> bool:
-    """Return whether some thread has entered asyncio.to_thread() and not yet suspended it."""
+    """Return whether any thread is executing asyncio.to_thread() and has not reached its await."""
     if not has_gil():  # Reading the frames of a running thread could crash the interpreter.
         return False
     return any(
@@ -298,7 +298,10 @@ def _anyio_future(frames: list[FrameType]) -> Any:
 
 
 def _trio_task(frames: list[FrameType]) -> Any:
-    """Return the Trio task that awaits this thread once that task is suspended, or None."""
+    """Return the Trio task that awaits this thread, or None.
+
+    If that task is still running, first wait up to _SUSPEND_SECONDS for it to be suspended.
+    """
     if not (values := _worker_variables(frames, "trio")):
         return None
     lowlevel = sys.modules["trio"].lowlevel

@@ -444,7 +444,7 @@ class DeadLetters(Generic[T]):
     def _candidates(
         self, queue: Any, selection: _Collection, end: int
     ) -> tuple[array[int], Callable[[Item[Any]], bool]]:
-        """Return the sorted seqs below `end` that may match `selection`, and an exact test."""
+        """Return the sorted seqs below `end` that may match, and a function to confirm a match."""
         keys = _keys_of(selection.members)
         seqs = {one[0] for one in keys if isinstance(one, tuple)}
         if ids := {one for one in keys if isinstance(one, str)}:
@@ -505,7 +505,7 @@ class DeadLetters(Generic[T]):
 
 @dataclass
 class _Collection:
-    """A selection of dead letters and item IDs, optionally limited to those with one reason."""
+    """A `select` argument that is a collection. If `reason` is set, it must also match."""
 
     members: Iterable[DeadLetter | str]
     reason: str | None

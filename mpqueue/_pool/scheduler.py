@@ -247,7 +247,8 @@ class Scheduler(Supervisor):
                     worker.channel.refuse_put(report.position)
             elif report.kind == "finished":
                 self._finish_batch(worker)
-            # Without a shutdown, the job may have sent the signal itself, and would always do so.
+            # Ignore a "signaled" report unless the supervisor has also received a shutdown signal.
+            # The job may have sent the signal itself, and would then do so on every redelivery.
             elif report.kind != "signaled" or self.shutdown.signal:
                 self._ack(worker, report.position)
                 (item,) = worker.take(report.position + 1)
@@ -348,7 +349,7 @@ class Scheduler(Supervisor):
             cause = f"cannot start a worker process: {error}"
             if error.errno in (errno.EAGAIN, errno.ENOMEM):
                 self._start_failed(slot, cause)
-            else:  # Other causes, such as a deleted working directory, require a restart.
+            else:  # Retrying cannot fix other errors, such as a deleted working directory.
                 self.stop(WorkerStartError(cause))
 
     def _report_slow_start(self, worker: Worker, now: float) -> None:
@@ -402,7 +403,7 @@ class Scheduler(Supervisor):
         if draining and self.has_role and len(self.queue) <= self.deliveries.left_in_place:
             self.stop()  # dispatch() cannot detect an empty queue without an idle worker.
         elif self._queue_is_gone() or not self._usable_slots():
-            self.stop(error)  # A restart may help, and a standby pool can take the consumer role.
+            self.stop(error)  # Restarting the pool may help, or a standby pool can take over.
         else:
             delay = START_DELAYS[min(slot.failures, len(START_DELAYS)) - 1]
             slot.start_at = time.monotonic() + delay

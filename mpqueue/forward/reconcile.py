@@ -108,7 +108,8 @@ class Reconciler:
         self._checked_seq = self._queue._counter_stats().next_seq
         outcome = self._decide(observed := self._observe(), checking=False)
         found, unproven = outcome.found, list(self._find_unproven(observed))
-        # Reset `doubt`, because --acked has answered any possible loss that the sink reported.
+        # Reset `doubt`, because the operator has passed --acked to resolve any possible loss that
+        # the sink reported.
         self.prober.questions = outcome.questions._replace(doubt=0)
         for each in outcome.doubted:
             file.apply(ledger.weaken(*each, Kind.PRESUMED))
@@ -311,9 +312,9 @@ class Reconciler:
         A virtual machine that is reverted with its memory reuses offsets. If its next write then
         failed, the items that were sent before the revert would appear to confirm that write.
 
-        A broker stores the time at which its last item was put, which normally reveals this. An
-        item that was moved or imported keeps its time, however, and a file stores none for
-        comparison. In those cases, the sink is checked between the put and the write.
+        A broker stores the enqueue time of its last item, which normally reveals reused offsets.
+        However, a moved or imported item keeps its original enqueue time, and a file sink stores no
+        time to compare. In those cases, the sink is checked between the put and the write.
         """
         if batch.items[-1].seq < self._checked_seq:
             return
@@ -433,8 +434,9 @@ class Reconciler:
                 file.rebase(bases)
                 file.set_watches(watches)
                 file.save(state)
-                # A full disk may have kept the receipts from being saved as untrusted. In that
-                # case, discard the journal, so that the next run cannot use the old receipts.
+                # The receipts in `bases` were just marked as untrusted. If the disk is too full to
+                # append that change to the state file's journal, discard the journal. Otherwise,
+                # the next run would read the old receipts from it and trust them.
                 if distrusted:
                     file.sync_or_discard_journal()
                 file.sync()

@@ -83,7 +83,8 @@ static enum process_status find_process(struct mpq_queue *queue, const struct mp
         return pid_namespace == 0 && mpq_errno_is_inconclusive(errno) ? PROCESS_UNKNOWN
                                                                       : PROCESS_GONE;
     char state = 'X';
-    /* If the next call returns 0 without setting errno, treat the process as gone. */
+    /* mpq_process_start_time() returns 0 on failure, but does not set errno if the process's stat
+     * file is empty or malformed. Preset errno so that the process then counts as gone. */
     errno = ENOENT;
     uint64_t started = mpq_process_start_time(queue->io, mpq_load(member->pid), &state);
     if (started == 0)
@@ -151,7 +152,8 @@ static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
     if (member == NULL || mpq_load(member->weak) == 0)
         return false;
     const enum process_status status = find_process(queue, member);
-    /* A process that has called exec() keeps its ID and start time, but loses the marker. */
+    /* A process that has called exec() keeps its PID and start time, but no longer has the queue
+     * open. Detect that by the absence of its marker, a mapping that exec() removes. */
     return status == PROCESS_UNKNOWN ||
            (status == PROCESS_RUNNING && has_marker(queue, member) != 0);
 }
