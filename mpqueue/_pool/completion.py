@@ -24,7 +24,7 @@ from multiprocessing.pool import AsyncResult
 from multiprocessing.process import BaseProcess
 from subprocess import CompletedProcess, Popen
 from threading import Thread
-from types import FunctionType, GeneratorType, MethodType
+from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._checks import uncommitted
@@ -78,37 +78,58 @@ def finish(
     result: object,
     run: Callable[[Coroutine[Any, Any, Any]], object],
     *,
-    tasks: bool = True,
     shared_loop: bool = True,
 ) -> object:
-    """Wait for the futures and awaitables in a function's result, and raise the first error.
+    """Wait for the futures and awaitables in a handler's result, and raise the first error.
+
+    Also wait for the asyncio tasks and executor calls that the awaitables start, and raise
+    StillRunning if one outlasts wait_limit().
 
     Return `result`, or its final value if it is an awaitable or a future. Raise Reject if it
     contains work that cannot be waited for, such as a generator or a running thread.
 
     Args:
-        result: The function's return value.
+        result: The handler's return value.
         run: A function that runs a coroutine to completion, like asyncio.run().
-        tasks: Also wait for the asyncio tasks and executor calls that the awaitables start, and
-            raise StillRunning if one outlasts wait_limit(). In addition, raise Reject if the result
-            is a closure, a partial or a bound method, which the function presumably meant to call.
         shared_loop: False if `run` cancels the remaining tasks when the coroutine ends.
     """
     if _find_work(result):
-        wait = _wait_with_tasks(result, shared_loop) if tasks else _wait_without_tasks(result)
-        result = run(wait)
+        result = run(_wait_with_tasks(result, shared_loop))
     # Reject the job if the result is a closure, a partial or a bound method, because the handler
-    # presumably meant to call that object and its work has not been done. Skip this check for an
-    # initializer (`tasks` is false), which may end with `return signal.signal(...)` and so return
-    # the previous signal handler.
+    # presumably meant to call that object and its work has not been done.
     is_closure = type(result) is FunctionType and result.__closure__
-    if tasks and (is_closure or issubclass(type(result), (partial, MethodType))):
+    if is_closure or issubclass(type(result), (partial, MethodType)):
         name = getattr(getattr(result, "func", result), "__qualname__", "a callable")
         raise Reject(
             f"the function returned {name}, an object of type {type(result).__name__}, instead of "
             "calling it; check whether a call or a decorator lacks its parentheses, or return None"
         )
     return result
+
+
+def finish_initializer(result: Any, run: Callable[[Coroutine[Any, Any, Any]], object]) -> None:
+    """Run the body of an initializer if calling it has only returned an awaitable.
+
+    Raise TypeError for a generator. Ignore any other result, because an initializer may return the
+    threads, processes and tasks that it has started for the life of the worker.
+    """
+
+    async def wait() -> None:
+        # The initializer's tasks keep running while the worker runs jobs, and an unfinished put in
+        # one of them must not prevent the ack of a job. Keep their puts apart from any job's.
+        uncommitted.begin_block()
+        await result
+
+    kind = type(result)
+    if issubclass(kind, Awaitable) and _is_work(result, kind):
+        run(wait())
+    elif kind in (GeneratorType, AsyncGeneratorType) or _wraps_generator(result):
+        raise TypeError("the initializer is a generator, so its body never ran; remove its `yield`")
+
+
+def _wraps_generator(value: object) -> bool:
+    """Return whether `value` comes from a function with a decorator such as @contextmanager."""
+    return type(value).__module__ == "contextlib" and hasattr(value, "gen")
 
 
 def _find_work(result: object) -> list[object]:
@@ -182,7 +203,7 @@ def _is_subclass(kind: type, *names: str) -> bool:
 def _is_work(value: Any, kind: type) -> bool:
     if kind is GeneratorType:
         return value.gi_frame is not None
-    if kind.__module__ == "contextlib" and hasattr(value, "gen"):  # It wraps a generator.
+    if _wraps_generator(value):
         return _is_work(value.gen, type(value.gen))
     if issubclass(kind, Iterator | AsyncIterator) and kind.__module__ in _LAZY_MODULES:
         return True
@@ -260,16 +281,6 @@ def _call_saving_error(get: Callable[[], object], errors: list[BaseException]) -
         # exception types, such as StopIteration.
         errors.append(error)
         return None
-
-
-async def _wait_without_tasks(result: object) -> object:
-    """Wait for `result`, but not for the asyncio tasks that it starts.
-
-    Those tasks keep running while the worker runs jobs, and an unfinished put in one of them must
-    not prevent the ack of a job. begin_block() therefore keeps their puts apart from any job's.
-    """
-    uncommitted.begin_block()
-    return await _wait(result)
 
 
 async def _wait_with_tasks(result: object, shared_loop: bool) -> object:

@@ -112,7 +112,7 @@ def _serve(
             # The initializer runs first, because importing the handler may depend on it.
             if application.initializer is not None:
                 result = _resolve(application.initializer)(*application.initargs)
-                completion.finish(result, loop.run, tasks=False)
+                completion.finish_initializer(result, loop.run)
             step = "load the handler"
             handler = _resolve(application.handler)
             _check_handler(handler)

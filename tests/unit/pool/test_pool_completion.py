@@ -370,3 +370,43 @@ def test_an_annotation_may_use_an_undefined_name(rig: Rig, wrap: Any) -> None:
     exec(f"def handle(value: {annotation}): pass", namespace := {})
     rig.put("job")
     assert run(rig, wrap(namespace["handle"])).done == 1
+
+
+def start_daemon() -> object:
+    thread = threading.Thread(target=threading.Event().wait, daemon=True)
+    thread.start()
+    return "server", thread
+
+
+async def start_keep_alive() -> object:
+    started.append(asyncio.create_task(asyncio.Event().wait()))
+    return started[-1]
+
+
+@pytest.mark.parametrize("initializer", [start_daemon, start_keep_alive])
+def test_an_initializer_may_return_its_background_work(rig: Rig, initializer: Any) -> None:
+    rig.put("job")
+    assert run(rig, len, initializer=initializer).done == 1
+
+
+def connect_in_generator() -> Any:
+    yield
+
+
+async def connect_in_async_generator() -> Any:
+    yield
+
+
+@pytest.mark.parametrize(
+    "initializer",
+    [
+        connect_in_generator,
+        connect_in_async_generator,
+        contextlib.contextmanager(connect_in_generator),
+    ],
+)
+def test_an_initializer_that_yields_is_refused(rig: Rig, initializer: Any) -> None:
+    rig.put("job")
+    with pytest.raises(mpqueue.WorkerStartError, match="remove its `yield`"):
+        run(rig, len, initializer=initializer)
+    assert len(rig.q) == 1
