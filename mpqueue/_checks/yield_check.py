@@ -48,8 +48,9 @@ def refuse_yield(depth: int = 0) -> None:
                 f"{code.co_qualname}() yields inside the `with` block at {code.co_filename}:"
                 f"{frame.f_lineno}, which would ack as soon as the next value is requested, "
                 "even if the previous one has not been processed. Nothing was acked. Yield "
-                "the item itself, and use `with item:` in the code that processes it. "
-                + COROUTINE_ADVICE
+                "the item itself, and use `with item:` in the code that processes it. If the "
+                "caller always finishes with a value first, as a WSGI server does, replace the "
+                "block with item.ack() after the yield. " + COROUTINE_ADVICE
             )
         frame = caller
 

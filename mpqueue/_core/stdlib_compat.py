@@ -444,8 +444,8 @@ class StdlibMixin(Generic[T]):
         task_done() for each get(), or has closed its handle or exited.
 
         It does not wait for items that task_done() on this handle left unacked because their work
-        was interrupted. After `shutdown(immediate=True)`, it waits only for the items that get()
-        has already returned.
+        was interrupted, or because they failed and could not be dead-lettered. After
+        `shutdown(immediate=True)`, it waits only for the items that get() has already returned.
 
         Args:
             timeout: The maximum number of seconds to wait, or None for no limit.

@@ -33,7 +33,8 @@ _TASK_SET = "_all_tasks" if sys.version_info < (3, 12) else "_scheduled_tasks"
 _UNRETRIEVED = r"\w+ exception was never retrieved"
 UNRETRIEVED_NOTE = (
     "no code retrieved this exception from its asyncio task or future; await that task, or call "
-    "its cancel() method if the job does not need the result"
+    "its cancel() method if the job does not need the result. To cancel the unused work of "
+    "as_completed(), pass it tasks from create_task()"
 )
 _WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EROFS, errno.ESTALE)
 

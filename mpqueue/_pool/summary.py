@@ -57,7 +57,7 @@ class Summary:
             f"{count(self.dead_lettered, 'dead letter')}"
         )
         if self.dead_lettered > self.failed:
-            text += " (including items that were rejected, or that failed in an earlier run)"
+            text += " (only failures in this run count as failed attempts, and rejections do not)"
         if self.unclean_exits:
             text += f", {count(self.unclean_exits, 'unclean worker exit')}"
         return text

@@ -46,6 +46,10 @@ class AsynchronousMethod(TypeError):
         )
 
 
+class HandlerIsClosed(ConnectionError):
+    """A handler is closed or has no destination, so it would discard the record."""
+
+
 class LoggerHasNoHandlers(ConnectionError):
     """The listener has only loggers, and they are disabled or have no handlers."""
 
@@ -277,7 +281,7 @@ class Output:
         elif result:
             check_result(handler, "handle", result)
         if result and not (self._is_file and handler.stream) and _discards(handler):
-            raise ConnectionError(f"{handler!r} is closed or has no destination")
+            raise HandlerIsClosed(f"{handler!r} is closed or has no destination")
         if self._checks_stream and (result or not self._filters_first):
             files.refuse_deleted_stream(handler)
         if not self.write.calls:  # Another thread may have just removed a logger's handlers.

@@ -218,7 +218,8 @@ def test_os_error_names_the_path_given_by_the_user(
             stdout=full,
             stderr=subprocess.PIPE,
         )
-    assert (done.returncode, done.stderr) == (74, b"mpqueue: stdout: No space left on device\n")
+    assert done.returncode == exit_codes.IO_ERROR
+    assert done.stderr.startswith(b"mpqueue: stdout: No space left on device (no item was lost")
     assert len(q) == 1
 
 

@@ -20,6 +20,7 @@ from mpqueue._util.paths import file_type
 from mpqueue.cli.support import pipe_format
 from mpqueue.cli.support.exit_codes import UsageError
 
+_FULL_ADVICE = " (no item was lost; free some space, or write to another disk)"
 _status_shown = False
 
 
@@ -66,7 +67,8 @@ def describe_error(error: BaseException) -> str:
         # These errors cannot come from stdout, because writing to an open file never causes them.
         unrelated = errno.EMFILE, errno.ENFILE, errno.ENOENT
         if error.strerror == bare and error.errno not in unrelated:
-            return f"stdout: {bare}"
+            full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+            return f"stdout: {bare}{_FULL_ADVICE if full else ''}"
     if isinstance(error, OSError) and error.errno == errno.EMFILE and "ulimit" not in str(error):
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         return f"{error}; the limit is {limit}, so raise it with `ulimit -n`"
