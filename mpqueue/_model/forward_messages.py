@@ -125,12 +125,18 @@ class Reason(enum.Enum):
         "the sink has item {}:{}, but this queue never sent that item. "
         f"{_UNKNOWN_OFFSET}. The items stay queued. {START_OVER}",
     )
+    REUSED = (
+        "",
+        "the sink has item {}:{}, but this queue was restored to an earlier state and uses that "
+        "sequence number again, so a loss of its new items could go unnoticed. " + START_OVER,
+    )
     FOREIGN = (
         "the sink has an item that this queue has no record of sending",
-        "the sink has item {}:{}, but this queue has no record of sending it, so a copy of this "
-        "queue may have used the sink and hidden a loss. Pass --acked resend and use another "
-        "--name (for a file sink, another file). If the sink has all earlier items, or a failover "
-        "has brought back items that were already counted as lost, pass --acked skip instead",
+        "the sink has item {}:{}, but this queue has no record of sending it. Either the queue was "
+        "rolled back to a snapshot, or a copy of this queue has used the sink. Both can hide a "
+        "loss. Pass --acked resend and use another --name (for a file sink, another file). If the "
+        "sink received every item before that one, or a failover has brought back items that were "
+        "already counted as lost, pass --acked skip instead",
     )
     DIVERGED = (
         "the sink has returned to a state from before a reboot of the queue's machine",

@@ -539,16 +539,20 @@ class Ledger:
 
     def between_seqs(self, start: Position, end: Position, after: int, until: int) -> list[Span]:
         """Return the sent ranges with positions in (start, end] and seqs in (after, until]."""
-        return self.between(max(start, self._locate(after)), min(end, self._locate(until)))
+        # Sequence numbers ascend only among the records that were sent under one name.
+        window = self._overlap(start, end)
+        low, high = self._locate(after, window), self._locate(until, window)
+        return self.between(max(start, low), min(end, high))
 
-    def _locate(self, seq: int) -> Position:
-        """Convert a sequence number to a position, using the epochs of the ledger's records.
+    def _locate(self, seq: int, window: slice) -> Position:
+        """Convert a sequence number to a position, using the epochs of the spans in `window`.
 
         The records whose sequence numbers are at most `seq` are at or before the result, and all
         other records are after it.
         """
-        index = bisect_right(self.spans, seq, key=lambda span: span.first & _SEQ_MASK)
-        if not index:
+        bounds = window.start, window.stop
+        index = bisect_right(self.spans, seq, *bounds, key=lambda span: span.first & _SEQ_MASK)
+        if index == window.start:
             return 0
         first, last, *_ = self.spans[index - 1]
         return last if seq >= last & _SEQ_MASK else first & ~_SEQ_MASK | seq

@@ -195,6 +195,7 @@ class Probe(NamedTuple):
     unused: bool = False
     has_sent: bool = False  # Whether a record was confirmed under the current UUID and name.
     next_put: Offset = (0, 0)  # The offset that the queue's next item will get.
+    epoch_first_seq: int = 0  # The first sequence number of the current epoch, or 0 if unknown.
     # The next two fields are needed only if the queue has no record of sending the item `last`.
     oldest_queued: Position = 0  # A lower bound on the positions of the queued items.
     last_is_delayed: bool = False  # Whether `last` is a queued item that was put with a delay.
@@ -387,7 +388,22 @@ def _mismatch(facts: Facts, found: Probe, acked: str | None) -> Problem | None:
     is_older = found.has_sent and last < (found.state.epoch, found.state.seq)
     if is_foreign(facts, found) and not is_older and found.oldest_queued <= position_of(last):
         return Problem(Reason.NEVER_SENT, last)
+    if not facts.is_logd and _reuses_numbers(facts.ledger, found, last):
+        return Problem(Reason.REUSED, last)
     return None
+
+
+def _reuses_numbers(ledger: Ledger, found: Probe, last: Offset) -> bool:
+    """Return whether the items that follow the sink's `last` one could have lower numbers than it.
+
+    Recovery skips enough sequence numbers to cover a power cut, but not the rollback of a disk. A
+    sink compares sequence numbers to find lost records, so a record from before the rollback would
+    hide the loss of a later one with the same number. logd counts lines and is not affected.
+    """
+    starts = [offset_of(span.first) for span in ledger.spans]
+    if found.epoch_first_seq:
+        starts.append((found.next_put[0], found.epoch_first_seq))
+    return any(epoch > last[0] and 0 < seq <= last[1] for epoch, seq in starts)
 
 
 def _ambiguities(facts: Facts, found: Probe) -> Iterator[tuple[Problem, Sequence[str]]]:

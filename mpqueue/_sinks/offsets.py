@@ -179,16 +179,12 @@ class Sequencer:
     def _is_out_of_order(self, offset: Offset) -> bool:
         if offset <= self._last:
             return offset <= self._returned or not self._was_sent(offset)
-        # The offset is above the sink's, but a corrupt segment header may have raised the item's
-        # epoch. For example, (9, 5) is above (2, 8) although its sequence number is lower. Sinks
-        # count records by sequence number, so if the number was already sent, move the item to give
-        # it a new one. Do not move an item of the current epoch: it is new, even if a rollback of
-        # the queue has reused its number. This also keeps a moved item from moving again.
-        return (
-            offset[1] <= self._last[1]
-            and self._was_sent((self._last[0], offset[1]))
-            and offset[1] < self._offsets.epoch_first_seq
-        )
+        # The offset is above the sink's, but its sequence number may be lower, as with (9, 5) and
+        # (2, 8). A rollback of the queue or a corrupt segment header can cause that. Sinks count
+        # records by sequence number, so move the item to give it a higher one. An item of the
+        # current epoch stays in place, because a move would not necessarily raise its number
+        # enough. `reconciliation.decide()` refuses the sinks for which that matters.
+        return offset[1] <= self._last[1] and offset[1] < self._offsets.epoch_first_seq
 
     def _move(self, item: Item[Any]) -> Full | NoSpace | None:
         """Move an item to the tail and return None, or return the error if there is no space.

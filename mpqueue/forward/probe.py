@@ -194,6 +194,7 @@ class Prober:
             gone=[reconciliation.gone(base, queue.uuid) for base in gone],
             has_sent=has_sent,
             next_put=(stats.epoch, stats.next_seq),
+            epoch_first_seq=self._run.offsets.epoch_first_seq,
             resolved=self._newest_resolved(),
             restored=self._file.state.origin < state.origin and bool(bases and bases[-1].uuid),
             removed=tuple(self._removed_unread.values()),

@@ -611,7 +611,11 @@ class RedisStream(BaseSink):
             return 0, 0  # When Redis recomputes an unknown count, it includes all earlier entries.
         lag, last = stream["entries-added"] - group["entries-read"], seq_of(last_id_of(stream))
         delivered, (trimmed, deleted) = seq_of(group["last-delivered-id"]), removed_until(stream)
-        most = min(stream["length"], self._source.count_possible(max(delivered, trimmed), last))
+        start = max(delivered, trimmed)
+        # If the queue was rolled back, the ledger lacks the newest entries and gives no bound.
+        listed = self._sent(last - 1, last)
+        most = self._source.count_possible(start, last) if listed else max(0, last - start)
+        most = min(stream["length"], most)
         ahead = self._sent(max(delivered, trimmed, deleted), last)
         least = stream["length"] if delivered <= trimmed else count_certain(ahead)
         # If the ledger does not show exactly how many entries the group has left to read, count

@@ -150,26 +150,3 @@ def test_a_reboot_does_not_clear_the_refusal_of_a_record_from_a_copy(later: int)
             world.reboot()
         Forwarder(world.queue, world.broker, name="other", acked="resend").run(once=True)
         assert [record.body for record in world.broker.stream] == world.accepted
-
-
-def test_new_items_keep_their_place_if_a_rollback_reuses_sequence_numbers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    path, snapshot, sink = tmp_path / "queue", tmp_path / "snapshot", Offsets()
-    mpqueue.Queue(path).close()
-    shutil.copytree(path, snapshot)
-    monkeypatch.setenv("MPQ_BOOT_ID", "second")
-    with mpqueue.Queue(path) as queue:
-        queue.put_many([b"old"] * 3)
-        Forwarder(queue, sink).run(once=True)
-    shutil.copy(path / "forward", snapshot)
-    while True:  # A new epoch is partly random, and the sink is refused if its epoch is higher.
-        shutil.rmtree(path)
-        shutil.copytree(snapshot, path)
-        with mpqueue.Queue(path) as queue:
-            if queue.stats().epoch > sink[-1][0]:
-                seqs = [queue.put(b"new") for _ in range(5)]
-                Forwarder(queue, sink).run(once=True)
-                break
-    assert seqs[0] == sink[0][1]
-    assert [seq for _, seq in sink[3:]] == seqs
