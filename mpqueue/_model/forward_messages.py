@@ -18,9 +18,8 @@ _UNKNOWN_OFFSET = (
     "`forward` file"
 )
 START_OVER = (
-    "This destination cannot be reused, so choose another --name, or another file for a file sink. "
-    "Also pass --acked resend to include the acked items, or --acked skip to send only the queued "
-    "items"
+    "To continue, choose another --name, or another file for a file sink. Also pass --acked resend "
+    "to include the acked items, or --acked skip to send only the queued items"
 )
 _CHOOSE = (
     "{problem}. Pass --acked resend to send the acked items again and count those that are no "
@@ -72,8 +71,9 @@ _NOT_IN_BACKUP = (
 )
 _ROLLED_BACK = "the loss was found before the queue was rolled back to a snapshot"
 _RECOUNTED = (
-    "this includes items that an earlier run counted as lost while the sink still had them under a "
-    "former name or UUID; the sink may no longer have them there either"
+    "this includes items that an earlier run counted as lost, or that were put after the snapshot "
+    "to which the queue was rolled back. The sink had them under a former name or UUID, but may no "
+    "longer have them there"
 )
 _OVERTAKEN = (
     "the items cannot be inserted before the sink's later items; if the queue retains them, pass "
@@ -127,8 +127,8 @@ class Reason(enum.Enum):
     )
     REUSED = (
         "",
-        "the sink has item {}:{}, but this queue was restored to an earlier state and uses that "
-        "sequence number again, so a loss of its new items could go unnoticed. " + START_OVER,
+        "the sink has item {}:{}, but this queue was restored to an earlier state and gives its "
+        "new items lower sequence numbers, so their loss could go unnoticed. " + START_OVER,
     )
     FOREIGN = (
         "the sink has an item that this queue has no record of sending",

@@ -261,7 +261,8 @@ class Watch(NamedTuple):
     The forwarder had to resend these records under the current UUID and name. Those that it could
     not resend are counted as lost and leave the ledger. The operator can see that the sink still
     has the old copies, and may rely on them. The forwarder therefore keeps checking those copies,
-    and reports if they disappear.
+    and reports if they disappear. It does the same for records that a rolled-back queue has
+    forgotten.
     """
 
     after: Position

@@ -51,6 +51,7 @@ from mpqueue._model.ledger import (
     check_bases,
     checked,
     count_certain,
+    count_possible,
     depart,
     end_of,
     invalidated,
@@ -173,6 +174,9 @@ class Prober:
         watches = *self._file.watches, *(watch for watch, _ in found.watched)
         watched = [self._check_watch(found, watch) for watch in watches]
         saved, bases, gaps = self._check_bases(state, found.bases)
+        # If --acked skip has just abandoned a former name, stop watching its other records too.
+        abandoned = _places(found.bases) - _places(saved)
+        watched = [(each, end) for each, end in watched if (each.uuid, each.name) not in abandoned]
         if not (has_sent := position_of(state.offset) > end_of(saved)):
             own = state._replace(epoch=0, seq=0, receipt=invalidated(state.receipt))
         last = self._open(queue.uuid, own, (end_of(saved), _NO_END))
@@ -415,9 +419,26 @@ class Prober:
             gaps = self._check_bases(*self._skip_acked(state, sent))[2] if renaming else []
             return Probe(state, (), gaps=gaps, unused=True)
         self._run.on_choice(reconciliation.unused_sink(before, state).summary)
+        forgotten = self._watch_forgotten(state) if self.questions.renaming else []
         if self.questions.acked == "resend":
-            return self._resending(state._replace(receipt=NO_EVIDENCE), (), sent, 0)
-        return Probe(*self._skip_acked(state, sent), unused=True)
+            new = self._resending(state._replace(receipt=NO_EVIDENCE), (), sent, 0)
+        else:
+            new = Probe(*self._skip_acked(state, sent), unused=True)
+        return new._replace(watched=[*new.watched, *((each, each.until) for each in forgotten)])
+
+    def _watch_forgotten(self, state: State) -> list[Watch]:
+        """Return a `Watch` for the records that the previous name has and the ledger has forgotten.
+
+        The queue sent those records before its disk was rolled back to a snapshot, so the sink may
+        have the only copies. The result is empty if there are none.
+        """
+        uuid, name, after = self._queue.uuid, self._file.state.name, self._ledger.end
+        with suppress(SinkError):  # The check of that name's other records reports the error.
+            last = self._open(uuid, _unconfirmed(state), former_name=name)
+            if last and after < position_of(last) and last[0] < self._queue._counter_stats().epoch:
+                records = count_possible(possibly_sent(self._queue, after, position_of(last)))
+                return [Watch(after, position_of(last), records, state.sink, uuid, name)]
+        return []
 
     def _resending(self, state: State, bases: Bases, sent: Bases, stored: Position) -> Probe:
         """Return the `Probe` for a new destination, which must receive the records after `stored`.
@@ -724,6 +745,11 @@ def _unconfirmed(state: State) -> State:
 def _is_deleted(error: SinkError) -> bool:
     """Return whether the sink has answered that the stream or table does not exist."""
     return error._kept == (0, 0) and not isinstance(error, SinkChanged)
+
+
+def _places(bases: Bases) -> set[tuple[str, str]]:
+    """Return the UUIDs and names under which the sink is expected to have earlier records."""
+    return {(base.uuid, base.name) for base in checked(bases)}
 
 
 def _without_skips(bases: Bases) -> Bases:

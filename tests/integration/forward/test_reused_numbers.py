@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -14,14 +14,13 @@ from conftest import roll_back
 from forward_rig import ForwardOnce, broker, forward_once, run_server
 from mpqueue._model.ledger import Ledger, Span, count_possible, position_of
 from mpqueue.cli import main
-from mpqueue.forward import Forwarder
-from test_copied_queues import Offsets
+from mpqueue.forward import Forwarder, Record, Source
 
 pytestmark = pytest.mark.extended
 
 __all__ = ["broker", "forward_once"]  # fixtures
 
-REUSED = "uses that sequence number again"
+REUSED = "lower sequence numbers"
 
 
 class Machine:
@@ -51,6 +50,28 @@ class Machine:
             with mpqueue.Queue(self._path) as queue:
                 if queue.stats().epoch > self._epoch:
                     return
+
+
+class Streams:
+    """A sink that stores the offsets of the records, in one list per name."""
+
+    name = "streams"
+
+    def __init__(self) -> None:
+        self.streams: dict[str, list[tuple[int, int]]] = {}
+
+    def open(self, source: Source) -> None:
+        self._stream = self.streams.setdefault(source.name, [])
+
+    def close(self) -> None:
+        pass
+
+    def last_offset(self) -> tuple[int, int] | None:
+        return max(self._stream, default=None)
+
+    def write(self, batch: Sequence[Record]) -> int:
+        self._stream.extend(record.offset for record in batch)
+        return len(batch)
 
 
 @pytest.fixture
@@ -118,7 +139,7 @@ def test_numbers_keep_ascending_if_a_second_reboot_follows_the_rollback(
         with mpqueue.Queue(spool) as queue:
             Forwarder(queue, sink, **options).run(once=True)
 
-    sink = Offsets()
+    sink = Streams()
     machine.put(b"first")
     forward()
     machine.take_snapshot()
@@ -129,7 +150,7 @@ def test_numbers_keep_ascending_if_a_second_reboot_follows_the_rollback(
     machine.put(b"new")
     machine.reboot()
     forward(acked="skip")
-    numbers = [seq for _, seq in sink]
+    numbers = [seq for _, seq in sink.streams["spool"]]
     assert (numbers, len(numbers)) == (sorted(set(numbers)), 9)
 
 
@@ -183,3 +204,69 @@ def test_a_readers_backlog_is_not_mistaken_for_a_trim(
     if kept == 80:
         assert " 0 lost" in forward_once(redis.url, "--acked=skip")
         forward_once(redis.url)
+
+
+def test_a_trim_of_forgotten_items_is_reported(
+    redis: Redis, machine: Machine, forward_once: ForwardOnce
+) -> None:
+    machine.put(b"first")
+    forward_once(redis.url)
+    with redis.client() as client:
+        (key,) = client.keys("mpq:*")
+        client.xgroup_create(key, "readers", 0)
+        ((_, entries),) = client.xreadgroup("readers", "one", {key: ">"})
+        client.xack(key, "readers", *(entry_id for entry_id, _ in entries))
+        forward_once(redis.url)
+        client.xtrim(key, maxlen=0, approximate=False)
+        forward_once(redis.url)
+        machine.take_snapshot()
+        machine.put(b"forgotten", 10)
+        forward_once(redis.url)
+        machine.roll_back()
+        machine.put(b"new")
+        forward_once(redis.url, "--acked=skip")
+        client.xtrim(key, maxlen=5, approximate=False)
+    assert "at least 8 items were removed" in forward_once(redis.url, code=7)
+
+
+@pytest.mark.parametrize("remedy", ["skip", "rename and skip", "rename and resend"])
+def test_a_sink_that_loses_the_forgotten_items_is_reported(
+    machine: Machine, spool: Path, remedy: str
+) -> None:
+    def forward(**options: str) -> int:
+        with mpqueue.Queue(spool) as queue:
+            (forwarder := Forwarder(queue, sink, **options)).run(once=True)
+        return forwarder.lost
+
+    sink = Streams()
+    machine.put(b"first")
+    forward(name="first")
+    machine.take_snapshot()
+    if rename := {"name": "second"} if "rename" in remedy else {}:
+        machine.reboot()
+    machine.put(b"forgotten", 10)
+    forward()
+    machine.roll_back()
+    machine.put(b"new")
+    forward(acked=remedy.split()[-1], **rename)
+    assert forward() == 0
+    del sink.streams["first"][3:]
+    assert forward() >= 10
+
+
+def test_the_former_stream_can_be_drained_and_deleted(
+    redis: Redis, machine: Machine, forward_once: ForwardOnce
+) -> None:
+    reuse_numbers(machine, forward_once, redis.url)
+    forward_once(redis.url, "--name=second", "--acked=skip")
+    with redis.client() as client:
+        (key,) = client.keys("mpq:spool:*")
+        client.xgroup_create(key, "readers", 0)
+        while found := client.xreadgroup("readers", "one", {key: ">"}, count=1):
+            client.xack(key, "readers", entry_id := found[0][1][0][0])
+            client.xtrim(key, minid=entry_id, approximate=False)
+            forward_once(redis.url)
+        client.delete(key)
+    assert "on purpose" in forward_once(redis.url, code=7)
+    assert " 0 lost" in forward_once(redis.url, "--acked=skip")
+    forward_once(redis.url)
