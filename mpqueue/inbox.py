@@ -22,6 +22,8 @@ A *duplicate* is an item that is redelivered after its effect was committed, or 
 # I4  A row is inserted as incomplete and completed just before the commit. A committed
 #     incomplete row means that the block called commit(), so the effect may be partial. Such a
 #     row is never pruned. It is deleted when the next delivery dead-letters the item.
+# I5  In the application's transaction, the row of a fresh item is accessed only through upserts. A
+#     SELECT or UPDATE would take predicate locks, which make serializable transactions conflict.
 
 from __future__ import annotations
 
@@ -442,9 +444,10 @@ class Inbox:
         """
         queue = self._consumer.queue
         for item in list(batch):
+            marked_at = None
             if (first := fresh.get(identity(item))) is not None:
                 applied = _seq_column(first, queue)
-            elif self._insert_row(item):
+            elif (marked_at := self._insert_row(item)) is not None:
                 fresh[identity(item)], applied = item, 0
             else:
                 applied = self._read_row(item)
@@ -455,7 +458,7 @@ class Inbox:
                 _dead_letter_conflict(item)
                 batch.remove(item)
             elif item._blocks and first is None:
-                self._refuse_second_block(item)
+                self._refuse_second_block(item, marked_at)
 
     @contextlib.contextmanager
     def _transaction(self, batch: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
@@ -467,7 +470,7 @@ class Inbox:
         transaction = (
             self._counters.transaction(len(batch), complete)
             if self._counters and batch
-            else self._database.transaction(complete)
+            else self._database.transaction(complete, keep_isolation=True)
         )
         with contextlib.ExitStack() as undo, transaction:
             undo.callback(_in_block.discard, self._connection_id)
@@ -527,7 +530,8 @@ class Inbox:
     def _key(self, item: Item[Any]) -> tuple[str, str]:
         return self._consumer.queue._files_uuid, identity(item)
 
-    def _insert_row(self, item: Item[Any]) -> bool:
+    def _insert_row(self, item: Item[Any]) -> float | None:
+        """Insert the item's row and return its `marked_at`, or return None for a duplicate."""
         # Item IDs are reused if the queue's files are restored to an earlier state. A row with this
         # ID belongs to a different item if it records another put time, or was written before this
         # item was put. Replace such a row, so that this item is not skipped as a duplicate. The
@@ -541,15 +545,20 @@ class Inbox:
             "marked_at = excluded.marked_at, settled_below = NULL WHERE saved.marked_at < ? OR "
             f"(saved.seq >= {_TIMED} AND saved.seq < {_HASHED} AND saved.seq NOT BETWEEN ? AND ?)"
         )
-        row = [*self._key(item), _INCOMPLETE, max(time.time(), enqueued_at)]
-        return self._database.run(sql, [*row, enqueued_at, low, high]) == 1
+        row = [*self._key(item), _INCOMPLETE, marked_at := max(time.time(), enqueued_at)]
+        return marked_at if self._database.run(sql, [*row, enqueued_at, low, high]) == 1 else None
 
-    def _refuse_second_block(self, item: Item[Any]) -> None:
-        """Raise if this delivery has already had a once() block with the same inbox table."""
+    def _refuse_second_block(self, item: Item[Any], marked_at: float | None) -> None:
+        """Raise if this delivery has already had a once() block with the same inbox table.
+
+        `marked_at` is the result of `_insert_row()`.
+        """
         # Another database may have a table of the same name. Tell the two apart by the time at
-        # which the item's row was written.
-        sql = f"SELECT marked_at FROM {self._table} WHERE queue = ? AND id = ?"
-        row = f"{self._table}@{self._database.read(sql, self._key(item))}"
+        # which the item's row was written. PostgreSQL may round that time to 15 digits.
+        if marked_at is None:
+            sql = f"SELECT marked_at FROM {self._table} WHERE queue = ? AND id = ?"
+            [(marked_at,)] = self._database.read(sql, self._key(item))
+        row = f"{self._table}@{marked_at:.15g}"
         used = getattr(item, "_outputs", set[str]())
         if row in used:
             raise TransactionError(
@@ -601,9 +610,12 @@ class Inbox:
         if self._unlogged and fresh:
             self._unlogged.check()
         self._require_reserved(batch)
-        sql = f"UPDATE {self._table} SET seq = ? WHERE queue = ? AND id = ?"
-        queue = self._consumer.queue
-        rows = [(_seq_column(item, queue), *self._key(item)) for item in fresh.values()]
+        sql = (  # The rows exist, so this upsert always updates them (I5).
+            f"INSERT INTO {self._table} (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
+            "ON CONFLICT (queue, id) DO UPDATE SET seq = excluded.seq"
+        )
+        queue, now = self._consumer.queue, time.time()
+        rows = [(*self._key(item), _seq_column(item, queue), now) for item in fresh.values()]
         self._database.run_many(sql, rows)
 
     def _require_reserved(self, batch: list[Item[T]]) -> None:

@@ -83,6 +83,10 @@ class _Unusable(Exception):
     """The database user does not have full access to the counter table."""
 
 
+class _OutOfDate(Exception):
+    """A counter's row is missing or does not have the expected value."""
+
+
 class _Counter(NamedTuple):
     items: int = 0
     # The start of the last transaction, in microseconds. It increases even if the clock is set
@@ -222,7 +226,7 @@ class CommitCounters:
                     raise
                 self.check()  # A restore may have removed the table.
                 self._disable(error)
-        with self._database.transaction(before_commit):
+        with self._database.transaction(before_commit, keep_isolation=True):
             yield
 
     @contextlib.contextmanager
@@ -237,19 +241,25 @@ class CommitCounters:
             # If the file of copies is unreadable, commit without advancing a counter. The row may
             # have been rolled back, and advancing it past its copy would hide that loss (I6).
             if self._names[0] in unreadable:
-                with self._database.transaction(before_commit):
+                with self._database.transaction(before_commit, keep_isolation=True):
                     yield
                 return
             if (last := copies.get(counter_id)) is None:
                 self._database.require_idle()
                 self._create_table()
                 last = _newest(self._read_rows(), counter_id)
-            with self._database.transaction(before_commit):
-                if last.time and (last.epoch == self._epoch or counter_id in _uncopied):
-                    counter = self._advance(counter_id, last, items, copies)
-                else:
-                    counter = self._begin_branch(counter_id, last, items, copies)
-                yield
+            while True:
+                with (
+                    contextlib.suppress(_OutOfDate),
+                    self._database.transaction(before_commit, keep_isolation=True),
+                ):
+                    if last.time and (last.epoch == self._epoch or counter_id in _uncopied):
+                        counter = self._advance(counter_id, last, items)
+                    else:
+                        counter = self._begin_branch(counter_id, last, items, copies)
+                    yield
+                    break
+                last = self._reread(counter_id, last, copies)
             self._write_copy(counter_id, counter)
         finally:
             del _owners[counter_id]
@@ -366,42 +376,48 @@ class CommitCounters:
         """Add `items` to the counter value `last`, insert the result as a new row, and return it.
 
         The counter's old row is kept, so that a queue restored from a backup can still detect that
-        the row has lost commits (I8). Raise DatabaseRolledBack if the old row is already older than
-        its value in `copies`.
+        the row has lost commits (I8). Raise _OutOfDate if the counter has a value in `copies` and
+        the old row differs from `last`.
         """
         if counter_id in copies:
-            last = self._advance(counter_id, last, 0, copies)
+            self._advance(counter_id, last, 0)
         new = last.advanced(items)._replace(branch=f"@{os.urandom(8).hex()}", epoch=self._epoch)
         self._database.run(self._insert, [self._key, counter_id + new.branch, new.items, new.time])
         return new
 
-    def _advance(
-        self, counter_id: str, last: _Counter, items: int, copies: dict[str, _Counter]
-    ) -> _Counter:
+    def _advance(self, counter_id: str, last: _Counter, items: int) -> _Counter:
         """Add `items` to a counter's row, and return the new value.
 
-        `last` is the value that the row is expected to have. If the row has another value or is
-        missing, raise DatabaseRolledBack if any row is older than its value in `copies`. Otherwise,
-        add `items` to the row's actual value.
+        Raise _OutOfDate if the row does not have the value `last`. The caller must then roll back.
         """
-        key = [self._key, counter_id + last.branch]
-        if self._replace(key, last, counter := last.advanced(items)):
-            return counter
-        if error := self._find_loss(copies, rows := self._read_rows()):
+        counter = last.advanced(items)
+        if not self._replace([self._key, counter_id + last.branch], last, counter):
+            raise _OutOfDate
+        return counter
+
+    def _reread(self, counter_id: str, last: _Counter, copies: dict[str, _Counter]) -> _Counter:
+        """Return the actual value of a counter whose row does not have the value `last`.
+
+        Raise DatabaseRolledBack if any row is older than its value in `copies`. The rows are read
+        in a separate transaction, because reading them in the application's transaction would make
+        serializable transactions conflict.
+        """
+        with self._database.transaction():
+            rows = self._read_rows()
+        if error := self._find_loss(copies, rows):
             raise error
         # No commit was lost, so `last` was merely out of date, as after a crash before the copy was
         # written (I1). Continue from the row.
-        row = rows.get(counter_id, {}).get(last.branch, last)
-        counter = row.advanced(items)._replace(epoch=last.epoch)
-        self._database.run(f"DELETE FROM {self._table} WHERE queue = ? AND id = ?", key)
-        self._database.run(self._insert, [*key, counter.items, counter.time])
-        return counter
+        row = rows.get(counter_id, {}).get(last.branch, _Counter())
+        if row.time == last.time:
+            raise _Unusable("the database ignored an update")
+        return row._replace(epoch=last.epoch)
 
     def _replace(self, key: list[str], old: _Counter, new: _Counter) -> bool:
         """Change a counter from `old` to `new`. Return False if its value is not `old`.
 
         `key` has the row's `queue` and `id` values. In PostgreSQL, a call that returns False
-        inserts a placeholder row with 0 items, which the caller must remove.
+        inserts a placeholder row with 0 items, so the caller must roll back.
         """
         values, change = [new.items, new.time], "SET items = ?, advanced_at_us = ?"
         if self._database.kind == "sqlite":
@@ -409,7 +425,7 @@ class CommitCounters:
             return self._database.run(sql, [*values, *key, old.time]) == 1
         # Update the row with an upsert, because a SELECT or a plain UPDATE would make serializable
         # transactions conflict. If no row has the old value, the upsert inserts a placeholder with
-        # 0 items, which the caller removes.
+        # 0 items.
         sql = f"{self._insert} ON CONFLICT (queue, id, advanced_at_us) DO UPDATE {change}"
         [(items,)] = self._database.read(f"{sql} RETURNING items", [*key, 0, old.time, *values])
         return bool(items)

@@ -6,6 +6,9 @@ closes the connection or changes its behavior. The adapters are in `sqlite` and 
 I1  `transaction()` commits only the transaction that it began. It verifies this with a savepoint,
     which a commit or rollback inside the block would remove.
 I2  Rows are read as tuples, regardless of the connection's row factory or cursor factory.
+I3  In PostgreSQL, a transaction that contains only mpqueue's statements runs at READ COMMITTED, so
+    it neither suffers nor causes a serialization failure. A transaction that contains the
+    application's statements runs at the application's isolation level.
 """
 
 from __future__ import annotations
@@ -61,11 +64,12 @@ class Database(Protocol):
     """The maximum milliseconds to wait for each lock, or 0 to use only the connection's timeout."""
 
     def transaction(
-        self, before_commit: Callable[[], None] = ...
+        self, before_commit: Callable[[], None] = ..., *, keep_isolation: bool = False
     ) -> contextlib.AbstractContextManager[None]:
         """Run the block in a new transaction. Commit on success and roll back on an exception.
 
-        `before_commit` runs after the block, and only if the transaction is still intact.
+        `before_commit` runs after the block, and only if the transaction is still intact. Pass
+        `keep_isolation=True` if the block runs the application's statements (I3).
 
         Raises:
             TransactionError: A transaction is already open, or the block ended the new one.

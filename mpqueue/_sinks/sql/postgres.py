@@ -73,15 +73,29 @@ class Postgres:
                 f"current_setting('lock_timeout')::interval NOT BETWEEN '1ms' AND '{limit}ms'"
             )
 
+    def _begin(self, keep_isolation: bool = False) -> None:
+        """Begin a transaction at READ COMMITTED, or at the level that the application chose."""
+        # Without autocommit, psycopg itself sends BEGIN before the first statement.
+        autocommit = self._connection.autocommit
+        if not keep_isolation:
+            command = "BEGIN" if autocommit else "SET TRANSACTION"
+            self.run(f"{command} ISOLATION LEVEL READ COMMITTED")
+        elif autocommit and (level := self._connection.isolation_level):
+            self.run(f"BEGIN ISOLATION LEVEL {level.name.replace('_', ' ')}")
+        elif autocommit:
+            self.run("BEGIN")
+        self._limit_lock_waits()
+
     @contextlib.contextmanager
-    def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
+    def transaction(
+        self, before_commit: Callable[[], None] = lambda: None, *, keep_isolation: bool = False
+    ) -> Iterator[None]:
         """Implement `Database.transaction`."""
         if not self._in_step:
             self.require_idle()
         try:
-            if self._connection.autocommit and not self._in_step:
-                self.run("BEGIN")
-            self._limit_lock_waits()
+            if not self._in_step:
+                self._begin(keep_isolation)
             self.run(f"SAVEPOINT {SAVEPOINT}")
             yield
             self.end_savepoint(f"RELEASE SAVEPOINT {SAVEPOINT}")
@@ -165,18 +179,19 @@ class Postgres:
 
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
         """Implement `Database.read`."""
-        idle = self._connection.info.transaction_status == self._psycopg.pq.TransactionStatus.IDLE
+        connection = self._connection
+        idle = connection.info.transaction_status == self._psycopg.pq.TransactionStatus.IDLE
         try:
-            if idle and self.lock_wait_ms:
-                if self._connection.autocommit:
-                    self.run("BEGIN")
-                self._limit_lock_waits()
+            # A pipeline can appear idle while the application's implicit transaction is open.
+            if idle and not connection.info.pipeline_status:
+                self._begin()
             with self._cursor() as cursor:
                 return cursor.execute(_formatted(sql), arguments, prepare=False).fetchall()
         finally:
             if idle:
+                # A rollback would make psycopg discard the application's prepared statements.
                 with contextlib.suppress(self._psycopg.Error):
-                    self._connection.rollback()
+                    connection.commit()
 
     def table(self, name: str, max_length: int = OWN_NAME_MAX) -> str:
         """Quote a table name. A name without a schema is resolved through the search_path."""
@@ -252,12 +267,9 @@ class Postgres:
             return
         try:
             self._in_step = True
-            if self._connection.autocommit:
-                self.run("BEGIN")
-            # Let later queries see all commits made before the lock was taken. Otherwise they could
-            # return rows that another relay has already put and deleted.
-            self.run("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-            self._limit_lock_waits()
+            # READ COMMITTED lets later queries see all commits made before the lock was taken.
+            # Otherwise they could return rows that another relay has already put and deleted.
+            self._begin()
             yield self.read(f"SELECT pg_try_advisory_xact_lock{_RELAY_LOCK}", [table])[0][0]
         finally:
             self._in_step = False

@@ -144,7 +144,9 @@ class Sqlite:
                 self.run("BEGIN")
 
     @contextlib.contextmanager
-    def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
+    def transaction(
+        self, before_commit: Callable[[], None] = lambda: None, *, keep_isolation: bool = False
+    ) -> Iterator[None]:
         """Run a transaction. It takes the write lock first to avoid deadlocks."""
         self.require_idle()
         try:
