@@ -42,15 +42,21 @@ def watch_resources(frame: FrameType) -> None:
         return
     if (block := blocks.get(line := frame.f_lineno)) is None:
         return
-    check = block.has_databases and late_commit.commit_check(_possible_databases(frame, block))
+    values = _possible_databases(frame, block) if block.has_databases else []
+    # The cached result must not depend on concurrency, which may have ended by the next entry.
+    has_databases = any(map(late_commit.is_database, values))
     if (files := block.files) is None:
         files = _possible_files(frame, block)
-        blocks[line] = block._replace(files=files, has_databases=bool(check))
+        blocks[line] = block._replace(files=files, has_databases=has_databases)
+    if has_databases and not late_commit.is_sequential():
+        values = _entered_before_item(frame, block)
+    check = has_databases and late_commit.commit_check(values)
     actions = [check] if check else []
     if files:
         actions.insert(0, partial(buffered_output.flush_in_caller, frame.f_code, files))
     if actions:
         uncommitted.before_ack(frame, actions)
+    if actions or has_databases:
         return
     # Looking up the names is slow, so accept this block from now on without checking it. Do the
     # same for the blocks around and inside it that use no other names, and for those that cannot be
@@ -73,19 +79,19 @@ def _possible_files(frame: FrameType, block: _Block) -> set[str]:
 
 
 def _possible_databases(frame: FrameType, block: _Block) -> list[object]:
-    """Return the values of the block's names that could have a transaction with the item's work.
+    """Return the values of the block's names that could have a transaction with the item's work."""
+    used = [late_commit.connection_of(source.look_up(frame, x)) for x in block.connections]
+    return used + [source.look_up(frame, name) for name in dict.fromkeys(block.outer + block.inner)]
 
-    The connections that are entered before the item always count. Another thread or task could have
-    begun a transaction of its own on any other connection, so those count only if the program runs
-    no concurrent code.
+
+def _entered_before_item(frame: FrameType, block: _Block) -> list[object]:
+    """Return the values of the names that are entered before the item.
+
+    In a concurrent program, only these are checked. Another thread or task could have begun a
+    transaction of its own on any other connection.
     """
-    values = []
-    if late_commit.is_sequential():
-        own = block.inner
-        values = [late_commit.connection_of(source.look_up(frame, x)) for x in block.connections]
-    else:
-        own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
-    return values + [source.look_up(frame, name) for name in dict.fromkeys(block.outer + own)]
+    own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
+    return [source.look_up(frame, name) for name in dict.fromkeys(block.outer + own)]
 
 
 def _is_item(frame: FrameType, name: str) -> bool:

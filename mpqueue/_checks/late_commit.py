@@ -68,7 +68,13 @@ def is_database(value: object) -> bool:
 
 def is_sequential() -> bool:
     """Return whether the program runs no other thread or task that could share a connection."""
-    return threading.active_count() == 1 and not running_loop() and "gevent" not in sys.modules
+    if threading.active_count() > 1 or running_loop() or "gevent" in sys.modules:
+        return False
+    if lowlevel := sys.modules.get("trio.lowlevel"):
+        with suppress(RuntimeError):  # Trio is imported, but is not running.
+            lowlevel.current_trio_token()
+            return False
+    return True
 
 
 def connection_of(value: Any) -> object:

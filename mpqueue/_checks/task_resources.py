@@ -38,16 +38,18 @@ def begin_work(frame: FrameType) -> None:
     names = _names_in(frame.f_code)
     if not (names.entered or names.connections):
         return
-    # In a concurrent program, an open transaction could belong to another thread or task.
-    lookups = names.entered + names.connections if late_commit.is_sequential() else []
-    values = {name: source.look_up(frame, name) for name in lookups}
+    values = {name: source.look_up(frame, name) for name in names.entered + names.connections}
     names.entered[:] = [x for x in names.entered if late_commit.is_database(values.get(x))]
     names.connections[:] = [
         x for x in names.connections if late_commit.connection_of(values.get(x))
     ]
-    databases = [values[name] for name in names.entered]
-    databases += [late_commit.connection_of(values[name]) for name in names.connections]
-    _commit_check.set((id(frame), late_commit.commit_check(databases)))
+    check = None
+    # In a concurrent program, an open transaction could belong to another thread or task.
+    if late_commit.is_sequential():
+        databases = [values[name] for name in names.entered]
+        databases += [late_commit.connection_of(values[name]) for name in names.connections]
+        check = late_commit.commit_check(databases)
+    _commit_check.set((id(frame), check))
 
 
 def finish_work(frame: FrameType, is_last_item: bool) -> bool:

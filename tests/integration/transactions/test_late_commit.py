@@ -418,3 +418,67 @@ def test_a_duplicate_that_a_session_ignores_needs_no_commit(
                     session.commit()
     engine.dispose()
     assert len(q) == 0
+
+
+CONCURRENT = """
+import mpqueue, sqlite3, threading, trio, trio.testing
+db = sqlite3.connect({place!r}, check_same_thread=False)
+db.execute("CREATE TABLE effects (n)")
+q = mpqueue.Queue({path!r}, codec="json")
+q.put_many([1, 2])
+
+def block(commit):
+    with q.consumer() as consumer:
+        item = consumer.reserve()
+        with item:
+            db.execute("INSERT INTO effects VALUES (1)")
+            if commit:
+                db.commit()
+
+def task(commit):
+    q.get()
+    db.execute("INSERT INTO effects VALUES (1)")
+    if commit:
+        db.commit()
+    q.task_done()
+
+def after_a_thread(function):
+    (thread := threading.Thread(target=function, args=[True])).start()
+    thread.join()
+    try:
+        function(False)
+    except mpqueue.UnsettledItem:
+        pass
+
+async def handle(item, begun):
+    with item:
+        db.execute("INSERT INTO effects VALUES (1)")
+        db.commit()
+        await begun.wait()
+
+async def beside_another_transaction():
+    with q.consumer() as consumer:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(handle, consumer.reserve(), begun := trio.Event())
+            await trio.testing.wait_all_tasks_blocked()
+            db.execute("INSERT INTO effects VALUES (2)")
+            begun.set()
+
+{call}
+print(len(q))
+db.close()
+"""
+
+
+@pytest.mark.parametrize(
+    "call",
+    ["trio.run(beside_another_transaction)", "after_a_thread(block)", "after_a_thread(task)"],
+)
+def test_the_check_is_relaxed_only_while_the_program_is_concurrent(
+    run_python: RunPython, tmp_path: Path, call: str
+) -> None:
+    """The first item's work is committed, so it is acked. The second item must stay queued."""
+    places = {"place": str(tmp_path / "db"), "path": str(tmp_path / "q")}
+    (script := tmp_path / "program.py").write_text(CONCURRENT.format(call=call, **places))
+    code = "import runpy, warnings; warnings.simplefilter('ignore', RuntimeWarning)\n"
+    assert run_python(code + f"runpy.run_path({str(script)!r})") == "1\n"
