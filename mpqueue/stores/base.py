@@ -82,7 +82,9 @@ def corrupt_store(path: object, problem: object) -> FormatError:
 
 
 class CorruptionGuard:
-    """A reusable context manager that raises FormatError if a database library reports corruption.
+    """A reusable context manager that translates the exceptions of a database library.
+
+    A failed system call becomes an OSError, and corruption becomes a FormatError.
 
     Args:
         path: The store's path, for error messages.
@@ -98,8 +100,19 @@ class CorruptionGuard:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if not isinstance(error, Exception) or isinstance(error, MpqueueError):
             return
-        if self._is_corruption(error):
+        if isinstance(error, OSError) and error.errno:
+            return
+        code = reported_errno(error)
+        # RocksDB can wrap any failed system call in a status that otherwise means corruption. Only
+        # a missing file or an invalid argument can really result from corrupt data.
+        if code in (None, errno.ENOENT, errno.EINVAL) and self._is_corruption(error):
             raise corrupt_store(self._path, error) from error
+        if code is not None:
+            raise OSError(
+                code,
+                f"{self._path}: cannot access the store ({error}); keep its files, correct the "
+                "cause of this error, and open the store again",
+            ) from error
 
 
 def prepare_directory(
@@ -141,11 +154,18 @@ def sync_directories(path: str) -> None:
         descriptors.try_sync(path := os.path.dirname(path))
 
 
-def errno_of(error: BaseException) -> int:
-    """Return the errno that caused a store's exception, or EIO if the store does not report one."""
+def reported_errno(error: BaseException) -> int | None:
+    """Return the errno that caused a store's exception, or None if it does not report one."""
     if isinstance(error, OSError) and error.errno:
         return error.errno
-    # The LMDB and RocksDB bindings report only the text of the errno, at the end of the message.
-    text = re.sub(r" \(os error \d+\)$", "", str(error))
-    codes = (code for code in errno.errorcode if text.endswith(os.strerror(code)))
-    return next(codes, errno.EIO)
+    # The LMDB and RocksDB bindings report only the text of the errno. It follows the file's name,
+    # and RocksDB may append a sentence. Text that precedes a colon is the name of a RocksDB status.
+    codes = {os.strerror(code): code for code in errno.errorcode}
+    texts = "|".join(map(re.escape, sorted(codes, key=len, reverse=True)))
+    found = re.findall(rf"(?:^|: )({texts})(?![:\w])", str(error))
+    return codes[found[-1]] if found else None
+
+
+def errno_of(error: BaseException) -> int:
+    """Return the errno that caused a store's exception, or EIO if the store does not report one."""
+    return reported_errno(error) or errno.EIO

@@ -105,8 +105,9 @@ class LmdbStore:
         ImportError: The ``lmdb`` extra is not installed.
         NotAQueue: The directory contains other files or another database. Nothing was changed.
         NoSpace: The disk is too full to open the store.
+        OSError: A system call failed, for example for lack of permission.
         QueueInUse: The store is already open.
-        lmdb.Error: LMDB cannot open the environment.
+        lmdb.Error: LMDB cannot open the environment for another reason.
     """
 
     _always_durable = True
@@ -218,6 +219,7 @@ class LmdbStore:
         Raises:
             FormatError: The database is corrupt. Nothing was written.
             NoSpace: The store has reached `map_size`, or the disk is full. Nothing was written.
+            OSError: A system call failed.
             lmdb.Error: The commit failed for another reason.
         """
         self._database.check_present()

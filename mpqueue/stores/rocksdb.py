@@ -17,7 +17,13 @@ from typing import Any
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
 from mpqueue.exceptions import QueueRemoved
-from mpqueue.stores.base import CorruptionGuard, Op, prepare_directory, sync_directories
+from mpqueue.stores.base import (
+    CorruptionGuard,
+    Op,
+    prepare_directory,
+    reported_errno,
+    sync_directories,
+)
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta
 from mpqueue.stores.headroom import Headroom, disk_full
 from mpqueue.stores.session import Database
@@ -71,6 +77,7 @@ class RocksdbStore:
         ImportError: The ``rocksdb`` extra is not installed.
         NotAQueue: The directory contains other files or another database. Nothing was changed.
         NoSpace: The disk is too full to open the store.
+        OSError: A system call failed, for example for lack of permission.
         QueueInUse: The store is already open.
     """
 
@@ -130,6 +137,8 @@ class RocksdbStore:
             try:
                 return _why_no_queue(self._rocks, links)
             except Exception as error:  # rocksdict has no exception class of its own.
+                if reported_errno(error) not in (None, errno.ENOENT, errno.EINVAL):
+                    raise
                 reason = str(error).replace(links, self.path)
                 return f"the database cannot be read as a store ({reason})"
 
@@ -200,7 +209,8 @@ class RocksdbStore:
         Raises:
             FormatError: The database is corrupt. Nothing was written.
             NoSpace: The disk is full. Nothing was written.
-            Exception: RocksDB reported an error, which is propagated unchanged.
+            OSError: A system call failed.
+            Exception: RocksDB reported another error, which is propagated unchanged.
         """
         self._database.check_present()
         self._check_log()
