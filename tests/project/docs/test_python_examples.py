@@ -21,39 +21,55 @@ for page, block in blocks("python", ("tutorial.md", "transactions.md", *PAGES_WI
     if not block.startswith('"handlers":'):  # tests/unit/logging runs these fragments.
         EXAMPLES[f"{page}-{1 + sum(name.startswith(page) for name in EXAMPLES)}"] = block
 
-DRAINED = """
-import mpqueue
-q = mpqueue.Queue("spool")
-q.put_many([b"one", b"two"])
-q.seal()
-seen = []
-"""
-"""Setup code that creates a sealed queue with two items."""
-
 AROUND = {
     "README-2": (
         EXAMPLES["README-1"]
         + "    q.seal()\nseen = []\nprint = lambda value, flush: seen.append(value)",
         "assert (seen, q.stats().depth) == ([{'resize': 'photo.jpg'}], 0)",
     ),
+    # In the next two examples, all workers are idle before the items arrive. Neither handler
+    # returns until both have started.
     "asyncio-2": (
-        DRAINED + "import trio\nasync def handle(body): seen.append(body)",
         """
-        with q.consumer() as consumer:
-            try:
-                trio.run(consume, consumer)
-            except mpqueue.Sealed:
-                assert seen == [b"one", b"two"]
+        import mpqueue, trio, trio.testing
+        q, seen, both = mpqueue.Queue("spool"), [], trio.Event()
+        async def handle(body):
+            seen.append(body)
+            if len(seen) == 2:
+                both.set()
+            await both.wait()
+        """,
+        """
+        async def main(consumer):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(consume, consumer)
+                await trio.testing.wait_all_tasks_blocked()
+                q.put_many([b"one", b"two"])
+                q.seal()
+        with q, q.consumer() as consumer:
+            trio.run(main, consumer)
+            assert (seen, len(q)) == ([b"one", b"two"], 0)
         """,
     ),
     "asyncio-3": (
-        DRAINED + "import gevent.socket\nhandle = seen.append",
         """
-        with q.consumer() as consumer:
-            try:
-                gevent.spawn(consume, consumer).get()
-            except mpqueue.Sealed:
-                assert seen == [b"one", b"two"]
+        import mpqueue, gevent.event, gevent.socket
+        q, seen, both = mpqueue.Queue("spool"), [], gevent.event.Event()
+        def handle(body):
+            seen.append(body)
+            if len(seen) == 2:
+                both.set()
+            both.wait()
+        """,
+        """
+        with q, q.consumer() as consumer:
+            workers = [gevent.spawn(consume, consumer) for _ in range(2)]
+            gevent.idle()
+            q.put_many([b"one", b"two"])
+            q.seal()
+            gevent.joinall(workers)
+            assert all(isinstance(each.exception, mpqueue.Sealed) for each in workers)
+            assert (seen, len(q)) == ([b"one", b"two"], 0)
         """,
     ),
     "backup-1": (
