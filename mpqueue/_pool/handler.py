@@ -286,7 +286,8 @@ def _returncode(error: BaseException | None) -> int:
 def _summarize(error: BaseException) -> str:
     text = ""
     with contextlib.suppress(Exception):
-        text = " ".join(str(error)[:_CAUSE_MAX].split())
+        message = str(error)
+        text = " ".join(message[:_CAUSE_MAX].split()) + ("..." if len(message) > _CAUSE_MAX else "")
     summary = f"{type(error).__name__}: {text}" if text else type(error).__name__
     return summary.encode(errors="backslashreplace").decode()
 

@@ -20,6 +20,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from mpqueue._pool.handler import _summarize
 from pool_rig import Rig
 from pool_rig import rig as rig
 
@@ -410,3 +411,8 @@ def test_an_initializer_that_yields_is_refused(rig: Rig, initializer: Any) -> No
     with pytest.raises(mpqueue.WorkerStartError, match="remove its `yield`"):
         run(rig, len, initializer=initializer)
     assert len(rig.q) == 1
+
+
+@pytest.mark.parametrize(("length", "marker"), [(300, ""), (301, "...")])
+def test_a_shortened_error_message_ends_with_an_ellipsis(length: int, marker: str) -> None:
+    assert _summarize(ValueError("x" * length)) == f"ValueError: {'x' * 300}{marker}"
