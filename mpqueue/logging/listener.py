@@ -542,8 +542,9 @@ class QueueListener(logging.handlers.QueueListener):
         self.dead_lettered += 1
         if isinstance(error, HandlerOutage):  # The full backlog was already reported.
             return True
+        cause = text if len(text := str(error)) <= 200 else f"{text[:200]}..."
         self._report(
-            f"log record {delivery.item.id} {reason}: {str(error)[:200]}; it was dead-lettered, "
+            f"log record {delivery.item.id} {reason}: {cause}; it was dead-lettered, "
             f"see `mpqueue dead show {self._consumer.queue.path}`"
         )
         return True
