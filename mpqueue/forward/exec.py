@@ -58,7 +58,10 @@ _SCRIPT = (
     b"trap - INT PIPE CHLD CONT TSTP TTIN TTOU URG WINCH; shopt -s inherit_errexit 2>/dev/null; }; "
     b'set -e; eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
 )
-_ERREXIT_HINT = " (the shell starts with 'set -e', so add '|| true' to any optional step)"
+_ERREXIT_HINT = (
+    " (the shell starts with 'set -e'; if an optional step failed, put it in braces with "
+    "'|| true', as in 'SEND && { STEP || true; }')"
+)
 _PIPE = re.compile(r"(?<![|>])\|(?!\|)")
 # Older versions of dash lack pipefail, so Bash is the fallback. Its options make it skip startup
 # files and make `echo` interpret backslashes, as dash does.

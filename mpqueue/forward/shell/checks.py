@@ -15,7 +15,9 @@ from itertools import pairwise, takewhile
 from mpqueue.forward.shell.simulation import (
     DISABLES_ERREXIT,
     RUNS_EVAL,
+    ends_with_test,
     find_hidden_failure,
+    ignored_conditions,
     programs,
 )
 from mpqueue.forward.shell.syntax import Node, parse
@@ -29,14 +31,18 @@ _BACKGROUND = (
 )
 _HIDDEN = (
     "the command can exit with status 0 although {} has failed, so the batch could be lost. Run "
-    "that program as a command of its own, or add '|| exit' to it. If its failure is harmless, add "
-    "'|| true'"
+    "that program as a command of its own, or add '|| exit' to it. If it is an optional step that "
+    "follows the send, write 'SEND && {{ STEP || true; }}'"
+)
+_OPTIONAL_HINT = (
+    "The forwarder accepts '|| true' or 'else true' only for a single program, and only if another "
+    "program sends the batch. Remove it from the send, and from any list, pipeline or function call"
 )
 _HINTS = {  # The remedy for each kind of construct that can contain the program.
     "$(": "To use its output, write 'value=$(PROGRAM);' first, without 'export' or 'local'",
     "shell": "Start a nested shell as 'bash -e -o pipefail -O inherit_errexit -c'",
-    "|": "To test only the last command of a pipeline, start with 'set +o pipefail;'",
 }
+_PIPEFAIL_HINT = "To test only the last command of a pipeline, start with 'set +o pipefail;'"
 _TRAP_HINT = "An 'exit' in a trap can replace the exit status, so remove it or write 'exit 1'"
 _WAITS_FOR_SEVERAL = "'wait $A $B' ignores a failure of process A. Write 'wait $A; wait $B'"
 _IGNORED_NOT = (
@@ -128,8 +134,14 @@ def _problems(tree: Node) -> Iterator[str]:
         # Show only a plain program name, because the rest of the command may contain secrets.
         name = failing.text.partition(" ")[0]
         shown = f"'{name}'" if re.fullmatch(r"[\w./+-]+", name) else "one of its programs"
-        around = {each.kind for each in tree.walk() if failing in each.walk()}
-        hints = [_HINTS[kind] for kind in _HINTS if kind in around]
+        around = [each for each in tree.walk() if failing in each.walk()]
+        hints = [_HINTS[kind] for kind in _HINTS if any(each.kind == kind for each in around)]
+        ignored = [each for each, _ in ignored_conditions(tree) if each in around]
+        if ignored:
+            hints.append(_OPTIONAL_HINT)
+        # Without pipefail, only a test of its output can reveal that the program has failed.
+        if any(each.kind == "|" and ends_with_test(each) for each in set(around) - set(ignored)):
+            hints.append(_PIPEFAIL_HINT)
         if any(each.kind == "trap" and _mentions(each, r"^ex(?:it|ec)\b") for each in tree.walk()):
             hints.append(_TRAP_HINT)
         yield ". ".join([_HIDDEN.format(shown), *hints])

@@ -5,8 +5,8 @@ and pipefail. It does not know the values of variables, so it follows both outco
 assumes that all other programs succeed, except that repeating the same command fails again. For
 example, if A fails in `A && B; C`, the shell skips B, runs C and exits with 0, so A is reported.
 
-A script may ignore a failure on purpose with `|| true` or `else true`, or take responsibility for
-all later failures with `set +e`.
+A script may mark a single program as optional with `|| true` or `else true`, provided that another
+program confirms the batch. It may also take responsibility for all later failures with `set +e`.
 """
 
 from __future__ import annotations
@@ -42,6 +42,10 @@ _UTILITY = re.compile(
     r"|openssl rand|printenv|pwd|readlink|realpath|seq|sha\d+sum|tail|tr|uname|uuidgen|wc"
     r"|whoami)(?![^ ])|<"
 )
+# The success of these programs does not show that the batch was sent.
+_HOUSEKEEPING = re.compile(
+    rf"{_ASSIGNED}(?:(?:/usr)?/bin/)?(?:cd|chmod|chown|date|kill|mkdir|rm|rmdir|sync|touch)(?![^ ])"
+)
 _ENABLES_ERREXIT = re.compile(r"set (?:.* )?-(?:\w*e|o errexit)")
 DISABLES_ERREXIT = re.compile(r"set .*\+(?:\w*e|o errexit)")
 RUNS_EVAL = re.compile(rf"{_ASSIGNED}(?:(?:builtin|command|time) )*eval ")
@@ -49,8 +53,7 @@ RUNS_EVAL = re.compile(rf"{_ASSIGNED}(?:(?:builtin|command|time) )*eval ")
 
 class _State(NamedTuple):
     ok: bool = True  # Whether the last exit status is 0.
-    # Whether the program `_Shell.failing` has failed, and no `|| true` has excused the failure.
-    lost: bool = False
+    lost: bool = False  # Whether the program `_Shell.failing` has failed.
     saved: bool = False  # Whether a variable records that failure, as after `status=$?`.
     jump: str = ""  # The exit, return, break or continue that is skipping commands, if any.
     traps: frozenset[Node] = frozenset()  # The traps that this shell has set.
@@ -109,8 +112,7 @@ class _Shell:
                 return states
             case "&&" | "||":
                 done, failed = _split(self._test(parts[0], states), node.kind == "&&")
-                handled = self.run(parts[1], failed)
-                return done | (_accept(handled, state, *parts) if node.kind == "||" else handled)
+                return done | self.run(parts[1], failed)
             case "!":
                 tested = self._test(parts[0], states)
                 return {each._replace(ok=each.ok == bool(each.jump)) for each in tested}
@@ -153,11 +155,8 @@ class _Shell:
             return self.run(parts[0], {state}) if parts else {state._replace(ok=True)}
         others, true = _split(self._test(parts[0], {state}), True)
         results = self.run(parts[1], true)
-        if parts[0].parts[-1:] and parts[0].parts[-1].kind == "!":
-            results = _accept(results, state, parts[0], parts[1])
         for each in others:
-            rest = {each} if each.jump else self._if(parts[2:], each)
-            results |= _accept(rest, state, parts[0], parts[2]) if len(parts) == 3 else rest
+            results |= {each} if each.jump else self._if(parts[2:], each)
         return results
 
     def _loop(self, node: Node, state: _State) -> set[_State]:
@@ -248,20 +247,6 @@ def _catch(state: _State, jump: str) -> _State:
     return state._replace(jump="") if state.jump == jump else state
 
 
-def _accept(states: set[_State], before: _State, condition: Node, handler: Node) -> set[_State]:
-    """Return `states`, with a failure in `condition` excused if the script ignores it on purpose.
-
-    It does so if `handler`, which runs after the failure, ends with `true` or `:`, as in `A ||
-    true`. A failure is not excused if `condition` has a pipeline that ends with a test, such as
-    grep. `before` is the state before `condition` ran.
-    """
-    # In `send | grep ERROR || true`, the handler is meant for grep and not for send.
-    searches = any(each.kind == "|" and _TEST.fullmatch(each.edge(-1)) for each in condition.walk())
-    if searches or handler.edge(-1) not in ("true", ":"):
-        return states
-    return {each._replace(lost=before.lost) for each in states}
-
-
 def _start(failing: Node, script: Node, command: str) -> _Shell:
     """Return the simulated shell in which `command`, such as `bash -ec`, runs `script`.
 
@@ -297,10 +282,61 @@ def programs(node: Node, substituted: bool = False, negated: bool = False) -> It
         yield from programs(part, substituted or node.kind in ("$(", "<("), node.kind == "!")
 
 
+def ignored_conditions(script: Node) -> Iterator[tuple[Node, Node]]:
+    """Yield each condition whose failure leads to `true` or `:`, and the construct that tests it.
+
+    That condition is A in `A || true`, `if A; then B; else true; fi` and `if ! A; then true; fi`.
+    """
+    for node in script.walk():
+        branches = [(node.parts[0], node.parts[1])] if node.kind == "||" else []
+        for index in range(0, len(node.parts) - 1, 2) if node.kind == "if" else ():
+            condition, then, *rest = node.parts[index:]
+            condition = condition.parts[0] if len(condition.parts) == 1 else condition
+            if condition.kind == "!":
+                branches.append((condition.parts[0], then))
+            elif len(rest) == 1:
+                branches.append((condition, rest[0]))
+        yield from ((each, node) for each, handler in branches if handler.edge(-1) in ("true", ":"))
+
+
+def ends_with_test(node: Node) -> bool:
+    """Return whether the last simple command in `node` tests a condition, as grep does."""
+    return bool(_TEST.fullmatch(node.edge(-1)))
+
+
+def _may_send(program: Node) -> bool:
+    """Return whether a program may be the one that sends or stores the batch."""
+    if _HOUSEKEEPING.match(program.text) or any(each.kind == "shell" for each in program.parts):
+        return False  # The programs in a nested shell are considered separately.
+    return not _UTILITY.match(program.text) or bool(_WRITES_FILE.match(program.text))
+
+
 def find_hidden_failure(script: Node) -> Node | None:
-    """Return a command whose failure can leave the script with the exit status 0, if any."""
-    for command in programs(script):
-        shell = _start(command, script, "sh -e -o pipefail")
-        if any(each.ok and each.lost for each in shell.run_to_exit(script, _State())):
+    """Return a command whose failure can leave the script with the exit status 0, if any.
+
+    An optional program is not returned. A program is optional if it is the whole of an ignored
+    condition, and a program outside that construct confirms the batch. A list or pipeline is never
+    optional, because it can contain both the send and the step that `|| true` was meant for.
+    """
+    ends = {
+        each: _start(each, script, "sh -e -o pipefail").run_to_exit(script, _State())
+        for each in programs(script)
+    }
+    ignored = dict(ignored_conditions(script))
+    # A program confirms the batch if it may send it, and its failure makes the script fail. There
+    # are no final states if the script has taken responsibility with `set +e`.
+    confirming = {
+        each
+        for each, states in ends.items()
+        if _may_send(each) and each not in ignored
+        if not states or any(state.lost and not state.ok for state in states)
+    }
+    for command, states in ends.items():
+        optional = command in ignored and confirming.difference(ignored[command].walk())
+        if not optional and any(each.ok and each.lost for each in states):
             return command
-    return None
+    # A script that always succeeds confirms nothing, as in `set +o pipefail; A | grep B || true`.
+    always_succeeds = all({state.ok for state in states} == {True} for states in ends.values())
+    if not always_succeeds or any(DISABLES_ERREXIT.match(each.text) for each in script.walk()):
+        return None
+    return next(iter(ends), None)

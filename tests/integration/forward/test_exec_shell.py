@@ -133,7 +133,7 @@ def test_a_similar_safe_command_is_run(
         ("cat | sh -c 'kill -PROF $$' secret", "SIGPROF"),
         ("cat | sh -c 'kill -40 $$' secret", "exit status 168"),
         ("cat >batch; sh reject <batch; rm batch", "exit status 1"),
-        ("mkdir .; cat >out", "|| true"),
+        ("mkdir .; cat >out", "SEND && { STEP || true; }"),
         ("r=$(cat | sh reject; date)", "exit status 1"),
         ("cat >out; yes | grep -q y", "stops reading"),
         ("set +o pipefail; ! sh reject | grep -q ERROR", "exit status 1"),
@@ -262,7 +262,7 @@ def test_a_failure_that_errexit_would_miss_is_refused(command: str, cause: str) 
         "send && # A comment.\ndate\n# Another comment.",
         'cd . && send -H "json; date=$(date)"',
         "case $(send || echo 000) in 2*) date && date;; *) exit 1;; esac",
-        'send "$line" || { echo "$line" >>unsent; true; }',
+        'set +e; send "$line" || echo "$line" >>unsent',
         "send\r",
         'body="$(jq -s .)"; send -d "$body" -H "$(date | tr -d :)" $((1 + (2 | 3)))',
         'while read l; do [ -n "$l" ] || continue; send; done',
@@ -287,7 +287,6 @@ def test_a_failure_that_errexit_would_miss_is_refused(command: str, cause: str) 
         "for i in 1 2 3; do send && exit 0; sleep 1; done; exit 1",
         "die() { echo failed; exit 1; }; while read l; do send || die; done && date",
         "while :; do if send <batch; then break; fi; sleep 1; done",
-        "while read l; do if wanted; then send; else true; fi; done",
         "gzip | send || { echo failed; exit 1; }",
         'send || exit "$?"',
         "trap 'rm -f x; exit' EXIT INT; exec 3>x; send",
@@ -307,7 +306,79 @@ def test_a_command_that_works_with_errexit_is_accepted(command: str) -> None:
     open_sink(f"exec:{command}").open(Source("uuid", "name", "host", None))
 
 
-# Constructs around a command X. None of them is meant to ignore a failure. Q is X in quotes.
+def status_in_bash(command: str, directory: Path, *, send: int, step: int) -> int:
+    """Return the exit status of `command`, given those of the programs `send` and `step`."""
+    for name, status in ("send", send), ("step", step):
+        (directory / name).write_text(f"#!/bin/sh\nexit {status}\n")
+        (directory / name).chmod(0o700)
+    shell = ["bash", "-e", "-o", "pipefail", "-O", "inherit_errexit", "-c", command]
+    env = {"PATH": f"{directory}:{os.environ['PATH']}"}
+    return subprocess.run(shell, input=b"item\n", cwd=directory, env=env, check=False).returncode
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "send && touch last-ok || true",
+        "send && step || :",
+        "send && step || { echo failed; true; }",
+        "send | step || true",
+        "send | grep ERROR || true",
+        "{ send; step; } || true",
+        "(send && step) || true; step",
+        "f() { send && step; }; f || true; step",
+        "step; sh -ec 'send && step' || true",
+        'step; step "$(send)" || true',
+        "cat >batch; [ -s batch ] && send <batch || true",
+        "cat >batch; cat batch | send || true",
+        "if send && step; then date; else true; fi; step",
+        "if ! send | step; then :; fi; step",
+        "send || true",
+        "send || { step; true; }",
+        "send || true; step || true",
+        "cd .; send || true; date >last-ok",
+        "cat | { send || true; }",
+        "sh -ec 'send || true'",
+        "send & wait $! || true",
+        "while read l; do send || true; done",
+        "if send; then step; else true; fi",
+        "set +o pipefail; send | { step || true; }",
+        "set +o pipefail; send | grep ERROR || true",
+    ],
+)
+def test_a_send_cannot_be_marked_as_optional(command: str, tmp_path: Path) -> None:
+    assert status_in_bash(command, tmp_path, send=1, step=0) == 0
+    problem = find_problem(command) or ""
+    assert "SEND && { STEP || true; }" in problem
+    assert "+o pipefail" not in problem  # That option would also hide the failure.
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "send && { step || true; }",
+        "send | { step || true; }",
+        "send | { grep ERROR || true; }",
+        "send; step || :",
+        "send; step || { echo failed; true; }",
+        "send; value=$(step || true)",
+        "send; if step; then step || true; else true; fi",
+        "send; if ! step; then true; fi",
+        "f() { step || true; }; send; f",
+        "step || true; while read l; do send; done",
+        "step || true; set +e; send",
+        "reply=$(send); step || true",
+        "send & wait $!; step || true",
+        "sh -ec 'send; step || true'",
+    ],
+)
+def test_an_optional_step_does_not_hide_a_failed_send(command: str, tmp_path: Path) -> None:
+    assert find_problem(command) is None
+    assert status_in_bash(command, tmp_path, send=1, step=0) == 1
+    assert status_in_bash(command, tmp_path, send=0, step=1) == 0
+
+
+# Constructs around a command X. None of them is meant to ignore its failure. Q is X in quotes.
 CONSTRUCTS = [
     *("X; date", "date; X", "X && date", "date && X", "X || exit 1", "X | cat", "date | X"),
     *("( X )", "{ X; }", "{ X; } >/dev/null", "X & wait", "X & wait $!", "f() { X; }; f"),
@@ -319,6 +390,7 @@ CONSTRUCTS = [
     *("case $( X ) in a) exit 1;; esac", "X && exit 0; exit 1", "f() { X || return; }; f"),
     *("case a in a) X;; esac", "cat <( X )", "sh -c Q", "sh -ec Q", "bash -eo pipefail -c Q"),
     *("trap 'exit 0' EXIT; X", "trap 'date; exit' EXIT; X", "trap 'date; exit' ERR; X"),
+    *("X && date || true", "X | cat || true", "X && { date || true; }"),
 ]
 
 
