@@ -23,6 +23,17 @@ _NO_GREETING = (
     "expected authentication",
 )
 _READ_ONLY = ("session is read-only", "server is in hot standby mode", "make a writable connection")
+# Maps a pattern in the text of a TLS error to its remedy. The first match applies.
+_TLS_REMEDIES = {
+    "server does not support SSL": "set ssl = on for the server, or change the URL's sslmode",
+    "could not load private key|but not private key|does not match private key": (
+        "check that sslkey names the key of the certificate in sslcert, and that sslpassword is "
+        "correct if the key is encrypted"
+    ),
+    "requires a valid client certificate|alert unknown ca": (
+        "set sslcert and sslkey to a client certificate that the server trusts"
+    ),
+}
 
 
 def to_sink_error(error: Exception, hidden: str) -> SinkError:
@@ -45,14 +56,22 @@ def to_sink_error(error: Exception, hidden: str) -> SinkError:
             f"{text}; the connection pooler rejects that parameter, so remove it from the URL or "
             "PGOPTIONS, and set it with ALTER ROLE instead"
         )
+    remedy = next((each for key, each in _TLS_REMEDIES.items() if re.search(key, text)), "")
     if any(words in text for words in _REFUSALS) and not _IN_MAINTENANCE.search(text):
         kind = SinkRefused if re.search("(FATAL:|no such) database", text) else LoginFailed
-        return kind(f"{text}; check the URL's user, password and database")
+        if not remedy:
+            remedy = "check the URL's user, password and database"
+            # If an attempt with TLS was also rejected, requiring TLS would not help.
+            if "no encryption" in text and "SSL encryption" not in text:
+                remedy += ", and set sslmode=require if pg_hba.conf permits only TLS (hostssl)"
+        return kind(f"{text}; {remedy}")
     if any(words in text for words in _READ_ONLY):
         text = (
             "no host in the URL accepts writes; promote a standby, or add the primary to "
             f"the URL's list of hosts ({text})"
         )
+    elif remedy:
+        text += f"; {remedy}"
     elif any(words in text for words in _NO_GREETING):
         text += "; check that the server is running and that the URL has a PostgreSQL port"
     return SinkUnavailable(text)

@@ -38,7 +38,31 @@ IS_CLUSTER = "the server is a Redis Cluster node; use redis+cluster://HOST:PORT"
 
 _OTHERS_ASKED = 2  # The number of nodes that are asked at once, besides those in the URL.
 _SLOT_KEYS_MAX = 100_000
-_WRONG_PORT = "^Connection closed by server|^Timeout (connecting|reading)|WRONG_VERSION_NUMBER"
+# The errors that a wrong port, a wrong scheme or a missing client certificate can cause.
+_NO_HANDSHAKE = (
+    "^Connection closed by server|^Timeout (connecting|reading)|WRONG_VERSION_NUMBER"
+    "|Connection reset by peer|Broken pipe|EOF occurred"
+)
+# Maps a pattern in the text of a TLS error to its remedy.
+_TLS_REMEDIES = {
+    r"^Error 2 connecting to \S+:\d+\.": (
+        "check the paths in ssl_ca_certs, ssl_certfile and ssl_keyfile"
+    ),
+    r"\[SSL\] PEM lib": (
+        "the client certificate or its key cannot be loaded. Check that ssl_certfile and "
+        "ssl_keyfile name the certificate and its key in PEM format, and that ssl_password is "
+        "correct if the key is encrypted"
+    ),
+    "KEY_(VALUES|TYPE)_MISMATCH|NO_CERTIFICATE_ASSIGNED": (
+        "set ssl_keyfile to the key that belongs to the certificate in ssl_certfile"
+    ),
+    "CERTIFICATE_VERIFY_FAILED": (
+        "check the server's certificate, and set ssl_ca_certs if a private CA issued it"
+    ),
+    "ALERT_(CERTIFICATE_REQUIRED|BAD_CERTIFICATE|UNKNOWN_CA)": (
+        "set ssl_certfile and ssl_keyfile to a client certificate that the server trusts"
+    ),
+}
 _CLUSTER_DOWN = (
     "the cluster is down because a slot has no primary; if no failover is in progress, run "
     "redis-cli --cluster check"
@@ -140,6 +164,13 @@ class Primary:
             # maintenance notification, and some versions fail on Unix sockets or with Sentinel.
             "protocol": 2,
         }
+        if "ssl_certfile" in self._settings:
+            self._settings.setdefault("ssl_password", "")  # Otherwise, OpenSSL would prompt for it.
+        elif "ssl_keyfile" in self._settings:
+            raise ValueError(
+                "the URL has ssl_keyfile but no client certificate; add ssl_certfile=FILE, or "
+                "remove ssl_keyfile"
+            )
         try:
             redis.ConnectionPool(**self._settings).make_connection()  # This does not connect.
         except (TypeError, errors.RedisError):
@@ -548,8 +579,8 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
         error = kind(details)
     if isinstance(error, errors.MovedError):
         return SinkUnavailable(
-            f"Redis Cluster has assigned the stream to {error.host}:{error.port}; a "
-            "redis+cluster:// URL follows such changes"
+            f"Redis Cluster has moved the stream's slot to {error.host}:{error.port}; the next "
+            "attempt looks up the slot's primary again"
         )
     if isinstance(error, errors.AskError):
         return SinkUnavailable(
@@ -558,13 +589,13 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
         )
     if isinstance(error, (errors.ClusterDownError, errors.SlotNotCoveredError)):
         return SinkUnavailable(_CLUSTER_DOWN)
-    if re.match(r"Error 2 connecting to \S+:\d+\.", text):
-        return SinkUnavailable(
-            f"{text.rstrip('.')}; check the paths in ssl_ca_certs, ssl_certfile and ssl_keyfile"
-        )
-    if not reached and re.search(_WRONG_PORT, text):
+    for pattern, remedy in _TLS_REMEDIES.items():
+        if re.search(pattern, text):
+            return SinkUnavailable(f"{text.rstrip('.')}; {remedy}")
+    if not reached and re.search(_NO_HANDSHAKE, text):
         return SinkUnavailable(
             f"{text.rstrip('.')}; check that the server is running, that the URL has a Redis port, "
-            "and that the scheme is rediss for a TLS port and redis for any other"
+            "and that the scheme is rediss for a TLS port and redis for any other. If the server "
+            "requires a client certificate, also check ssl_certfile and ssl_keyfile"
         )
     return SinkUnavailable(text)

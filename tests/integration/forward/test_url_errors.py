@@ -51,6 +51,7 @@ __all__ = ["forward_once"]  # a fixture
         ("postgresql://h/db?keepalives=zz", "keepalives"),
         ("redis://h?retry=3", "option number 1"),
         ("rediss://h?ssl_min_version=3", "option number 1"),
+        ("rediss://h?ssl_keyfile=secret", "add ssl_certfile"),
         ("redis://localhost -a secret", "contains a space"),
         ("redis+sentinel://127.0.0.1:1/main -a secret", "contains a space"),
         ("redis+sentinel://127.0.0.1:1/my main", "%20"),
@@ -166,6 +167,16 @@ def test_a_rediss_url_with_a_plaintext_port_names_the_scheme(
             server.shutdown()
     assert "rediss for a TLS port and redis for any other" in text
     assert len(q) == 1
+
+
+def test_a_moved_slot_is_not_blamed_on_the_url() -> None:
+    from redis.exceptions import MovedError
+
+    from mpqueue.forward.redis.primary import sink_error
+
+    text = str(sink_error(MovedError("1 other:7000"), reached=True))
+    assert "other:7000; the next attempt" in text
+    assert "URL" not in text
 
 
 def test_an_option_may_precede_the_url(open_queue: OpenQueue) -> None:
