@@ -179,11 +179,21 @@ class Postgres:
 
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
         """Implement `Database.read`."""
+        return self._read(sql, arguments, begin=True)
+
+    def _read_catalog(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
+        """Read system catalogs or settings, which is safe at any isolation level.
+
+        Avoid sending BEGIN, because a connection pooler in statement mode refuses it.
+        """
+        return self._read(sql, arguments, begin=bool(self.lock_wait_ms))
+
+    def _read(self, sql: str, arguments: Sequence[object], *, begin: bool) -> list[tuple[Any, ...]]:
         connection = self._connection
         idle = connection.info.transaction_status == self._psycopg.pq.TransactionStatus.IDLE
         try:
             # A pipeline can appear idle while the application's implicit transaction is open.
-            if idle and not connection.info.pipeline_status:
+            if begin and idle and not connection.info.pipeline_status:
                 self._begin()
             with self._cursor() as cursor:
                 return cursor.execute(_formatted(sql), arguments, prepare=False).fetchall()
@@ -214,7 +224,7 @@ class Postgres:
             "format('%s.%I', relnamespace::regnamespace, relname) "
             "FROM pg_class AS c WHERE oid = to_regclass(?)"
         )
-        if not (found := self.read(query, [self.table(table)])):
+        if not (found := self._read_catalog(query, [self.table(table)])):
             with self.transaction():
                 # Take a lock, because concurrent CREATE ... IF NOT EXISTS statements can fail.
                 self.run("SELECT pg_advisory_xact_lock(hashtext(?))", ["mpqueue " + table])
@@ -280,7 +290,7 @@ class Postgres:
         """Implement `Database.settings`."""
         names = ("synchronous_commit", "fsync", "full_page_writes")
         query = ", ".join(f"current_setting('{name}')" for name in names)
-        found = dict(zip(names, map(text, self.read(f"SELECT {query}")[0]), strict=True))
+        found = dict(zip(names, map(text, self._read_catalog(f"SELECT {query}")[0]), strict=True))
         weak = [name for name in names if found[name] == "off"]
         if weak:
             problem = "is off; enable it" if len(weak) == 1 else "are off; enable them"
