@@ -35,8 +35,8 @@ _HIDDEN = (
     "follows the send, write 'SEND && {{ STEP || true; }}'"
 )
 _OPTIONAL_HINT = (
-    "The forwarder accepts '|| true' or 'else true' only for a single program, and only if another "
-    "program sends the batch. Remove it from the send, and from any list, pipeline or function call"
+    "An existing '|| true' or 'else true' is refused if it applies to the send, or to more than "
+    "one command. In a pipeline, apply it to one command, as in 'A | { B || true; }'"
 )
 _HINTS = {  # The remedy for each kind of construct that can contain the program.
     "$(": "To use its output, write 'value=$(PROGRAM);' first, without 'export' or 'local'",

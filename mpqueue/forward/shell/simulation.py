@@ -296,7 +296,17 @@ def ignored_conditions(script: Node) -> Iterator[tuple[Node, Node]]:
                 branches.append((condition.parts[0], then))
             elif len(rest) == 1:
                 branches.append((condition, rest[0]))
-        yield from ((each, node) for each, handler in branches if handler.edge(-1) in ("true", ":"))
+        yield from ((each, node) for each, handler in branches if _ends_with_true(handler))
+
+
+def _ends_with_true(node: Node) -> bool:
+    """Return whether the last command of `node` is `true` or `:` on its own.
+
+    In `A || { B || true; }`, it is not. That `true` marks B as optional, and says nothing about A.
+    """
+    if node.kind in (";", "{", "(", "call", "redirected") and node.parts:
+        return _ends_with_true(node.parts[0 if node.kind == "redirected" else -1])
+    return not node.kind and node.text in ("true", ":")
 
 
 def ends_with_test(node: Node) -> bool:
