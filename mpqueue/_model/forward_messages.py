@@ -63,7 +63,8 @@ ALSO_SKIPPED = "In the next run, --acked skip also dismisses this problem"
 _RETAIN = "set the queue's retain option so that it keeps acked items for this purpose"
 _NOT_RETAINED = (
     "the queue no longer stores the items although retain is {:g} seconds; raise retain if they "
-    "were acked longer ago, or else check that max_segments and the disk have room for acked items"
+    "were acked longer ago, and check that max_segments and the disk have room for acked items. "
+    "If the queue was rolled back to a snapshot, it cannot retain the items that were put later"
 )
 _NOT_IN_BACKUP = (
     "this queue was restored from a backup, which omits acked items even if retain is set; the "

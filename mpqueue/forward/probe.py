@@ -172,6 +172,7 @@ class Prober:
             return found  # The operator's choice determines which records must be checked.
         state = own = found.state
         watches = *self._file.watches, *(watch for watch, _ in found.watched)
+        watches += tuple(self._watch_forgotten(state))
         watched = [self._check_watch(found, watch) for watch in watches]
         saved, bases, gaps = self._check_bases(state, found.bases)
         # If --acked skip has just abandoned a former name, stop watching its other records too.
@@ -419,26 +420,36 @@ class Prober:
             gaps = self._check_bases(*self._skip_acked(state, sent))[2] if renaming else []
             return Probe(state, (), gaps=gaps, unused=True)
         self._run.on_choice(reconciliation.unused_sink(before, state).summary)
-        forgotten = self._watch_forgotten(state) if self.questions.renaming else []
         if self.questions.acked == "resend":
-            new = self._resending(state._replace(receipt=NO_EVIDENCE), (), sent, 0)
-        else:
-            new = Probe(*self._skip_acked(state, sent), unused=True)
-        return new._replace(watched=[*new.watched, *((each, each.until) for each in forgotten)])
+            return self._resending(state._replace(receipt=NO_EVIDENCE), (), sent, 0)
+        return Probe(*self._skip_acked(state, sent), unused=True)
 
     def _watch_forgotten(self, state: State) -> list[Watch]:
-        """Return a `Watch` for the records that the previous name has and the ledger has forgotten.
+        """If the name has changed, return a `Watch` for the old name's records beyond the ledger.
 
         The queue sent those records before its disk was rolled back to a snapshot, so the sink may
         have the only copies. The result is empty if there are none.
         """
-        uuid, name, after = self._queue.uuid, self._file.state.name, self._ledger.end
-        with suppress(SinkError):  # The check of that name's other records reports the error.
-            last = self._open(uuid, _unconfirmed(state), former_name=name)
-            if last and after < position_of(last) and last[0] < self._queue._counter_stats().epoch:
-                records = count_possible(possibly_sent(self._queue, after, position_of(last)))
-                return [Watch(after, position_of(last), records, state.sink, uuid, name)]
-        return []
+        before, uuid, after = self._file.state, self._queue.uuid, self._ledger.end
+        if before.name in ("", state.name):
+            return []
+        try:
+            last = position_of(self._open(uuid, _unconfirmed(state), former_name=before.name))
+        except SinkError as error:
+            # The stream may be missing or forbidden, which the check of its other records reports.
+            temporary = isinstance(error, SinkUnavailable) and not _is_deleted(error)
+            if temporary and before.sink == state.sink:
+                error.args = (f"{error} ({messages.FORMER_NAME.format(before.name)})",)
+                self._require_skip(error, state, messages.UNREADABLE.format(before.name))
+            return []
+        # A rollback begins a new epoch, so a record with the current one is from another writer.
+        epoch, current = offset_of(last)[0], self._queue._counter_stats().epoch
+        if last <= after or epoch == current:
+            return []
+        records = count_possible(possibly_sent(self._queue, after, last))
+        if epoch > current:  # Leave the queue's new items out of the range.
+            after = position_of((epoch, offset_of(after)[1]))
+        return [Watch(after, last, records, state.sink, uuid, before.name)]
 
     def _resending(self, state: State, bases: Bases, sent: Bases, stored: Position) -> Probe:
         """Return the `Probe` for a new destination, which must receive the records after `stored`.

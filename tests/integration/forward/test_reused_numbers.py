@@ -14,7 +14,7 @@ from conftest import roll_back
 from forward_rig import ForwardOnce, broker, forward_once, run_server
 from mpqueue._model.ledger import Ledger, Span, count_possible, position_of
 from mpqueue.cli import main
-from mpqueue.forward import Forwarder, Record, Source
+from mpqueue.forward import Forwarder, Record, SinkUnavailable, Source
 
 pytestmark = pytest.mark.extended
 
@@ -270,3 +270,40 @@ def test_the_former_stream_can_be_drained_and_deleted(
     assert "on purpose" in forward_once(redis.url, code=7)
     assert " 0 lost" in forward_once(redis.url, "--acked=skip")
     forward_once(redis.url)
+
+
+@pytest.mark.parametrize("event", ["nothing sent", "new address", "lower epoch", "lost connection"])
+def test_the_forgotten_items_are_watched_after_any_change_of_name(
+    machine: Machine, spool: Path, event: str
+) -> None:
+    def forward(**options: str) -> int:
+        with mpqueue.Queue(spool) as queue:
+            (forwarder := Forwarder(queue, sink, **options)).run(once=True)
+        return forwarder.lost
+
+    def fail_once(source: Source) -> None:
+        if source.name == "first":
+            del sink.open
+            raise SinkUnavailable("the connection was lost")
+        Streams.open(sink, source)
+
+    sink = Streams()
+    machine.put(b"first", 0 if event == "nothing sent" else 3)
+    forward(name="first")
+    kept = len(sink.streams["first"])
+    machine.take_snapshot()
+    machine.reboot()
+    sink.name = "moved" if event == "new address" else sink.name
+    machine.put(b"forgotten", 10)
+    forward()
+    machine.roll_back()
+    machine.put(b"new")
+    if event == "lower epoch":  # The machine booted with a clock that was behind.
+        sink.streams["first"][kept:] = [(e + 10**12, n) for e, n in sink.streams["first"][kept:]]
+    if event == "lost connection":
+        vars(sink)["open"] = fail_once
+        with pytest.raises(SinkUnavailable):
+            forward(name="second", acked="skip")
+    assert forward(name="second", acked="skip") == forward() == 0
+    del sink.streams["first"][kept:]
+    assert forward() >= 10
