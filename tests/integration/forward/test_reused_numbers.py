@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -34,6 +35,12 @@ class Machine:
         with mpqueue.Queue(self._path) as queue:
             queue.put_many([body] * count)
             self._epoch = queue.stats().epoch
+
+    def forward(self, sink: Streams, **options: str) -> int:
+        """Forward the queued items, and return the number of items that were counted as lost."""
+        with mpqueue.Queue(self._path) as queue:
+            (forwarder := Forwarder(queue, sink, **options)).run(once=True)
+        return forwarder.lost
 
     def take_snapshot(self) -> None:
         shutil.copytree(self._path, self._snapshot)
@@ -133,13 +140,9 @@ def test_a_file_is_refused_and_another_one_is_accepted(
 
 
 def test_numbers_keep_ascending_if_a_second_reboot_follows_the_rollback(
-    machine: Machine, spool: Path
+    machine: Machine,
 ) -> None:
-    def forward(**options: str) -> None:
-        with mpqueue.Queue(spool) as queue:
-            Forwarder(queue, sink, **options).run(once=True)
-
-    sink = Streams()
+    forward = partial(machine.forward, sink := Streams())
     machine.put(b"first")
     forward()
     machine.take_snapshot()
@@ -230,15 +233,8 @@ def test_a_trim_of_forgotten_items_is_reported(
 
 
 @pytest.mark.parametrize("remedy", ["skip", "rename and skip", "rename and resend"])
-def test_a_sink_that_loses_the_forgotten_items_is_reported(
-    machine: Machine, spool: Path, remedy: str
-) -> None:
-    def forward(**options: str) -> int:
-        with mpqueue.Queue(spool) as queue:
-            (forwarder := Forwarder(queue, sink, **options)).run(once=True)
-        return forwarder.lost
-
-    sink = Streams()
+def test_a_sink_that_loses_the_forgotten_items_is_reported(machine: Machine, remedy: str) -> None:
+    forward = partial(machine.forward, sink := Streams())
     machine.put(b"first")
     forward(name="first")
     machine.take_snapshot()
@@ -274,20 +270,15 @@ def test_the_former_stream_can_be_drained_and_deleted(
 
 @pytest.mark.parametrize("event", ["nothing sent", "new address", "lower epoch", "lost connection"])
 def test_the_forgotten_items_are_watched_after_any_change_of_name(
-    machine: Machine, spool: Path, event: str
+    machine: Machine, event: str
 ) -> None:
-    def forward(**options: str) -> int:
-        with mpqueue.Queue(spool) as queue:
-            (forwarder := Forwarder(queue, sink, **options)).run(once=True)
-        return forwarder.lost
-
     def fail_once(source: Source) -> None:
         if source.name == "first":
             del sink.open
             raise SinkUnavailable("the connection was lost")
         Streams.open(sink, source)
 
-    sink = Streams()
+    forward = partial(machine.forward, sink := Streams())
     machine.put(b"first", 0 if event == "nothing sent" else 3)
     forward(name="first")
     kept = len(sink.streams["first"])
