@@ -43,7 +43,8 @@ def watch_resources(frame: FrameType) -> None:
     if (block := blocks.get(line := frame.f_lineno)) is None:
         return
     values = _possible_databases(frame, block) if block.has_databases else []
-    # The cached result must not depend on concurrency, which may have ended by the next entry.
+    # `has_databases` is cached, so compute it from all the names, even in a concurrent program.
+    # The other threads or tasks may have ended by the next time that this block is entered.
     has_databases = any(map(late_commit.is_database, values))
     if (files := block.files) is None:
         files = _possible_files(frame, block)

@@ -104,8 +104,8 @@ def commit_check(values: Iterable[object]) -> Callable[[], None] | None:
                 "so an ack could lose the work. Nothing was acked. Commit first: use "
                 "`with item, db:`, or commit before the job returns or task_done() is called. To "
                 "commit several items together, call ack_many() or task_done() after the commit. "
-                "If a write failed or changed nothing, its transaction still holds a lock, so "
-                "call rollback()"
+                "A write that failed or changed nothing can also cause this error, because its "
+                "transaction still holds a lock. In that case, call rollback()"
             )
 
     return check if databases else None

@@ -49,8 +49,9 @@ def refuse_yield(depth: int = 0) -> None:
                 f"{frame.f_lineno}, which would ack as soon as the next value is requested, "
                 "even if the previous one has not been processed. Nothing was acked. Yield "
                 "the item itself, and use `with item:` in the code that processes it. If the "
-                "caller always finishes with a value first, as a WSGI server does, replace the "
-                "block with item.ack() after the yield. " + COROUTINE_ADVICE
+                "caller always finishes with one value before it requests the next, as a WSGI "
+                "server does, you can instead remove the block and call item.ack() after the "
+                "yield. " + COROUTINE_ADVICE
             )
         frame = caller
 

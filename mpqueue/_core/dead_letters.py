@@ -505,7 +505,7 @@ class DeadLetters(Generic[T]):
 
 @dataclass
 class _Collection:
-    """A `select` argument that is a collection. If `reason` is set, it must also match."""
+    """The dead letters or IDs in `select`. If `reason` is set, only letters that have it match."""
 
     members: Iterable[DeadLetter | str]
     reason: str | None

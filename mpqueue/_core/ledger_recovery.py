@@ -83,7 +83,8 @@ def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[S
     everything = Span(after + 1, until, offset_of(until)[1], Kind.SUMMARY)
     for roll in read_rolls(Path(queue.path)):
         if 0 < roll.previous_seq < roll.base_seq and offset_of(after)[1] < roll.base_seq:
-            # Numbers that a later epoch skipped may have been used before the disk was rolled back.
+            # Do not exclude sequence numbers that were skipped in a later epoch than that of
+            # `until`. The queue may have used them before its disk was rolled back.
             if offset_of(until)[1] < roll.previous_seq or offset_of(until)[0] < roll.epoch:
                 break
             if offset_of(after)[1] < roll.previous_seq - 1:

@@ -64,7 +64,8 @@ _RETAIN = "set the queue's retain option so that it keeps acked items for this p
 _NOT_RETAINED = (
     "the queue no longer stores the items although retain is {:g} seconds; raise retain if they "
     "were acked longer ago, and check that max_segments and the disk have room for acked items. "
-    "If the queue was rolled back to a snapshot, it cannot retain the items that were put later"
+    "If the queue was rolled back to a snapshot, it lacks the items that were put between the "
+    "snapshot and the rollback"
 )
 _NOT_IN_BACKUP = (
     "this queue was restored from a backup, which omits acked items even if retain is set; the "

@@ -108,10 +108,10 @@ def finish(
 
 
 def finish_initializer(result: Any, run: Callable[[Coroutine[Any, Any, Any]], object]) -> None:
-    """Run the body of an initializer if calling it has only returned an awaitable.
+    """Await an initializer's `result` if it is an awaitable, such as a coroutine.
 
-    Raise TypeError for a generator. Ignore any other result, because an initializer may return the
-    threads, processes and tasks that it has started for the life of the worker.
+    Raise TypeError for a generator. Ignore any other result, and the value of the awaitable,
+    because an initializer may return threads, processes or tasks that run until the worker exits.
     """
 
     async def wait() -> None:

@@ -436,7 +436,8 @@ class Prober:
         try:
             last = position_of(self._open(uuid, _unconfirmed(state), former_name=before.name))
         except SinkError as error:
-            # The stream may be missing or forbidden, which the check of its other records reports.
+            # Handle only a temporary error here. If the stream is missing or access is denied, the
+            # check of the old name's records in the ledger reports that.
             temporary = isinstance(error, SinkUnavailable) and not _is_deleted(error)
             if temporary and before.sink == state.sink:
                 error.args = (f"{error} ({messages.FORMER_NAME.format(before.name)})",)

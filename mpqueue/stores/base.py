@@ -159,7 +159,8 @@ def reported_errno(error: BaseException) -> int | None:
     if isinstance(error, OSError) and error.errno:
         return error.errno
     # The LMDB and RocksDB bindings report only the text of the errno. It follows the file's name,
-    # and RocksDB may append a sentence. Text that precedes a colon is the name of a RocksDB status.
+    # and RocksDB may append a sentence. Ignore a match that is followed by a colon, because that is
+    # the name of a RocksDB status, as in "Invalid argument: ...".
     codes = {os.strerror(code): code for code in errno.errorcode}
     texts = "|".join(map(re.escape, sorted(codes, key=len, reverse=True)))
     found = re.findall(rf"(?:^|: )({texts})(?![:\w])", str(error))

@@ -35,8 +35,8 @@ _HIDDEN = (
     "follows the send, write 'SEND && {{ STEP || true; }}'"
 )
 _OPTIONAL_HINT = (
-    "An existing '|| true' or 'else true' is refused if it applies to the send, or to more than "
-    "one command. In a pipeline, apply it to one command, as in 'A | { B || true; }'"
+    "'|| true' or 'else true' is accepted only for a single program, and only if another program "
+    "may send the batch. Never apply it to the send. In a pipeline, write 'A | { B || true; }'"
 )
 _HINTS = {  # The remedy for each kind of construct that can contain the program.
     "$(": "To use its output, write 'value=$(PROGRAM);' first, without 'export' or 'local'",
