@@ -361,6 +361,7 @@ class Inbox:
                 - The block left a put unfinished.
                 - The `with` statement ignores the list, although only some of the items are new.
             WeakDurability: See `once()`.
+            ValueError: An item belongs to another consumer.
         """
         given = list(items)
         # Leave out the items that _dead_letter_conflict() has dead-lettered during this delivery.
@@ -769,7 +770,13 @@ class Inbox:
         return sorted(expired)[:limit]
 
     def close(self) -> None:
-        """Call `prune()` to delete obsolete rows. The connection and the consumer stay open."""
+        """Call `prune()` to delete obsolete rows. The connection and the consumer stay open.
+
+        Raises:
+            DatabaseRolledBack: See `prune()`.
+            TransactionError: See `prune()`.
+            MpqueueError: See `prune()`.
+        """
         self.prune()
 
     def __enter__(self) -> Self:

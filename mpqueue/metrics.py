@@ -284,6 +284,9 @@ def read_all(paths: Iterable[StrPath], report: Report | None = None) -> list[Rea
 
     Returns:
         One reading for each distinct absolute path, in the order given.
+
+    Raises:
+        TypeError: `paths` is a single string instead of a list of directories.
     """
     if isinstance(paths, str):
         raise TypeError(f"paths must be a list of directories, not a string; pass [{paths!r}]")
@@ -305,6 +308,9 @@ def samples(
 
     Yields:
         A (family, samples) pair for each family that has at least one sample.
+
+    Raises:
+        TypeError: `paths` is a single string instead of a list of directories.
     """
     readings = read_all(paths, report)
     for family in FAMILIES:
@@ -351,6 +357,9 @@ def render(
 
     Returns:
         The text to send to a scraper. An unreadable queue appears as ``mpqueue_up 0``.
+
+    Raises:
+        TypeError: `paths` is a single string instead of a list of directories.
     """
     lines = []
     for family, found in samples(paths, report):

@@ -268,7 +268,7 @@ class Traced:
             durable: Whether to flush the ack to disk before returning.
 
         Raises:
-            StaleItem: The item was already settled.
+            StaleItem: The item was already settled without an ack.
             ConsumerGone: The consumer is closed or belongs to the parent process.
             FlushFailed: The ack could not be written to disk.
         """
@@ -282,6 +282,7 @@ class Traced:
 
         Raises:
             StaleItem: The item was already settled.
+            ConsumerGone: The consumer is closed or belongs to the parent process.
         """
         self._settle("nack", item, item.nack)
 

@@ -67,6 +67,7 @@ def inspect(path: Path) -> mpqueue.reader.Inspection:
         NotAQueue: There is no queue at `path`.
         FormatError: The files have a newer format or are too corrupt to read.
         OSError: A file could not be read.
+        ValueError: `path` is empty.
 
     Example:
         ::

@@ -95,6 +95,9 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
         Raises:
             TypeError: The queue is encrypted and was not opened with `raw=True`.
             ValueError: `n` or `max_bytes` is less than 1.
+            Sealed: See reserve().
+            Corrupt: See reserve().
+            Closed: The consumer is closed.
 
         Example:
             ::
@@ -135,6 +138,9 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
             TypeError: The queue has a codec, or `dtype` contains objects or has a size of 0.
             ValueError: `n` is less than 1, or the length of the first item does not match `dtype`.
                 That item is nacked, so it does not block later items.
+            Sealed: See reserve().
+            Corrupt: See reserve().
+            Closed: The consumer is closed.
         """
         from mpqueue._core import arrays
 

@@ -68,7 +68,7 @@ class DeadLetter:
         headers: The item's headers.
         reason: "attempts" if `max_attempts` was reached, "parked" for a parked item, or the reason
             that was passed to `Item.dead_letter()`.
-        attempts: The number of times that the item was delivered.
+        attempts: The number of deliveries of the item that counted as attempts.
         dead_at: The time at which the item was dead-lettered.
         enqueued_at: The time of the original put, or None if it was not recorded.
         first_failure: The first failure reason that the item's last consumer recorded, or None.

@@ -349,12 +349,14 @@ class IterationMixin(Generic[T]):
                 returned, so delivery is at most once.
 
         Returns:
-            An iterator of items. Each step can raise the same errors as reserve().
+            An iterator of items. Each step can raise the same errors as reserve(), except that
+            `Sealed` ends the iteration instead.
 
         Raises:
             UnsettledItem: The caller neither settled an item nor kept a reference to it. The item
                 is still queued.
             CodecError: With "on_read", an item cannot be decoded. It is not acked.
+            ValueError: `ack` is neither "manual" nor "on_read".
         """
         return _Follow(self, ack)
 
@@ -376,6 +378,7 @@ class IterationMixin(Generic[T]):
         Raises:
             UnsettledItem: The caller neither settled an item nor kept a reference to it. The item
                 is still queued.
+            ValueError: `ack` is neither "manual" nor "on_read".
         """
         return _Drain(self, ack)
 

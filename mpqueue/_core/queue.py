@@ -393,7 +393,12 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         return consumer
 
     def qsize(self) -> int:
-        """Return the number of ready items. `len(q)` also counts delayed and in-flight items."""
+        """Return the number of ready items. `len(q)` also counts delayed and in-flight items.
+
+        Raises:
+            OSError: See stats().
+            Closed: See stats().
+        """
         return self._ready_count.count(self)
 
     def _depth_and_unfinished(self) -> tuple[int, int]:
@@ -418,6 +423,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         Args:
             immediate: Make get() raise immediately, and make join() wait only for the items that
                 get() has already returned.
+
+        Raises:
+            Closed: This handle is closed.
         """
         self._shutdown(immediate)
         if immediate:
@@ -483,6 +491,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 were discarded.
             FlushFailed: The flush failed, so the items may return after a power cut.
             Poisoned: An earlier flush failed.
+            Closed: This handle is closed.
         """
         with sparing_retained(self):
             return purge(self._temporary_consumer())
@@ -497,6 +506,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             ConsumerBusy: Another handle holds the consumer role.
             FlushFailed: The flush failed.
             Poisoned: An earlier flush failed.
+            Closed: This handle is closed.
         """
         deadline = monotonic() + _ROLE_TIMEOUT_S
         while not self._checkpoint_once(monotonic() < deadline):
@@ -539,6 +549,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         Returns:
             An empty batch. Call its commit(), or use it in a `with` block, which commits unless the
             block raises.
+
+        Raises:
+            ValueError: `timeout` is negative.
 
         Example:
             ::
@@ -608,16 +621,21 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             ValueError: A value is out of range, the option is fixed at creation, or the limits
                 would contradict each other.
             TypeError: An option is unknown.
+            Closed: This handle is closed.
         """
         self._set_options(sizing.for_change(to_native(changes), self._options()))
 
     def stats(self) -> Stats:
-        """Read the queue's statistics, or raise `OSError` if its delayed items cannot be read.
+        """Read the queue's statistics.
 
         Returns:
             The current values or, on a closed handle, those that were saved when close() began.
             If close() skipped counting the delayed items of a long backlog, the first call briefly
-            reopens the queue to count them. That call raises `Closed` if the queue is gone.
+            reopens the queue to count them.
+
+        Raises:
+            OSError: The delayed items could not be read in order to count them.
+            Closed: The call had to reopen the queue, but the queue was deleted or replaced.
         """
         now = self._complete_stats()
         with suppress(Closed):
@@ -641,10 +659,14 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         raise Closed(f"{self.path}: the queue was removed; read its statistics before closing it")
 
     def members(self) -> list[Member]:
-        """List the open handles of this queue.
+        """List the handles of this queue in all processes.
 
         Returns:
-            One entry for each open handle in any process, up to `max_members` entries.
+            One entry for each handle that has not been closed, up to `max_members` entries. The
+            list can include handles whose process has died, for which `Member.alive` is false.
+
+        Raises:
+            Closed: This handle is closed.
         """
         return [member(entry) for entry in self._members()]
 

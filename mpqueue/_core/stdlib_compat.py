@@ -352,6 +352,7 @@ class StdlibMixin(Generic[T]):
             ConsumerBusy: Another consumer has the role.
             Corrupt: Corrupt data was skipped.
             CodecError: The item cannot be decoded. Settle `error.item`; do not call task_done().
+            Closed: This handle is closed.
 
         Example::
 
@@ -367,7 +368,14 @@ class StdlibMixin(Generic[T]):
         return value
 
     def get_nowait(self) -> T:
-        """Return the value of the next item or raise Empty, like `get(block=False)`."""
+        """Return the value of the next item without waiting, like `get(block=False)`.
+
+        Returns:
+            The body, or the decoded value if the queue has a codec.
+
+        Raises:
+            Empty: No item is ready. See get() for the other exceptions.
+        """
         return self.get(block=False)
 
     @unwinding.forwarding

@@ -368,7 +368,11 @@ def cursor_slot_bytes(window: int) -> int:
 
 
 def keys_offset(attempts_offset: int, window: int) -> int:
-    """Return the offset of the deduplication table in `control`, after the attempts table."""
+    """Return the offset of the deduplication table in `control`, after the attempts table.
+
+    `window` is the size of the ack window in items, not the `key_window` option. The attempts table
+    has 8 bytes for each of those items.
+    """
     return page_aligned(attempts_offset + 8 * window)
 
 

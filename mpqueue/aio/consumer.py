@@ -117,6 +117,10 @@ class AsyncConsumer(Generic[T]):
         Tasks that are waiting in a reserve get `Closed`. The consumer closes even if this call
         fails or is canceled. A later call to close() waits until the consumer is closed. In a
         forked child, this method does nothing.
+
+        Raises:
+            FlushFailed: The acks could not be written to disk.
+            Poisoned: A background flush of the acks failed.
         """
         if self._threads.forked():
             return
@@ -183,9 +187,16 @@ class AsyncConsumer(Generic[T]):
             The item, or None if the timeout expired.
 
         Raises:
-            Sealed: The queue is sealed and drained.
+            Sealed: The queue is sealed or its handle is shut down, and no unacked item remains.
+                After `shutdown(immediate=True)`, this is raised even if items remain.
             Corrupt: Items were lost and `on_loss` is not set. Each loss is reported to one task.
             Closed: The consumer is not open.
+
+        Example::
+
+            item = await consumer.reserve()
+            with item:
+                await handle(item.value)
         """
         return await self._take(partial(self.consumer.reserve, _try_timeout(timeout)), timeout)
 
@@ -194,7 +205,7 @@ class AsyncConsumer(Generic[T]):
     ) -> list[Item[T]]:
         """Wait for one item, then reserve up to `n` items that are ready.
 
-        Cancellation and exceptions are the same as for `reserve`.
+        Cancellation is safe, as it is for `reserve`.
 
         Args:
             n: The maximum number of items.
@@ -203,6 +214,18 @@ class AsyncConsumer(Generic[T]):
 
         Returns:
             The items, or an empty list if the timeout expired.
+
+        Raises:
+            ValueError: `n` or `max_bytes` is less than 1.
+            Sealed: See `reserve`.
+            Corrupt: See `reserve`.
+            Closed: The consumer is not open.
+
+        Example::
+
+            items = await consumer.reserve_many(100)
+            await save([item.value for item in items])
+            await consumer.ack_many(items)
         """
         brief = _try_timeout(timeout)
         take = partial(self.consumer.reserve_many, n, max_bytes=max_bytes, timeout=brief)
@@ -359,6 +382,8 @@ class AsyncConsumer(Generic[T]):
 
         Raises:
             StaleItem: The item was already nacked, released or moved.
+            ConsumerGone: The consumer is closed.
+            FlushFailed: The ack could not be written to disk.
         """
         self._threads.check_process()
         if durable or self._acks_wait():
@@ -374,7 +399,10 @@ class AsyncConsumer(Generic[T]):
             durable: Whether to wait until the acks are on disk.
 
         Raises:
-            StaleItem: Some of the items are no longer in flight. The others were acked.
+            StaleItem: Some items are neither in flight nor already acked. The others were acked.
+                Also raised, without acking anything, if an item belongs to another consumer.
+            Closed: The consumer is closed.
+            FlushFailed: The acks could not be written to disk.
         """
         self._threads.check_process()
         items = list(items)
@@ -403,8 +431,12 @@ class AsyncConsumer(Generic[T]):
             delay: Seconds before the redelivery. None uses the queue's `backoff` option.
             reason: A description of the failure, kept if the item becomes a dead letter.
 
+        Returns:
+            A coroutine that nacks the item when it is awaited. Its result is None.
+
         Raises:
             StaleItem: The item was already settled.
+            ConsumerGone: The consumer is closed.
         """
         item._rejected = True
         return self._nack(item, delay, reason)
@@ -425,8 +457,14 @@ class AsyncConsumer(Generic[T]):
         Args:
             item: An item in flight.
 
+        Returns:
+            A coroutine that moves the item when it is awaited. Its result is None.
+
         Raises:
             StaleItem: The reservation has ended.
+            Full: No segment is available. The item stays in flight.
+            NoSpace: The disk is full. The item stays in flight.
+            Closed: The consumer is not open.
         """
         item._rejected = True
         return self._requeue(item)
@@ -444,8 +482,14 @@ class AsyncConsumer(Generic[T]):
             item: An item in flight.
             reason: A description of the failure, stored with the dead letter.
 
+        Returns:
+            A coroutine that moves the item when it is awaited. Its result is None.
+
         Raises:
             StaleItem: The reservation has ended.
+            Full: The dead-letter queue is full. The item stays in flight.
+            NoSpace: The disk is full. The item stays in flight.
+            ConsumerGone: The consumer is closed.
         """
         item._rejected = True
         return self._dead_letter(item, reason)

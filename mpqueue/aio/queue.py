@@ -45,6 +45,9 @@ class AsyncQueue(Generic[T]):
         queue: An open queue. It is closed by `close` or on leaving ``async with``. It is available
             as the ``queue`` attribute for non-blocking calls such as ``q.queue.stats()``.
 
+    Raises:
+        TypeError: `queue` is not a `Queue`. A `StoreQueue` cannot be wrapped.
+
     Example::
 
         async with AsyncQueue(mpqueue.Queue("spool")) as q:
@@ -109,13 +112,18 @@ class AsyncQueue(Generic[T]):
             delay: Seconds before the item can be delivered.
 
         Returns:
-            The sequence number of the item.
+            The sequence number of the item or, if the item is a duplicate, that of the original.
 
         Raises:
             Full: The timeout expired. Also raised to end a deadlock in which every ``with item:``
                 block of this queue's consumer is waiting for space. See `Queue.put` for the other
                 exceptions.
-            TypeError: The call is a statement of its own, without ``await``.
+            TypeError: The caller wrote ``q.put(item)`` as a statement, without ``await``.
+
+        Example::
+
+            await q.put(b"resize photo.jpg", timeout=5)
+            await q.put(b"send reminder", delay=3600, headers={"user": "42"})
         """
         self._threads.check_process()
         deadline = deadline_of(timeout)
@@ -242,10 +250,15 @@ class AsyncQueue(Generic[T]):
             The sequence numbers, as a range, or as a list if `keys` is given.
 
         Raises:
-            Full: The timeout expired.
-            TooLarge: The batch exceeds 4,096 items or half a segment.
+            Full: The timeout expired. `Queue.put` lists further errors.
+            TooLarge: The batch exceeds 4,096 items, half a segment, `capacity` or `max_bytes`.
             TypeError: `items` is a mapping, data frame, pydantic model, str, bytes or bytearray.
-                Also raised if the call is a statement of its own, without ``await``.
+                Also raised if the caller wrote ``q.put_many(items)`` as a statement, without
+                ``await``.
+
+        Example::
+
+            seqs = await q.put_many([b"first", b"second"])
         """
         self._threads.check_process()
         deadline = deadline_of(timeout)

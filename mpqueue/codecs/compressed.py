@@ -97,6 +97,7 @@ class Zstd(Base, Generic[T]):
 
         Raises:
             ValueError: The uncompressed size is not recorded or exceeds `max_size`.
+            zstandard.ZstdError: The body is not a valid Zstandard frame.
         """
         size: int = self._zstd.frame_content_size(body)
         if size < 0:

@@ -136,6 +136,9 @@ class Aes(Base, Generic[T]):
 
         Args:
             uuid: The ``meta.files_uuid`` attribute of an inspection of the queue.
+
+        Returns:
+            A codec whose ``encode()`` encrypts and whose ``decode()`` decrypts.
         """
         return _Bound(self.name, self.inner, self.ring, uuid)
 
@@ -144,11 +147,25 @@ class Aes(Base, Generic[T]):
         return _Bound(self.name, self.inner, self.ring, queue._files_uuid, queue)
 
     def encode(self, value: T, /) -> Buffer:
-        """Raise TypeError. Only a codec that is bound to a queue can encrypt. See `bind`."""
+        """Refuse to encrypt, because this codec is not bound to a queue.
+
+        Args:
+            value: Ignored.
+
+        Raises:
+            TypeError: This method always raises it. Use the codec that `bind` returns instead.
+        """
         raise TypeError("Aes is not bound to a queue; pass it to Queue(codec=...) or call bind()")
 
     def decode(self, body: bytes, /) -> T:
-        """Raise TypeError. Only a codec that is bound to a queue can decrypt. See `bind`."""
+        """Refuse to decrypt, because this codec is not bound to a queue.
+
+        Args:
+            body: Ignored.
+
+        Raises:
+            TypeError: This method always raises it. Use the codec that `bind` returns instead.
+        """
         raise TypeError("Aes is not bound to a queue; pass it to Queue(codec=...) or call bind()")
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -31,6 +31,9 @@ class Msgpack(Base):
     """Stores None, bool, 64-bit int, float, str, bytes, lists and dicts as MessagePack.
 
     Tuples are decoded as lists. This codec requires the ``msgpack`` extra.
+
+    Raises:
+        ImportError: The ``msgpack`` extra is not installed.
     """
 
     name = "msgpack"
@@ -71,6 +74,7 @@ class Msgpack(Base):
 
         Raises:
             ValueError: The body is invalid or has trailing bytes.
+            TypeError: The body contains a map whose key is an array or another map.
         """
         return self._unpack(body, strict_map_key=False)
 
@@ -165,6 +169,9 @@ class Msgspec(Base, Generic[T]):
 
         Args:
             body: The stored bytes of one item.
+
+        Raises:
+            msgspec.DecodeError: The body is invalid or does not match the codec's type.
         """
         return self._decode(body)
 

@@ -27,6 +27,9 @@ class Bytes(Base):
 
         Args:
             value: A bytes-like object.
+
+        Raises:
+            TypeError: `value` is not a bytes-like object.
         """
         return body_of(value)
 
@@ -143,6 +146,9 @@ class UnsafePickle(Base):
 
         Args:
             value: An object that can be pickled.
+
+        Raises:
+            Exception: `value` cannot be pickled. The exception from ``pickle`` propagates.
         """
         return self._dumps(value, 5)
 
@@ -151,5 +157,8 @@ class UnsafePickle(Base):
 
         Args:
             body: The stored bytes of one item, which must come from a trusted producer.
+
+        Raises:
+            Exception: `body` cannot be unpickled. The exception from ``pickle`` propagates.
         """
         return self._loads(body)

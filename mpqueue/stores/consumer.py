@@ -18,7 +18,10 @@ T = TypeVar("T", default=bytes)
 
 
 class StoreConsumer(IterationMixin[T], Generic[T]):
-    """The consumer of a `StoreQueue`. It is thread-safe and behaves like `mpqueue.Consumer`."""
+    """The consumer of a `StoreQueue`. It is thread-safe and behaves like `mpqueue.Consumer`.
+
+    Create one with `StoreQueue.consumer()`.
+    """
 
     def __init__(self, queue: stores.StoreQueue[T]) -> None:
         """Do not call this directly. Use `StoreQueue.consumer()`."""
@@ -78,7 +81,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
         Args:
             n: The maximum number of items.
-            max_bytes: The maximum total size of the bodies. The first item may exceed it.
+            max_bytes: The maximum total size of the bodies in bytes. The first item may exceed it.
             linger: Seconds to wait for more items after the first one.
             timeout: Seconds to wait in total, including `linger`. None waits indefinitely for the
                 first item.
@@ -89,19 +92,30 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         Raises:
             ValueError: `n` or `max_bytes` is less than 1.
             Sealed: The queue is sealed or shut down, and no more items will be delivered.
+            FlushFailed: See `reserve`.
+            Closed: The consumer or the queue is closed.
         """
         return self._role.reserve_many(n, max_bytes=max_bytes, linger=linger, timeout=timeout)
 
     def take(self, timeout: float | None = None) -> StoreItem[T] | None:
         """Reserve an item as `reserve` does and ack it immediately, for at-most-once delivery.
 
-        An item that cannot be decoded raises `CodecError` and is not acked.
+        If the ack fails, the exception has the item in its `item` attribute.
 
         Args:
             timeout: Seconds to wait for an item, or None to wait indefinitely.
 
         Returns:
             The acked item, or None if the timeout expired.
+
+        Raises:
+            CodecError: The item cannot be decoded. It is not acked.
+            StaleItem: The lease expired while the item was being decoded, so the item was not
+                acked. Increase `lease_timeout`.
+            Sealed: See `reserve`.
+            FlushFailed: The commit failed, and its outcome is unknown.
+            Closed: The consumer or the queue is closed.
+            NoSpace: The store has no space for the commit.
         """
         item = self.reserve(timeout)
         if item is not None:
@@ -128,8 +142,12 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         Args:
             n: The maximum number of items.
 
+        Returns:
+            A list of items in delivery order. They need no ack.
+
         Raises:
             ValueError: `n` is less than 1.
+            Closed: The consumer or the queue is closed.
         """
         return self._role.peek_many(n)
 
@@ -141,6 +159,10 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
         Returns:
             Whether an item is ready.
+
+        Raises:
+            Sealed: See `reserve`.
+            Closed: The consumer or the queue is closed.
         """
         return self._role.wait(timeout)
 
@@ -156,6 +178,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                 its lease expired, the call logs a warning instead of raising, and acks nothing.
             FlushFailed: The commit failed, and its outcome is unknown.
             Closed: The consumer or the queue is closed.
+            NoSpace: The store has no space for the commit.
         """
         self._role.ack(item, durable)
 
@@ -169,6 +192,9 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         Raises:
             StaleItem: Some items are neither in flight nor already acked. The others were acked. An
                 item that was redelivered after its lease expired causes only a logged warning.
+            FlushFailed: The commit failed, and its outcome is unknown.
+            Closed: The consumer or the queue is closed.
+            NoSpace: The store has no space for the commit.
         """
         self._role.ack_many(items, durable)
 
@@ -202,6 +228,9 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
         Returns:
             The number of items and the total size of their bodies in bytes.
+
+        Raises:
+            Closed: The consumer or the queue is closed.
         """
         return self._role.rewind()
 
@@ -219,16 +248,23 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                 warning instead of raising.
             NoSpace: The store is full. The item stays in flight.
             FlushFailed: The commit failed, and its outcome is unknown.
+            Closed: The consumer or the queue is closed.
         """
         self._role.requeue(item)
 
     def park(self, item: StoreItem[T]) -> None:
         """Move an item to the dead-letter queue until `unpark` is called.
 
-        Parked items are exempt from `dead_retain`. Durability and exceptions are as for `requeue`.
+        Parked items are exempt from `dead_retain`. The move is atomic and as durable as a put.
 
         Args:
             item: An item in flight.
+
+        Raises:
+            StaleItem: See `requeue`.
+            NoSpace: The store is full. The item stays in flight.
+            FlushFailed: The commit failed, and its outcome is unknown.
+            Closed: The consumer or the queue is closed.
         """
         self._role.park(item)
 
@@ -248,6 +284,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
         Raises:
             Full: The queue had no space. Items that were already moved stay there.
+            ConsumerBusy: Another thread is consuming or redriving the dead letters.
         """
         return self.queue.dead._unpark(select, timeout)
 

@@ -101,7 +101,11 @@ class StoreItem(Generic[T]):
 
     @property
     def value(self) -> T:
-        """The body decoded by the queue's codec. Raises `CodecError` if decoding fails."""
+        """The body decoded by the queue's codec.
+
+        Raises:
+            CodecError: The body cannot be decoded.
+        """
         if self._value is None:
             decode: Any = self._role.queue._decode
             value: Any = self.body if decode is None else decode(self)
@@ -200,6 +204,7 @@ class StoreItem(Generic[T]):
                 its lease expired, the call logs a warning instead of raising, and acks nothing.
             Closed: The consumer or the queue is closed.
             FlushFailed: The commit failed, and its outcome is unknown.
+            NoSpace: The store has no space for the commit.
         """
         self._role.ack(self, durable)
 
@@ -216,6 +221,8 @@ class StoreItem(Generic[T]):
             StaleItem: The delivery has already ended. If an expired lease ended it, the call logs a
                 warning instead of raising.
             Closed: The consumer or the queue is closed.
+            NoSpace: The store has no space to record `delay`. The item stays in flight.
+            FlushFailed: The commit failed, and its outcome is unknown.
         """
         self._role.nack(self, delay, reason=reason)
 
@@ -263,6 +270,8 @@ class StoreItem(Generic[T]):
             StaleItem: The delivery has already ended. If an expired lease ended it, the call logs a
                 warning instead of raising.
             Closed: The consumer or the queue is closed.
+            NoSpace: The store has no space to record `delay`. The item stays in flight.
+            FlushFailed: The commit failed, and its outcome is unknown.
         """
         self._role._release(self, delay)
 

@@ -147,6 +147,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             NoSpace: The store is full. Nothing was put.
             FlushFailed: The commit failed, and its outcome is unknown.
             Poisoned: An earlier commit failed. Close and reopen the queue and its store.
+            Closed: The queue is closed.
+            ValueError: An argument is invalid, or the put retries the item being processed and
+                would be discarded as its duplicate.
         """
         check_timeout(timeout)
         if on_full not in ("raise", "drop"):
@@ -206,6 +209,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             NoSpace: The store is full. Nothing was put.
             FlushFailed: The commit failed, and its outcome is unknown.
             Poisoned: An earlier commit failed. Close and reopen the queue and its store.
+            Closed: The queue is closed.
+            ValueError: See `put`.
         """
         return self.put(item, False, on_full=on_full, headers=headers, key=key, delay=delay)
 
@@ -241,6 +246,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             NoSpace: The store is full. If `atomic` is true, nothing was put.
             FlushFailed: The commit failed, and its outcome is unknown.
             Poisoned: An earlier commit failed. Close and reopen the queue and its store.
+            Closed: The queue is closed.
+            ValueError: See `put`.
+            TypeError: `items` is a mapping, data frame, pydantic model, str, bytes or bytearray.
         """
         bodies = _native.bodies_of(items, self._encode)
         wait = timeout if block else 0
@@ -303,10 +311,17 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         return ranges if names is None else seqs
 
     def batch(self, timeout: float | None = None) -> Batch[T]:
-        """Return a context manager that collects items and puts them atomically on exit.
+        """Start a batch of items that are put atomically.
 
         Args:
             timeout: Seconds that each commit waits for space, or None to wait indefinitely.
+
+        Returns:
+            An empty `Batch`. Call its commit(), or use it in a `with` block, which commits unless
+            the block raises.
+
+        Raises:
+            ValueError: `timeout` is negative.
         """
         check_timeout(timeout)
         return Batch(self, timeout)  # type: ignore[arg-type]

@@ -60,7 +60,7 @@ _OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # Keye
 
 
 class StoreQueue(ProducerMixin[T], Generic[T]):
-    """A queue with the API of `mpqueue.Queue`, kept in a `Store` and used by one process.
+    """A queue with most of the API of `mpqueue.Queue`, kept in a `Store` and used by one process.
 
     The options have the same meaning as for `mpqueue.Queue`, but only the codec's name is stored,
     so pass the others each time. ``len(q)`` is the number of unacked items.
@@ -70,6 +70,19 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         codec: A codec or its name. An encrypted queue always requires its codec and keys.
         durability: With "sync", each put has its own durable commit. With "group", concurrent puts
             share one. With "none", a put does not wait for the disk unless the store always does.
+        auto_ack: Make get() ack each item before returning it, so that delivery is at most once.
+        capacity: The maximum number of unacked items, or None for no limit.
+        max_item: The maximum size of a body in bytes.
+        lease_timeout: Seconds after which an item in flight is redelivered, or None for never.
+        max_attempts: The number of attempts after which a failing item is dead-lettered, or None
+            for no limit.
+        backoff: The retry delays in seconds, for the first failure, the second and so on. The last
+            delay applies to all further failures.
+        backoff_jitter: The maximum fraction, 0 to 1, by which a retry delay is randomly shortened.
+        dead_retain: The age in seconds after which `checkpoint` or `DeadLetters.sweep()` deletes a
+            dead letter, or None for never.
+        key_window: The number of recent deduplication keys to remember. With None, puts with a key
+            are rejected.
 
     Raises:
         Corrupt: Corrupt items were found and removed. Open the queue again to use the others.
@@ -77,6 +90,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         KeyMismatch: An encryption key is wrong or missing.
         OptionsMismatch: The queue was created with a different codec.
         QueueInUse: Another StoreQueue is using the store.
+        ValueError: An option is out of range, or the codec is unknown.
 
     Example::
 
@@ -288,6 +302,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
 
         Raises:
             ConsumerBusy: Another consumer is still open.
+            Closed: The queue is closed.
         """
         check_timeout(wait)
         deadline = deadline_after(wait or 0)
@@ -483,6 +498,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         Raises:
             FlushFailed: The commit failed.
             Poisoned: An earlier commit failed.
+            NoSpace: The store is full.
+            Closed: The queue is closed.
         """
         self._guard.check(self._state_lock, self._committing)
         with self._state_lock:
@@ -561,6 +578,9 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
 
         Args:
             immediate: Make gets raise `Sealed` even if items remain.
+
+        Raises:
+            Closed: The queue is closed.
         """
         self._check()
         self._is_shutdown = True
@@ -577,6 +597,10 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         A poisoned queue is not flushed. Blocked calls raise `Closed`. Items in flight are
         redelivered after the queue is reopened. The dead-letter queue stays open until its main
         queue is closed.
+
+        Raises:
+            FlushFailed: The final commit failed. The queue is closed anyway.
+            NoSpace: The store had no space for the final commit. The queue is closed anyway.
         """
         if self._prefix != ITEMS:
             if role := self._own_consumer():

@@ -37,7 +37,12 @@ SAVEPOINT = "mpqueue_point"
 
 
 class WeakDurability(MpqueueError, ValueError):
-    """The database is configured so that a power cut can lose a commit."""
+    """The database is configured so that a power cut can lose a commit.
+
+    Args:
+        message: The text of the error.
+        settings: The value for the `settings` attribute. None gives an empty dict.
+    """
 
     settings: dict[str, str]
     """The database settings, as reported by `durability()`."""

@@ -1,4 +1,4 @@
-/* attempts.h - Count the deliveries of each item. The caller holds consumer->mutex. */
+/* attempts.h - Count the attempts of each item. The caller holds consumer->mutex. */
 #ifndef MPQ_ACK_ATTEMPTS_H
 #define MPQ_ACK_ATTEMPTS_H
 

@@ -11,8 +11,7 @@
  * nearly full, small runs are freed too (ALL). */
 enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
 
-/* The consumer's state for a segment file that contains slow, delayed or
- * retried items. */
+/* The consumer's state for a segment file that contains slow, delayed or retried items. */
 struct mpq_held_segment {
     uint64_t generation;
     struct mpq_segment *mapping; /* a reference, or NULL if the file is missing or unusable */

@@ -35,9 +35,9 @@ static inline void mpq_scan_publish(const struct mpq_consumer *consumer)
     mpq_store(consumer->queue->control->read_position, consumer->read_position);
 }
 
-/* Prefetches a limited range of the segment's pages from `offset` on, but not beyond
- * consumer->limit. Near the end of the segment, also prefetches the start of the next segment. Sets
- * segment->read_ahead to the offset at which to call this function again. */
+/* Asks the kernel to read ahead a limited range of the segment's pages from `offset` on, but not
+ * beyond consumer->limit. Near the end of the segment, also reads ahead at the start of the next
+ * segment. Sets segment->read_ahead to the offset at which to call this function again. */
 void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset);
 
 #endif

@@ -633,7 +633,7 @@ struct mpq_control {
     _Atomic uint64_t config_number; /* incremented whenever the options change */
     /* The oldest segment in the ring. Only reclamation advances it. */
     _Atomic uint64_t oldest_generation;
-    _Atomic uint64_t epoch_first_seq;
+    _Atomic uint64_t epoch_first_seq; /* the sequence number at which this epoch began */
     /* The sequence number that follows the last item of the previous epoch. */
     _Atomic uint64_t epoch_previous_seq;
     /* Set once any member has no semaphore and must wait for the header lock on a futex. The flag

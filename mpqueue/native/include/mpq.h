@@ -40,11 +40,11 @@ typedef enum mpq_status {
     MPQ_TIMEOUT = 4, /* the call's deadline passed during a wait */
     MPQ_INTERRUPTED = 5, /* the caller's check() callback ended a wait */
     MPQ_FULL = 10, /* the queue is full; error->reason names the limit (MPQ_FULL_*) */
-    MPQ_CLOSED = 11,
-    MPQ_SEALED = 12,
+    MPQ_CLOSED = 11, /* the handle or the consumer is closed */
+    MPQ_SEALED = 12, /* the queue is sealed, or this handle was shut down */
     MPQ_TOO_LARGE = 13,
     MPQ_CONSUMER_BUSY = 14, /* process error->pid is already the consumer */
-    MPQ_STALE = 15,
+    MPQ_STALE = 15, /* the delivery has ended; see also mpq_encryption_key_add */
     MPQ_CORRUPT = 17, /* data is corrupt; the error says where, and how much was lost */
     MPQ_POISONED = 18, /* an earlier flush failed with error->os_errno */
     MPQ_FLUSH_FAILED = 19, /* it is unknown whether the data reached the disk */
@@ -340,8 +340,8 @@ MPQ_CHECKED mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_
                                             const struct mpq_item_in *items, uint32_t count,
                                             struct mpq_error *error);
 void mpq_dedup_batch_free(struct mpq_queue *queue, struct mpq_dedup_batch *keyed);
-/* Returns whether the queue remembers a deduplication key, or false if the handle is unusable. This
- * takes no lock, so a concurrent put can make the result out of date. */
+/* Returns whether the queue remembers a deduplication key. Returns false if the handle is closed or
+ * otherwise unusable. This takes no lock, so a concurrent put can make the result outdated. */
 bool mpq_dedup_contains(struct mpq_queue *queue, const uint8_t *key, size_t length);
 /* Like mpq_put_batch, but skips items whose deduplication key is among the last key_window keys
  * that the queue accepted, or occurs earlier in the batch. Checking the keys and claiming the
@@ -352,8 +352,8 @@ bool mpq_dedup_contains(struct mpq_queue *queue, const uint8_t *key, size_t leng
 MPQ_CHECKED mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                      const struct mpq_call *call, uint64_t *ticket,
                                      struct mpq_error *error);
-/* Returns how many items from the start of `items` fit in one atomic batch and in the space that is
- * free now. The result is at least 1, even if the queue is full or the first item is too large. */
+/* Returns how many items from the start of `items` fit in one atomic batch without exceeding
+ * capacity or max_bytes now. The result is at least 1, even if the first item does not fit. */
 uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count);
 
 /* Waits until a flush numbered `ticket` or later completes, and runs that flush itself if
@@ -418,7 +418,7 @@ MPQ_CHECKED mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct m
 /* Makes the acks durable, unless the queue is poisoned, and releases the consumer role. Items in
  * flight become ready again. Idempotent. Also reports a failed background flush of the acks. */
 mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *error);
-void mpq_consumer_free(struct mpq_consumer *consumer);
+void mpq_consumer_free(struct mpq_consumer *consumer); /* releases one reference */
 /* Fetches the MPQ_CORRUPT error for lost items that the consumer has detected but not yet reported.
  * Returns false if there is none. Normally the next reserve returns that error, so call this before
  * closing the consumer, when no reserve will follow. Each error is returned only once. */
@@ -432,10 +432,10 @@ bool mpq_consumer_is_local(const struct mpq_consumer *consumer);
 struct mpq_range {
     uint64_t first, end;
     uint64_t next; /* output: pass this as `first` to continue after the returned item */
-    /* A reserve that returns MPQ_EMPTY sets `incomplete` and `isolating`. If either is true, a
-     * later reserve may still find items in the range. */
+    /* After MPQ_EMPTY, a later reserve may still find items if either output below is true. */
     bool incomplete; /* An unpublished or unflushed put may still add items to the range. */
-    /* Delivery is paused while one item is retried alone (see retry/isolation.c). */
+    /* Either delivery is paused so that one item can be retried alone, or a ready item has been
+     * deferred, that is, placed behind all other ready items (see retry/isolation.c). */
     bool isolating;
 };
 /* Reserves the next ready item (see ack/fairness.c) and verifies its checksums. If the queue has a
@@ -609,7 +609,7 @@ MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, 
                                    enum mpq_nack_cause cause, struct mpq_error *error);
 /* If the nacked item `seq` has no attempts left, dead-letters it at once. Errors are ignored,
  * because a later reserve retries the move. If `item` (the item's contents) is not NULL, the
- * deduplication key is released first, so that it can be put again even if the move fails or is
+ * deduplication key is released first. A new put can then use the key even if the move fails or is
  * still running in another thread. May block. */
 void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
                                   const struct mpq_item_in *item);
@@ -622,9 +622,9 @@ uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);
 MPQ_CHECKED mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    struct mpq_error *error);
 /* Sets *ns to the time until the caller should reserve again. It is 0 if an item is ready or a
- * reserve has other work to do, such as skipping corrupt data. It is UINT64_MAX if no future event,
- * such as the end of a delay, is scheduled. Returns the status of mpq_consumer_peek, except that
- * MPQ_EMPTY, MPQ_AGAIN and MPQ_CORRUPT become MPQ_OK. */
+ * reserve has other work to do, such as skipping corrupt data. It is at most 100 ms while isolation
+ * keeps items waiting, and UINT64_MAX if no delay or lease is running. Returns the status of
+ * mpq_consumer_peek, except that MPQ_EMPTY, MPQ_AGAIN and MPQ_CORRUPT become MPQ_OK. */
 MPQ_CHECKED mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns,
                                       struct mpq_error *error);
 /* Like mpq_nack, but does not count the delivery as an attempt. */
@@ -670,12 +670,12 @@ MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t
                                    const struct mpq_call *call, uint32_t *moved,
                                    struct mpq_error *error);
 #define MPQ_BUSY_LOOP_ATTEMPTS 1000u /* must equal RELEASE_LOOP in mpqueue/_checks/blame.py */
-/* Nacks all items in flight that are not prefetched, and reports their number, total extent and
+/* Nacks all items in flight that are not prefetched, and reports their number, stored size and
  * highest attempt count. The items are ready again at once. To stop a busy loop, however, an item
  * that has had more than MPQ_BUSY_LOOP_ATTEMPTS attempts is delayed by the queue's backoff. */
 MPQ_CHECKED mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
                                   uint32_t *most_attempts, struct mpq_error *error);
-/* Discards all ready and delayed items whose seq is below `seq`. An error undoes no discards. */
+/* Discards all ready and delayed items whose seq is below `seq`. An error may stop it partway. */
 MPQ_CHECKED mpq_status mpq_discard_until(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t *dropped, struct mpq_error *error);
 /* Flushes items, writes both cursor slots, and reclaims all segments that are no longer needed. */
@@ -747,7 +747,7 @@ MPQ_CHECKED mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq
  * handle fail too. Flushes keep working in that case, so that the consumer can finish the items of
  * the original queue. */
 MPQ_CHECKED mpq_status mpq_check_path(struct mpq_queue *queue, struct mpq_error *error);
-/* Returns the handle's directory descriptor, reopening it if other code closed it, or else -1. */
+/* Returns the directory's descriptor, or -1 on failure. Reopens it if other code has closed it. */
 int mpq_dir_fd(struct mpq_queue *queue);
 /* Calls mpq_check_path() if the handle has put items and has no consumer. */
 MPQ_CHECKED mpq_status mpq_check_producer_path(struct mpq_queue *queue, struct mpq_error *error);

@@ -30,7 +30,8 @@ static inline uint64_t mpq_body_seed(uint64_t header_seed, uint64_t seq)
     return header_seed + seq * MPQ_SEED_SEQ;
 }
 
-/* Prefetches enough cache lines for a 100-byte item. An invalid address is harmless. */
+/* Starts loading enough memory for a 100-byte item into the CPU cache. An invalid address is
+ * harmless. */
 static MPQ_INLINE void mpq_prefetch_frame(const uint8_t *at)
 {
     __builtin_prefetch(at);
@@ -85,7 +86,8 @@ enum mpq_frame_result mpq_frame_read(const struct mpq_queue *queue,
                                      uint64_t min_seq, struct mpq_frame_info *info);
 bool mpq_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
                        uint64_t offset, const struct mpq_frame *header);
-/* Like mpq_body_is_valid(), for a caller that has already prefetched the body. */
+/* Like mpq_body_is_valid(), but does not ask the kernel to read ahead in a large body. Use this if
+ * the body's pages have already been requested. */
 bool mpq_cached_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
                               uint64_t offset, const struct mpq_frame *header);
 
@@ -102,7 +104,7 @@ struct mpq_frame_iter {
     uint64_t next, limit; /* offsets of the next frame and of the end of the range */
     uint64_t offset; /* where `frame` is stored */
     struct mpq_frame_info frame;
-    uint64_t prefetched; /* offset up to which pages were requested from the disk */
+    uint64_t prefetched; /* The iterator has asked the kernel to read ahead up to this offset. */
     uint64_t corrupt_from, corrupt_to; /* a range that includes all skipped corrupt bytes, or 0 */
 };
 

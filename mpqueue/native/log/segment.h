@@ -33,8 +33,8 @@ static inline struct mpq_segment *mpq_segment_mapped(struct mpq_queue *queue, ui
     return segment != NULL && segment->generation == generation ? segment : NULL;
 }
 
-/* The minimum size of a body or batch that is prefetched. Below this size, prefetching saves too
- * little time to justify a system call. */
+/* The minimum size of a body or batch whose pages are read ahead. Below this size, reading ahead
+ * saves too little time to justify a system call. */
 #define MPQ_PREFETCH_MIN_BYTES (32u << 10)
 
 /* Starts reading the bytes [from, to) into the page cache. Without this, each page that is not

@@ -51,7 +51,8 @@ struct mpq_rebuild_state {
     uint64_t unresolved, unresolved_bytes;
     uint64_t delayed_end; /* All delayed items are stored before this position. */
     uint64_t held_items, first_held, committed_mark_number; /* see struct mpq_consumer_record */
-    /* segments to keep for held items or the `retain` option */
+    /* The old segments that the rebuild must keep: those with held items, those with corrupt data
+     * (which may have contained held items), and those that the `retain` option keeps. */
     struct mpq_generations held;
     struct mpq_lost_key *lost_keys; /* the keys of the corrupt items that a repair has removed */
     uint32_t lost_key_count, lost_key_capacity;

@@ -8,9 +8,9 @@
 /* Returns true if mpq_compaction_run() has work to do. The caller holds consumer->mutex. */
 bool mpq_compaction_due(const struct mpq_consumer *consumer);
 
-/* Records that a delayed item was copied to the end of the queue, so that the consumer reads ahead
- * to the copy in time. The copy ends at or before position `end`, and is due at `due`, in ns since
- * 1970. The caller holds consumer->mutex. */
+/* Records that a delayed item was copied to the tail, so that the consumer's scan reaches the copy
+ * in time to deliver it in order (see consumer/copies.c). The copy ends at or before position
+ * `end`, and is due at `due`, in ns since 1970. The caller holds consumer->mutex. */
 void mpq_compaction_note_copy(struct mpq_consumer *consumer, uint64_t end, uint64_t due);
 
 /* Does at most one of these two things:

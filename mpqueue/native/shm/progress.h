@@ -1,7 +1,8 @@
 /* progress.h - Detect that an older copy of the control file has replaced the current one.
  *
- * If a backup is copied over an open queue, producers reuse sequence numbers that the consumer has
- * already read. The consumer must then stop, or it would skip or ack the new items.
+ * If an earlier copy of the queue's files, such as one made with cp, is written over an open queue,
+ * producers reuse sequence numbers that the consumer has already read. The consumer must then stop,
+ * or it would skip or ack the new items.
  *
  * I1. control->consumer_select grows whenever a consumer opens, reads items or commits acks. The
  *     handle remembers the value that it last wrote, so a lower value reveals an older copy.

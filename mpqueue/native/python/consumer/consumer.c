@@ -427,7 +427,8 @@ static PyMethodDef consumer_methods[] = {
      "    Sealed: See :meth:`reserve`.\n"
      "    Corrupt: See :meth:`reserve`. If items precede the corruption, they are returned\n"
      "        and the next call raises.\n"
-     "    Closed: The consumer is closed.\n\n"
+     "    Closed: The consumer is closed.\n"
+     "    ValueError: `n` or `max_bytes` is less than 1.\n\n"
      "Example::\n\n"
      "    items = consumer.reserve_many(100, linger=0.05)\n"
      "    save([item.value for item in items])\n"
@@ -445,7 +446,8 @@ static PyMethodDef consumer_methods[] = {
      "without waiting.\n\n"
      "Returns (item, first, incomplete, isolating). Pass the returned `first` to the next call.\n"
      "If `item` is None, `incomplete` says whether a put in the range is unfinished, and\n"
-     "`isolating` says whether deliveries are paused while an item is retried alone."},
+     "`isolating` says whether isolation is keeping items from being delivered now. Either\n"
+     "delivery is paused so that one item can be retried alone, or a ready item was deferred."},
     {"_end_seq", consumer_end_seq, METH_NOARGS,
      "_end_seq($self, /)\n--\n\nReturn the seq that the next put will get."},
     {"_set_unfinished", consumer_set_unfinished, METH_O,
@@ -476,7 +478,11 @@ static PyMethodDef consumer_methods[] = {
      "Raises:\n"
      "    CodecError: The item cannot be decoded. It is not acked.\n"
      "    Sealed: See :meth:`reserve`.\n"
-     "    Corrupt: See :meth:`reserve`."},
+     "    Corrupt: See :meth:`reserve`.\n"
+     "    StaleItem: The lease expired while the item was being decoded, so the item was not\n"
+     "        acked. Increase `lease_timeout`.\n"
+     "    FlushFailed: The ack could not be written to disk.\n"
+     "    Closed: The consumer is closed."},
     {"peek", consumer_peek, METH_NOARGS,
      "peek($self, /)\n"
      "--\n\n"
@@ -488,7 +494,8 @@ static PyMethodDef consumer_methods[] = {
      "Raises:\n"
      "    Corrupt: Corrupt data precedes the next item. This is raised even if `on_loss` is\n"
      "        set. Call :meth:`reserve` to move past the corruption.\n"
-     "    Sealed: See :meth:`reserve`."},
+     "    Sealed: See :meth:`reserve`.\n"
+     "    Closed: The consumer is closed."},
     {"wait", FAST(consumer_wait),
      "wait($self, /, timeout=None)\n"
      "--\n\n"
@@ -499,7 +506,8 @@ static PyMethodDef consumer_methods[] = {
      "Returns:\n"
      "    False if the timeout expired, otherwise True.\n\n"
      "Raises:\n"
-     "    Sealed: See :meth:`reserve`."},
+     "    Sealed: See :meth:`reserve`.\n"
+     "    Closed: The consumer is closed."},
     {"ack", FAST(consumer_ack),
      "ack($self, /, item, *, durable=False)\n"
      "--\n\n"
@@ -508,7 +516,9 @@ static PyMethodDef consumer_methods[] = {
      "    item: An item in flight.\n"
      "    durable: If true, wait until the ack is on disk.\n\n"
      "Raises:\n"
-     "    StaleItem: The reservation has ended."},
+     "    StaleItem: The reservation has ended.\n"
+     "    FlushFailed: The ack could not be written to disk.\n"
+     "    Closed: The consumer is closed."},
     {"ack_many", FAST(consumer_ack_many),
      "ack_many($self, /, items, *, durable=False)\n"
      "--\n\n"
@@ -518,7 +528,9 @@ static PyMethodDef consumer_methods[] = {
      "    durable: If true, wait until the acks are on disk. See :meth:`Item.ack`.\n\n"
      "Raises:\n"
      "    StaleItem: An item's reservation has ended. The other items are still acked.\n"
-     "        Also raised, without acking anything, if an item belongs to another consumer."},
+     "        Also raised, without acking anything, if an item belongs to another consumer.\n"
+     "    FlushFailed: The acks could not be written to disk.\n"
+     "    Closed: The consumer is closed."},
     {"_redrive", consumer_redrive, METH_VARARGS,
      "Move one batch of dead letters, from the start of the given tuple, to the given queue.\n"
      "Returns the number moved, which is 0 if the first dead letter was corrupt."},
@@ -537,7 +549,8 @@ static PyMethodDef consumer_methods[] = {
      "    delay: Seconds before the redelivery. None uses the queue's `backoff` option.\n"
      "    reason: A description of the failure.\n\n"
      "Raises:\n"
-     "    StaleItem: The reservation has ended."},
+     "    StaleItem: The reservation has ended.\n"
+     "    Closed: The consumer is closed."},
     {"requeue", consumer_requeue, METH_O,
      "requeue($self, item, /)\n"
      "--\n\n"
@@ -551,16 +564,20 @@ static PyMethodDef consumer_methods[] = {
      "Raises:\n"
      "    Full: No segment is available. The item remains reserved.\n"
      "    NoSpace: The disk is full. The item remains reserved.\n"
-     "    StaleItem: The reservation has ended."},
+     "    StaleItem: The reservation has ended.\n"
+     "    Closed: The consumer is closed."},
     {"next_delay", consumer_next_delay, METH_NOARGS,
      "next_delay($self, /)\n"
      "--\n\n"
      "Return the time until the next item is ready. A new put can make one ready sooner.\n\n"
+     "While items wait for another item to be retried alone (isolation), the result is at most\n"
+     "0.1 seconds, because that wait can end at any time.\n\n"
      "Returns:\n"
      "    The time in seconds, 0.0 if :meth:`reserve` has an item or corruption to report\n"
      "    now, or None if no item is ready, delayed or in flight with a lease.\n\n"
      "Raises:\n"
-     "    Sealed: See :meth:`reserve`."},
+     "    Sealed: See :meth:`reserve`.\n"
+     "    Closed: The consumer is closed."},
     {"peek_many", consumer_peek_many, METH_O,
      "peek_many($self, n, /)\n"
      "--\n\n"
@@ -569,7 +586,9 @@ static PyMethodDef consumer_methods[] = {
      "    n: The maximum number of items. Values above 65,536 are treated as 65,536.\n\n"
      "Returns:\n"
      "    A list of items in delivery order. They cannot be acked. The list omits corrupt\n"
-     "    items. Items that have no attempts left are dead-lettered instead of listed."},
+     "    items. Items that have no attempts left are dead-lettered instead of listed.\n\n"
+     "Raises:\n"
+     "    Closed: The consumer is closed."},
     {"_discard_until", consumer_discard_until, METH_O,
      "_discard_until($self, seq, /)\n--\n\n"
      "Discard the ready and delayed items below `seq` for purge(), and return their number."},
@@ -582,14 +601,17 @@ static PyMethodDef consumer_methods[] = {
      "that rewinds after every error can reach the other items.\n\n"
      "Settling a rewound :class:`Item` afterward raises :exc:`StaleItem`.\n\n"
      "Returns:\n"
-     "    A tuple of the number of items and their stored size in bytes."},
+     "    A tuple of the number of items and their stored size in bytes.\n\n"
+     "Raises:\n"
+     "    Closed: The consumer is closed."},
     {"checkpoint", consumer_checkpoint, METH_NOARGS,
      "checkpoint($self, /)\n"
      "--\n\n"
      "Write all items and acks to disk, and reclaim the segments that are no longer needed.\n\n"
      "Raises:\n"
      "    FlushFailed: Writing to disk failed.\n"
-     "    Poisoned: An earlier flush failed."},
+     "    Poisoned: An earlier flush failed.\n"
+     "    Closed: The consumer is closed."},
     {"fileno", consumer_fileno, METH_NOARGS,
      "fileno($self, /)\n"
      "--\n\n"

@@ -595,11 +595,12 @@ static PyMethodDef item_methods[] = {
      "Args:\n"
      "    delay: Seconds before the item can be delivered again. None uses the queue's\n"
      "        `backoff` option, which by default delays every retry after the first. Even with 0,\n"
-     "        newer items can overtake an item that has failed twice, unless `backoff` is `(0,)`.\n"
+     "        newer items can overtake an item that has failed twice, unless the last `backoff`\n"
+     "        delay is 0.\n"
      "    reason: A description of the failure. If the queue has `max_attempts`, it is\n"
      "        included in the item's dead letter.\n\n"
      "Raises:\n"
-     "    StaleItem: The item was already settled.\n\n"
+     "    StaleItem: The item was already settled, or its consumer is closed.\n\n"
      "Example::\n\n"
      "    try:\n"
      "        send(item.value)\n"
@@ -617,7 +618,7 @@ static PyMethodDef item_methods[] = {
      "Raises:\n"
      "    Full: The dead-letter queue is full. The item remains reserved.\n"
      "    NoSpace: The disk is full. The item remains reserved.\n"
-     "    StaleItem: The item was already settled."},
+     "    StaleItem: The item was already settled, or its consumer is closed."},
     {"array", (PyCFunction)(void (*)(void))item_array, METH_VARARGS | METH_KEYWORDS,
      "array($self, /, dtype=None)\n"
      "--\n\n"
@@ -646,12 +647,12 @@ static PyMethodDef item_methods[] = {
      "This undoes the reservation. The item keeps its position, so it is delivered again before\n"
      "newer items. To let other items go first, pass a delay. After a failure, use `nack()`.\n"
      "Once one item has been released 1,000 times, each call sleeps for a millisecond to avoid a\n"
-     "busy loop. Newer items can then overtake released items, unless `backoff` is `(0,)`.\n\n"
+     "busy loop. Newer items can then overtake released ones, unless the last `backoff` is 0.\n\n"
      "Args:\n"
      "    delay: Seconds before the item can be delivered again. With a nonzero delay below one\n"
      "        millisecond, the call also sleeps for a millisecond.\n\n"
      "Raises:\n"
-     "    StaleItem: The item was already settled."},
+     "    StaleItem: The item was already settled, or its consumer is closed."},
     {"_unreserve", item_method_unreserve_settling, METH_VARARGS,
      "_unreserve($self, delay=0, /)\n"
      "--\n\n"

@@ -10,8 +10,7 @@ struct reserved_object {
     PyObject_HEAD struct role *role;
     /* Links in the list handle->batches. `link` is the address of the pointer to this batch. */
     struct reserved_object *next, **link;
-    /* A bytearray if the bodies were copied into a buffer. For a run (see below), bytes or a
-     * View. */
+    /* The bodies. This is a bytearray for a buffer, and bytes or a View for a run. */
     PyObject *data;
     struct reserved_entry {
         uint64_t seq, token, end; /* `end` is the offset in `data` just past the body */

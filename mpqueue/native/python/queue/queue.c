@@ -561,7 +561,8 @@ static PyMethodDef queue_methods[] = {
      "acks of this handle's consumer.\n\n"
      "Raises:\n"
      "    FlushFailed: Writing to disk failed, so it is unknown which items are durable.\n"
-     "    Poisoned: An earlier flush failed."},
+     "    Poisoned: An earlier flush failed.\n"
+     "    Closed: This handle is closed."},
     {"seal", queue_seal, METH_NOARGS,
      "seal($self, /)\n--\n\n"
      "Stop accepting items from all processes.\n\n"
