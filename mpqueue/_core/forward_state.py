@@ -13,15 +13,16 @@ Invariants:
     I2. `State.size` is the valid length of the journal. One write of the first sector therefore
         commits both the state and the new journal entries, and a process crash leaves the two
         consistent.
-    I3. No record beyond the offset `State.offered` has been sent. Before a later record is sent,
-        that bound is increased and made durable. Other changes are synced every SYNC_S seconds.
-        After a power cut, it may be unknown which records up to that bound were sent.
+    I3. Before a record beyond the offset `State.offered` is sent, that bound is increased and made
+        durable. Other changes are synced every SYNC_S seconds. After a power cut, it may be unknown
+        which records up to that bound were sent. The bound is reset after a loss, a rejection or a
+        write conflict. The ledger is synced at the same time.
     I4. `StateFile.incomplete` is true whenever the ledger may lack records that were sent.
     I5. The file `progress` receives a copy of each `State` of `forward`. If `forward` is replaced
         by an older copy, the newer `State` from `progress` is used, and the ledger is incomplete
-        as in I4. `progress` is ignored unless it was written by this queue, or by a queue of which
-        this one is a backup. If `forward` is missing or corrupt, only the totals are taken from
-        `progress`.
+        as in I4. This applies only if `progress` was written by this queue, or by a queue of which
+        this one is a backup. Otherwise, only its count of unreported losses is used. If `forward`
+        is missing or corrupt, only the totals are taken from `progress`.
     I6. Missing ledger entries are normally reconstructed by assuming that the sink confirmed every
         removed item. A purge breaks that assumption. If a full disk keeps the ledger from being
         saved after a purge, only `State` can show which items the sink confirmed. `State` is then
@@ -116,16 +117,16 @@ class StateFile:
         state: The current state. Changes take effect on disk at the next `save()`.
         ledger: The current ledger. Change its contents only through `apply()`.
         bases: The records that count as sent although the sink does not store them under this
-            queue's UUID. Change it only through `rebase()`.
-        bases_lost: Whether `bases` or `departures` could not be loaded correctly, according to the
-            checksum in the file's header. The flag persists across restarts, so the caller must
-            clear it once the operator has chosen how to continue.
+            queue's current UUID and name. Change it only through `rebase()`.
+        bases_lost: Whether the `bases` and `departures` that were loaded do not match the checksum
+            in the file's header. The flag persists across restarts, so the caller must clear it
+            once the operator has passed --acked.
         departures: For each destination that was used earlier, the value that `bases` had when the
             forwarder switched away from it. Change it only through `set_departures()`.
         notes: Text that the sink saves here to detect a loss later. Change it only through
             `annotate()`.
-        questions: Hashes of the problems for which the forwarder has requested --acked since its
-            last successful connection. Change it only through `set_questions()`.
+        questions: Hashes of the possible losses for which the forwarder has requested --acked since
+            its last successful connection. Change it only through `set_questions()`.
         resent: The latest resend. Change it only through `set_resent()`.
         watches: The records that the sink still has under another name or UUID, although they may
             have been counted as lost. Change it only through `set_watches()`.
@@ -139,10 +140,10 @@ class StateFile:
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
-        synced: The older state that matches the loaded ledger, or normally None. It is set if a
-            power cut has left `forward` behind `progress`, whose state counts more confirmed
-            records but has the same `_SYNCED_FIELDS`. `state` then comes from `progress`, and
-            `synced` from `forward`. `ledger_recovery` reconstructs the entries after `synced`.
+        synced: Normally None. After a power cut, `progress` can count more confirmed records than
+            `forward`. If the two files agree on the `_SYNCED_FIELDS`, `state` then comes from
+            `progress`, and `synced` is the older state from `forward`, which matches the loaded
+            ledger. `ledger_recovery` reconstructs the entries after `synced`.
     """
 
     def __init__(self, queue: Queue[Any], name: str = NAME) -> None:
@@ -290,7 +291,10 @@ class StateFile:
             self.notes = notes
 
     def set_questions(self, questions: frozenset[int]) -> None:
-        """Set the hashes of the problems that require --acked. The next `save()` writes them."""
+        """Set the hashes of the possible losses that require --acked.
+
+        The next `save()` writes them to the file.
+        """
         if questions != self.questions:
             self._pending.append(_named_entry(questions=sorted(questions)))
             self.questions = questions

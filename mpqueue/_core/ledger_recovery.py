@@ -122,8 +122,9 @@ def _confirmed_spans(
     Every position in the range is first marked as possibly sent. The items that the queue still
     stores then give a more exact answer in two cases:
 
-    - An unacked item is changed to presumed sent (`Kind.PRESUMED`). That does not apply if it is
-      delayed, may have been rejected, or predates a power cut, which could have undone its ack.
+    - An unacked item is changed to presumed sent (`Kind.PRESUMED`). The exceptions are a delayed
+      item, an item that the sink may have rejected, and an item from an earlier epoch. A power cut
+      at the end of that epoch could have undone the item's ack.
     - A delayed item is left out as never sent if it was copied to the end of the queue, or if it is
       still queued although a later item is acked.
     """

@@ -47,7 +47,11 @@ def _suspend_expiry(queue: Queue[Any], min_retain_s: float = 0) -> Iterator[None
 
 
 def sparing_retained(queue: Queue[Any]) -> AbstractContextManager[None]:
-    """Suspend the expiry of retained items during maintenance, if the queue has been forwarded."""
+    """Return a context manager that keeps retained items from expiring during maintenance.
+
+    It has an effect only if the queue has a `forward` or `logd` file. A forwarder or logd may then
+    still need to write those items again.
+    """
     from mpqueue._model.forward_file import NAMES  # Keep `import mpqueue` fast.
 
     forwarded = any(os.path.exists(os.path.join(queue.path, name)) for name in NAMES)

@@ -83,7 +83,9 @@ class State(NamedTuple):
         sent: The total number of records that sinks have confirmed.
         lost: The number of confirmed records that sinks lost and that could not be resent.
         offered_epoch: The epoch of the last item that may have been sent.
-        offered_seq: The sequence number of that item.
+        offered_seq: The sequence number of that item. The forwarder can reset both fields to 0 when
+            it removes lost, rejected or unwritten records from the ledger, so that a reconstruction
+            of the ledger does not list those records again.
         offered_time: A Unix time in seconds. No item that was put later has been sent.
         receipt: A value that the sink uses to detect a loss. See `Source.receipt`.
         rejected: The sequence number of the last item that the sink rejected and that stayed in the
@@ -104,8 +106,8 @@ class State(NamedTuple):
             last reported that count on exit, or 0 if none has.
         missing: An upper bound on the confirmed records that the sink is known to lack, and that
             have been neither resent nor counted in `lost` yet.
-        in_doubt: Nonzero if the sink may have lost records and the operator has not yet chosen
-            whether to resend them. The value is ALL_NAMES, or `scope_of()` the affected name.
+        in_doubt: Nonzero if the sink has reported a possible loss that --acked has not yet
+            answered. The value is ALL_NAMES, or `scope_of(uuid, name)` for the affected name.
         bases: A checksum of the ranges of items that were sent under an earlier UUID or name, as
             saved for the current and earlier destinations. If the journal is incomplete, the
             checksum shows whether those ranges survived. It is 0 if there are no such ranges, and
@@ -165,7 +167,7 @@ class State(NamedTuple):
 
     @property
     def offered(self) -> Offset:
-        """The epoch and sequence number of the newest item that may have been sent."""
+        """The greater of (`offered_epoch`, `offered_seq`) and the last confirmed offset."""
         return max((self.offered_epoch, self.offered_seq), (self.epoch, self.seq))
 
     @property

@@ -22,8 +22,8 @@ START_OVER = (
     "to include the acked items, or --acked skip to send only the queued items"
 )
 _CHOOSE = (
-    "{problem}. Pass --acked resend to send the acked items again and count those that are no "
-    "longer stored as lost, or --acked skip to send only the queued items"
+    "{problem}. Pass --acked resend to send the acked items again, or --acked skip to send only "
+    "the queued items. With resend, an item counts as lost if the queue no longer stores it"
 )
 _NO_LEDGER = (
     "the `forward` file was deleted or is corrupt or outdated, so the items that were sent under a "
@@ -38,7 +38,7 @@ _GONE_REMEDY = (
     "{problem}. To send them again, run the forwarder with that --name, or pass --acked resend "
     "with a new --name. If you deleted all of them on purpose, pass --acked skip. With the "
     "current name, --acked resend only counts them as lost, because they cannot be inserted before "
-    "that name's items"
+    "the items that the sink already has under the current name"
 )
 
 UNREADABLE = "no items can be read under the former name {}"
@@ -51,11 +51,12 @@ ABANDON_NAME = (
 )
 BEFORE_RENAMING = (
     "this error concerns the former name {}, and --acked skip cannot dismiss it during a change "
-    "of name; either pass --acked resend, or resolve it with --name {} before you change the name"
+    "of name. Either pass --acked resend, or first clear the error in a run with --name {} and "
+    "then change the name"
 )
 NOT_ANSWERED = (
-    "This run did not apply --acked skip to this problem, because no earlier run had reported it, "
-    "or it has changed since then"
+    "This run did not apply --acked skip to this possible loss. Either no earlier run had reported "
+    "it, or its extent has changed since it was reported"
 )
 EXTENT_SEPARATOR = "; specifically, "
 ALSO_SKIPPED = "In the next run, --acked skip also dismisses this problem"
@@ -89,9 +90,10 @@ _RESEND = (
 class Doubt(enum.Enum):
     """A kind of possible loss that a sink reports. Each value is the template for its summary.
 
-    The summary identifies the problem in the state file, and is shown if --acked resolves it. One
-    `--acked skip` dismisses all reports of a kind, so independent checks must use different kinds.
-    A report can also describe the extent of the loss, which then becomes part of the summary.
+    The state file identifies a possible loss by a hash of its summary. The forwarder also shows the
+    summary when it applies --acked to that loss. One `--acked skip` dismisses all reports with the
+    same summary, so independent checks must use different kinds. A report can also describe the
+    extent of the loss, which then becomes part of the summary.
     """
 
     UNREAD = "the sink may have lost items that were not read (name {}, UUID {})"
@@ -109,7 +111,8 @@ class Doubt(enum.Enum):
 class Reason(enum.Enum):
     """A reason to refuse a sink. Each value is a pair of templates: (summary, error message).
 
-    The summary identifies the problem in the state file, and is shown if --acked resolves it.
+    The state file identifies a refusal by a hash of its summary. The forwarder also shows the
+    summary if --acked lets it continue despite that reason.
     """
 
     LATER_EPOCH = (
@@ -172,7 +175,7 @@ class Reason(enum.Enum):
         "later found that the sink had lost acked items, or may have lost them",
         "{problem}. If the original's forwarder neither counted a loss nor stopped with exit "
         "status 7 after the backup, add --trust-backup. Otherwise, pass --acked resend to send the "
-        "acked items again and count those that are no longer stored as lost",
+        "acked items again. An item then counts as lost if the queue no longer stores it",
     )
     HIDDEN = (
         "the previous sink lacked up to {}",
@@ -191,7 +194,7 @@ class Problem(NamedTuple):
 
     @classmethod
     def counting(cls, reason: Reason, items: int) -> Problem:
-        """Return a problem that concerns a number of acked items."""
+        """Return a `Problem` whose templates receive a phrase such as "3 acked items"."""
         return cls(reason, (count(items, "acked item"),))
 
     @property

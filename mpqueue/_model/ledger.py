@@ -82,9 +82,11 @@ class Kind(enum.IntEnum):
     PRESUMED = 1
     """The items were probably sent. If the sink loses them, the count is an upper bound.
 
-    A range gets this kind in two cases. A power cut may have erased its entries, so that they had
-    to be reconstructed. Or its records are treated as missing although the sink may still have
-    them, as with `--acked resend`.
+    A range gets this kind in two cases:
+
+    - A power cut or a full disk lost its ledger entries, and the forwarder reconstructed them.
+    - The forwarder treats its records as missing although the sink may still have them, for example
+      because the operator passed `--acked resend`.
     """
     SUMMARY = 2
     """Some of the items in the range were sent, but it is not known which."""
@@ -198,12 +200,12 @@ class Reboots(NamedTuple):
 
     Any reboot may be a rollback of the queue's disk. Suppose that after the snapshot, the forwarder
     passed over item 6 and sent item 7 to server X, and that the rollback then queued item 6 again.
-    If X later becomes the leader, its offset of 7 wrongly implies that it has item 6.
+    If X later becomes the broker's leader, its offset of 7 wrongly implies that it has item 6.
 
     Before it acks an item after such a reboot, the forwarder therefore stores the new epoch in the
-    sink (`Omissions.epoch`). A server that has neither that epoch nor a record from that epoch was
-    last written before the reboot. Its offset proves nothing about the items that were unconfirmed
-    at the reboot.
+    sink (`Omissions.epoch`). If a server has neither that epoch nor a record from that epoch, the
+    forwarder last wrote to it before the reboot. Its offset then proves nothing about the items
+    that were unconfirmed at the reboot.
     """
 
     confirmed: Sequence[tuple[int, Position]] = ()
@@ -329,9 +331,10 @@ def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, 
 
     Return two values:
 
-    - The bases of the new destination. They are the ranges before the last one that was sent under
-      `uuid` and `name`. If a range with another name does not end before `stored`, it and all later
-      ones are left out, so that their records are resent.
+    - The bases of the new destination. They are the ranges in `sent` that precede the last range
+      with `uuid` and `name`, or all of `sent` if it has no such range. If a range with another name
+      ends at or after `stored`, that range and all later ones are left out, so that their records
+      are resent.
     - The receipt that was saved for `uuid` and `name`, or NO_EVIDENCE if there is none. It is
       invalidated if later records were sent under another UUID or name.
     """
@@ -420,10 +423,10 @@ def relative_to(bases: Iterable[Base], name: str) -> Bases:
 def skip_until(bases: Bases, position: Position, uuid: str) -> Bases:
     """Return `bases` with an entry that marks the records up to `position` as skipped.
 
-    The entry records the operator's choice not to resend them. It replaces the ranges up to
-    `position` that were sent under `uuid`, this queue's UUID. If this queue was restored from a
-    backup, the ranges that the original queue sent are kept, because the forwarder needs them if it
-    returns to the previous sink.
+    The entry shows that the operator passed `--acked skip` for those records. It replaces the
+    ranges up to `position` that were sent under `uuid`, this queue's UUID. If this queue was
+    restored from a backup, the ranges that the original queue sent are kept, because the forwarder
+    needs them if it returns to the previous sink.
     """
     earlier = (base for base in bases if base.position <= position and base.uuid != uuid)
     return (*earlier, Base(position), *(base for base in bases if base.position > position))
@@ -515,7 +518,7 @@ class Ledger:
     def may_be_foreign(self, position: Position) -> bool:
         """Return whether a copy of this queue may have sent the sink's record at `position`.
 
-        That is possible if this queue sent earlier records but not this one.
+        That is possible if this queue sent earlier records but not the one at `position`.
 
         It is also possible inside a range that `summarize()` has merged. For example, a range from
         epoch 2 to epoch 9 does not show whether this queue ever had epoch 5, so a record with epoch

@@ -25,8 +25,8 @@ I2  If the address or name has changed, "skip" also means that the new destinati
     acked items. If neither has changed and no question has been reported, "skip" answers the first
     question that arises.
 I3  In a run that switches to an unused name, "skip" never dismisses a loss that the sink reports.
-I4  If the ledger is missing, every error that asks for --acked reports that problem too, so that
-    one "skip" can answer both questions.
+I4  If the ledger is missing, every error that asks for --acked also mentions the missing ledger, so
+    that one "skip" can answer both questions.
 I5  If a sink describes the extent of a loss, a different extent is a different question.
 """
 
@@ -94,8 +94,8 @@ class Questions(NamedTuple):
         """Return the hashes to save in the state file when the question `summary` is reported.
 
         They are the hashes of `summary` with and without its extent (the description of which items
-        may be lost). "skip" must answer both forms, because a sink repeats its question even after
-        the evidence that showed the extent has disappeared.
+        may be lost). "skip" must answer both forms. In a later run, the sink may be unable to tell
+        which items were affected, and it then repeats its question without the extent.
         """
         return frozenset(map(self.hash_of, (summary, summary.partition(EXTENT_SEPARATOR)[0])))
 
@@ -134,8 +134,8 @@ class Questions(NamedTuple):
         may be lost, if the sink knows that (I5).
         """
         summary = doubt.summary(name, uuid, extent)
-        # A former primary's offset shows exactly which records it lacks, so ask for the operator's
-        # choice without recording a possible loss.
+        # A former primary's offset shows exactly which records it lacks, so require --acked but do
+        # not set `doubt`.
         if doubt is Doubt.FORMER_PRIMARY:
             return self.ask(summary)
         scope = ALL_NAMES if doubt is Doubt.STORAGE else scope_of(uuid, name)
@@ -144,9 +144,9 @@ class Questions(NamedTuple):
         if self.renaming and self.acked == "skip":
             return asked, None
         if not has_ledger:
-            # There are two problems: the ledger is missing, and the sink reports a loss. If earlier
-            # runs have reported nothing, "skip" may dismiss only one problem. Use it for the
-            # missing ledger, so that the run stops and shows the loss to the operator.
+            # There are two questions: the ledger is missing, and the sink reports a loss. If
+            # earlier runs have reported nothing, "skip" may answer only one question. Use it for
+            # the missing ledger, so that the run stops and shows the loss to the operator.
             asked = asked._reserving(Problem(Reason.NO_LEDGER).summary)
         return asked.ask(summary)
 
@@ -190,7 +190,7 @@ class Probe(NamedTuple):
     # The ranges in `gaps` for which the sink reported only the first missing record. The sink may
     # still have the later records of such a range.
     inexact_gaps: Sequence[Range] = ()
-    gone: Sequence[Problem] = ()  # A problem for each former name that has a range in `gaps`.
+    gone: Sequence[Problem] = ()  # A reason to refuse, for each former name with a range in `gaps`.
     # Whether the address or name has changed, and the sink has no records from this queue.
     unused: bool = False
     has_sent: bool = False  # Whether a record was confirmed under the current UUID and name.
@@ -267,7 +267,7 @@ class Probe(NamedTuple):
 
 
 class Options(NamedTuple):
-    """The operator's choices for one connection."""
+    """The options that apply to one connection: --acked, --trust-backup and --check."""
 
     questions: Questions
     trust_backup: bool = False
@@ -291,7 +291,7 @@ class Outcome(NamedTuple):
     report: Report
     refusal: Problem | None = None
     is_question: bool = False  # Whether --acked skip may dismiss the refusal in the next run.
-    answered: tuple[Problem, ...] = ()  # The problems that --acked has resolved.
+    answered: tuple[Problem, ...] = ()  # The possible losses that --acked has answered.
     # The ranges that are treated as missing although the sink may have them. The caller marks them
     # as `Kind.PRESUMED`, so that their loss is reported as an upper bound.
     doubted: tuple[Range, ...] = ()
@@ -307,9 +307,10 @@ class Outcome(NamedTuple):
         return Action.RESEND if self.found.position < end else Action.CONTINUE
 
     def asking(self, problem: Problem, allowed: Sequence[str]) -> Outcome:
-        """Return a copy in which `problem` is either answered by --acked or a reason to refuse.
+        """Return a copy of this outcome that takes the possible loss `problem` into account.
 
-        It is answered if --acked applies to it and has one of the values in `allowed`.
+        If --acked applies to that loss and has one of the values in `allowed`, add `problem` to
+        `answered`. Otherwise, make it the `refusal`.
         """
         questions, choice = self.questions.ask(problem.summary)
         if choice in allowed:
@@ -394,7 +395,9 @@ def _mismatch(facts: Facts, found: Probe, acked: str | None) -> Problem | None:
 
 
 def _reuses_numbers(ledger: Ledger, found: Probe, last: Offset) -> bool:
-    """Return whether the items that follow the sink's `last` one could have lower numbers than it.
+    """Return whether a later epoch of the queue starts at or below the sequence number in `last`.
+
+    `last` is the offset of the sink's last record.
 
     Recovery skips enough sequence numbers to cover a power cut, but not the rollback of a disk. A
     sink compares sequence numbers to find lost records, so a record from before the rollback would
@@ -407,7 +410,7 @@ def _reuses_numbers(ledger: Ledger, found: Probe, last: Offset) -> bool:
 
 
 def _ambiguities(facts: Facts, found: Probe) -> Iterator[tuple[Problem, Sequence[str]]]:
-    """Yield each possible loss that requires --acked, and the values that resolve it.
+    """Yield each possible loss that requires --acked, and the --acked values that can answer it.
 
     A sink accepts records only in order, so "resend" cannot insert any before `found.last`.
     """
@@ -503,7 +506,7 @@ def _assess(
             report = report._replace(skips=bool(missing))
         elif not (facts.has_split_history or before.in_doubt):
             missing = 0  # The new sink's offset shows exactly which records it lacks.
-        else:  # The new sink has later records, but that does not prove that it has these.
+        else:  # The new sink may have later records and still lack those that the old one lacked.
             hidden = max(0, missing - found.count_missing(ledger, facts.possibly_sent))
             missing = hidden if resend else 0
             report = report.overtaken() if missing else report

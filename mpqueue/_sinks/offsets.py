@@ -168,8 +168,8 @@ class Sequencer:
         Such an item must not be sent under its old offset. A server that has the later items would
         appear to have this one too (I5).
         """
-        # An item without a delay can be queued again after it was left out only if a power cut
-        # has undone its ack. It then belongs to an earlier epoch.
+        # Suppose that a batch left out an item that has no delay. That item can reappear in the
+        # queue only if a power cut has undone its ack, and it then belongs to an earlier epoch.
         return (
             item.seq <= self._passed
             and (_is_delayed(item) or item.seq < self._offsets.epoch_first_seq)
@@ -179,11 +179,12 @@ class Sequencer:
     def _is_out_of_order(self, offset: Offset) -> bool:
         if offset <= self._last:
             return offset <= self._returned or not self._was_sent(offset)
-        # The offset is above the sink's, but its sequence number may be lower, as with (9, 5) and
-        # (2, 8). A rollback of the queue or a corrupt segment header can cause that. Sinks count
-        # records by sequence number, so move the item to give it a higher one. An item of the
-        # current epoch stays in place, because a move would not necessarily raise its number
-        # enough. `reconciliation.decide()` refuses the sinks for which that matters.
+        # The offset is above the sink's, but its sequence number may be lower. For example, the
+        # item's offset can be (9, 5) while the sink's is (2, 8). A rollback of the queue or a
+        # corrupt segment header can cause that. Sinks count records by sequence number, so move the
+        # item to give it a higher one. An item of the current epoch stays in place, because a move
+        # would not necessarily raise its number enough. `reconciliation.decide()` refuses the sinks
+        # for which that matters.
         return offset[1] <= self._last[1] and offset[1] < self._offsets.epoch_first_seq
 
     def _move(self, item: Item[Any]) -> Full | NoSpace | None:
@@ -246,8 +247,8 @@ class Sequencer:
         postponed since the previous call.
 
         Raises:
-            Full, NoSpace: An item was postponed, and no item has been passed on, moved or
-                dead-lettered since the previous wait.
+            Full, NoSpace: An item was postponed, and no item has been returned by `in_order()`,
+                moved or dead-lettered since the previous wait.
         """
         error, self._no_space = self._no_space, None
         if error is None:

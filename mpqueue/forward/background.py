@@ -18,8 +18,8 @@ _ANSWER_WAIT_S = 2.0
 class Peers(Generic[P, T]):
     """Probe the servers of a deployment concurrently.
 
-    A dead server is normal after a failover, and must not delay every check. A server that does not
-    answer in time is therefore not waited for again until it has answered a later probe.
+    A dead server is normal after a failover, and must not delay every check. If a server does not
+    answer in time, later calls of `ask()` therefore do not wait for it until it has answered again.
     """
 
     def __init__(self, probe: Callable[[P], T], timeout_s: float = math.inf) -> None:

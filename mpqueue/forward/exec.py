@@ -7,13 +7,14 @@ sequence, loop or pipeline fails if any of its commands fails.
 - 65 or 100 rejects a record permanently. The batch is halved until that record is isolated.
 - 126 or 127 means that the command cannot be run, and forwarding stops.
 - Any other status, a signal or a timeout causes a retry after a delay.
-- An unreadable status stops forwarding, because a retry's status would probably be unreadable too.
+- If the exit status is unavailable, for example because SIGCHLD is ignored, forwarding stops. A
+  retry would probably fail in the same way.
 
 An interrupted command cannot report its progress, so forwarding resumes from the offset stored in
 the queue. A batch may therefore be repeated. A repeated record has the same `id` as before.
 
-The offset in the queue is not rewound when acked records are resent, so it cannot show how far
-a resend has come. The sink saves that progress separately, in `Command.receipt`.
+The forwarder does not rewind the offset in the queue when it resends acked records, so that offset
+cannot show the progress of a resend. The sink saves that progress separately, in `Command.receipt`.
 """
 
 from __future__ import annotations
@@ -107,8 +108,9 @@ class Command(BaseSink):
             if os.path.exists(shell[0]) and subprocess.run(probe, capture_output=True).stdout:
                 return shell
         raise SinkRefused(
-            "the command contains '|' or '&>', with which /bin/sh would ignore a failure; "
-            "install Bash, or run a script that checks the status of each command"
+            "the command contains '|' or '&>', and /bin/sh would ignore a failure of the program "
+            "before that operator; install Bash, or run a script that checks the status of each "
+            "command"
         )
 
     @property
@@ -197,7 +199,7 @@ class Command(BaseSink):
             code, unwritten = self._execute(self._reaper, source, pipe, data)
             os.set_blocking(read_fd, False)
             if code == 0 and self._reaper.was_terminated():
-                self.close()  # A new reaper can detect the next signal.
+                self.close()  # The signal stays pending in this reaper, so retry with a new one.
                 raise SinkUnavailable("SIGTERM may have interrupted the command")
             if code == 0 and (unread := unwritten + len(source.read() or b"")):
                 raise SinkRefused(

@@ -160,7 +160,11 @@ class LinesFile(BaseSink):
         return bool(queue)
 
     def _check_owner(self, queue: str, *, expects_new: bool = False) -> None:
-        """Raise unless this sink may use a file that belongs to `queue` ("" for none)."""
+        """Raise unless this sink may use a file that belongs to the queue with the UUID `queue`.
+
+        `queue` is "" if the file belongs to no queue. `expects_new` is true if the file belonged to
+        no queue when this sink was opened, in which case it must still belong to none.
+        """
         if queue not in ("", self._queue):
             raise SinkRefused("the file has the items of another queue; choose a different file")
         if queue and expects_new:
@@ -193,11 +197,12 @@ class LinesFile(BaseSink):
         return self._file
 
     def _ask(self) -> tuple[str | None, str]:
-        """Tell the forwarder that items may be lost, and return the operator's decision.
+        """Tell the forwarder that items may be lost, and ask it for the value of --acked.
 
-        Return the value of --acked (None if it does not apply), and a phrase that describes the
-        missing items ("" if none is found). The phrase covers the current and all rotated files, so
-        that every check of the same files reports the same problem and gets the same answer.
+        Return that value (None if it does not apply), and a phrase that describes the missing items
+        ("" if none is found). The forwarder applies --acked skip only if the phrase is the one that
+        it reported earlier. The phrase therefore covers the current and all rotated files, so that
+        every check of the same files produces the same phrase.
         """
         extent = _describe(self._audit.absent(self._audit.highest))
         # The lambda returns position 0, because a resend to a file starts from the first record.
@@ -209,8 +214,8 @@ class LinesFile(BaseSink):
             problem = "was emptied, replaced or deleted without being renamed first"
             if gap:
                 problem = "lacks lines at its start or in its middle"
-            # The operator's --acked choice will also apply to the missing items that _verify()
-            # finds, so include those items in this message.
+            # When the operator passes --acked, it will also apply to the missing items that
+            # _verify() finds, so include those items in this message.
             total = extent and f"In total, {extent}. "
             raise SinkRefused(
                 f"the file {problem}. Its directory has no readable copy of the missing lines, so "
@@ -228,10 +233,10 @@ class LinesFile(BaseSink):
         Finally, store `Audit.identity` in the receipt, so that a later restore is detected.
         """
         skipped, identity = divmod(self.receipt, _IDENTITIES)
-        # Decide whether the files may have been restored. If a receipt was saved, the sign is that
-        # the files' identity differs from the saved one. A receipt from another kind of sink always
-        # differs, and so also causes a check. If there is no receipt yet, the sign is a nonzero
-        # `stamp`, which the audit sets whenever it suspects a restore.
+        # Decide whether the files may have been restored. If a receipt was saved, compare the
+        # identity in it with the files' current identity. A receipt from another kind of sink
+        # always differs, and so also causes a check. If there is no receipt yet, use `stamp`, which
+        # the audit sets to a nonzero value whenever it suspects a restore.
         compare = identity or self._has_history
         changed = identity != self._audit.identity if compare else self._audit.stamp
         absent = self._audit.absent(position[1]) if changed and position else []
@@ -239,9 +244,9 @@ class LinesFile(BaseSink):
         if absent and checksum(absent) != skipped:
             if (choice := self._ask()[0]) is None:
                 raise SinkRefused(
-                    f"the file or its .mark file was restored or replaced: {_describe(absent)}. "
-                    "Restore the missing files, pass --acked resend to send the acked items again, "
-                    "or pass --acked skip if a reader has saved those items"
+                    "the file or its checkpoint file (.mark) was restored or replaced: "
+                    f"{_describe(absent)}. Restore the missing files, pass --acked resend to send "
+                    "the acked items again, or pass --acked skip if a reader has saved those items"
                 )
             skipped = checksum(absent) if choice == "skip" else 0
             if choice == "resend" and self._file:
@@ -285,11 +290,12 @@ class LinesFile(BaseSink):
         return len(batch)
 
     def _require_unchanged(self) -> None:
-        """Raise WriteConflict unless the checkpoint file is as this sink last saw it.
+        """Raise WriteConflict if the checkpoint file has changed since this sink last saw it.
 
-        The forwarder then knows that the batch was not written. Otherwise, it could mistake other
-        lines with the same offsets for that batch. Such lines exist if the queue's machine was
-        reverted to a snapshot that includes its memory, and the file is on another machine.
+        WriteConflict tells the forwarder that the batch was not written. After any other error, the
+        forwarder could mistake other lines with the same offsets for that batch. Such lines exist
+        if the queue's machine was reverted to a snapshot that includes its memory, and the file is
+        on another machine.
         """
         try:
             if self._file is not None:

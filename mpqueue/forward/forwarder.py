@@ -99,12 +99,12 @@ class Forwarder:
         strict: Raise `SinkLost` if the sink has lost records that cannot be resent.
         acked: What to do if the sink lacks acked items, and the forwarder cannot tell whether they
             were lost. "resend" sends them again or counts them as lost, "skip" continues without
-            them, and None raises `SinkRefused`. The choice is needed after a switch to an empty
-            sink or an unused name, for example. It is also needed if the queue has no record of
-            what was sent, or if items are gone after a change to the sink's storage. The choice
-            applies only until `run()` has connected once. "skip" dismisses the problems that
-            earlier runs have reported, and at most one new problem.
-        trust_backup: For a queue that was restored from a backup, assert that the original queue's
+            them, and None raises `SinkRefused`. For example, the argument is needed after a switch
+            to an empty sink or an unused name. It is also needed if the queue has no record of what
+            was sent, or if items are gone after a change to the sink's storage. It applies only
+            until `run()` has connected once. "skip" dismisses the possible losses for which earlier
+            runs raised `SinkRefused`, and at most one new possible loss.
+        trust_backup: For a queue that was restored from a backup, declare that the original queue's
             forwarder neither counted a loss nor raised `SinkRefused` after the backup. If any items
             were forwarded before the backup, the restored queue's first run needs either this
             argument or `acked="resend"`.
@@ -168,7 +168,7 @@ class Forwarder:
     # Returns a context manager that surrounds each connection attempt, except during a shutdown.
     _connecting: _Limit = nullcontext
     _reported_lost = 0  # The number of lost items that earlier calls of run() have reported.
-    _removed = 0  # The part of `lost` that was removed from the sink without being read.
+    _removed = 0  # The part of `lost` that left the sink before its readers had processed it.
     _reported_events = 0  # The number of corruption events that earlier calls have reported.
     _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.
 
@@ -214,8 +214,8 @@ class Forwarder:
         self._wait = wait
         self._strict = strict
         self._acked = acked
-        # The problems that required the operator's --acked choice. Each value is true once the
-        # problem has been logged.
+        # Each key is the summary of a possible loss to which --acked was applied. Its value is true
+        # once `_reporting_choice()` has warned about that loss.
         self._problems: dict[str, bool] = {}
         self._trust_backup = trust_backup
         self._warn = on_warning or (lambda text: log.warn("%s", text))
@@ -353,7 +353,8 @@ class Forwarder:
             ConsumerBusy: The queue already has a consumer.
             SinkUnavailable: The sink cannot be reached.
             SinkRefused: The sink is misconfigured or does not match this queue.
-            ValueError: `acked` was given. A sink applies that choice as soon as it is opened.
+            ValueError: `acked` was given. It is not allowed here, because a sink acts on it as soon
+                as the sink is opened, and so could reset its offset during the check.
         """
         if self._acked is not None:
             raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
@@ -469,9 +470,11 @@ class Forwarder:
 
     @contextmanager
     def _reporting_choice(self) -> Iterator[None]:
-        """After the block, log each problem that the operator's --acked choice has resolved.
+        """Tell the operator why --acked took effect, when the `with` block ends.
 
-        Nothing is logged if the block raises SinkRefused.
+        The block connects to the sink. For each possible loss to which the forwarder applied
+        --acked, issue one warning, such as "--acked resend applies because the address has
+        changed". If the block raises SinkRefused, issue no warning.
         """
         try:
             yield
@@ -520,7 +523,8 @@ class Forwarder:
                     with reconciler.saving_evidence():
                         reconciler.save_missing(position_of(error._kept) or None)
                 feed.release()
-                if not self._sink._is_file:  # An operator may delete a full file in the pause.
+                # Keep a file sink open, so that it notices if an operator deletes the file.
+                if not self._sink._is_file:
                     self._sink.close()
                 if impatient and self._sink._never_works:
                     raise
@@ -653,7 +657,7 @@ class Forwarder:
     ) -> int:
         """Write records to the sink, and return the number that it accepted.
 
-        Return 0 if the first record cannot be decrypted, or the sink has rejected it permanently.
+        Return 0 if the first record cannot be decrypted, or if the sink rejects it permanently.
 
         The sink's confirmation must be saved in the state file before the items are acked:
 
@@ -739,9 +743,9 @@ class Forwarder:
             if self._acked is not None and not self._problems:
                 self._warn(
                     f"{self._sink.name}: --acked {self._acked} was not needed, because the "
-                    "forwarder found no problem that requires this choice"
+                    "forwarder found no possible loss that requires this option"
                 )
-            # The --acked choice applies only to the first successful connection.
+            # --acked applies only up to the first successful connection.
             self._reached, self._acked = True, None
             if not self._writes_failing:
                 self._note_success()

@@ -157,9 +157,9 @@ def is_delayed(queue: Queue[Any], position: Position) -> bool:
 def verified_until(queue: Queue[Any], ledger: Ledger, stored: Iterable[Offset]) -> Position:
     """Return the position up to which `--acked resend` need not resend records, or 0.
 
-    `stored` yields the offsets of the sink's records in ascending order. Consider the confirmed
-    records in the ledger that precede the first one that the sink lacks. The result is the last of
-    them that the queue no longer stores, or 0 if the queue stores them all.
+    `stored` yields the offsets of the sink's records in ascending order. This function goes through
+    the ledger's confirmed records until it reaches one that the sink lacks. Among the records
+    before that one, it returns the last that is gone from the queue, or 0 if none is gone.
 
     For example, the sink has items 1 to 8 of 10, and the queue still stores items 6 to 10. The
     result is item 5. Items 6 to 8 are resent although the sink has them, because a resend also

@@ -5,7 +5,8 @@ two commands therefore treats the other like any other consumer. Unlike `mpqueue
 keeps writing if the log file does not match the ledger, because repeating a line is better than
 stopping the log.
 
-The log file has a checkpoint, which stores the position of the last record that was written.
+The checkpoint file beside the log (`LOG.mark`) holds the checkpoint, which includes the position of
+the last record that was written.
 
 I1  The ledger lists every acked record that may have been written to the current log. A listed
     record after the checkpoint's position is missing from the log, so logd writes it again or
@@ -21,11 +22,11 @@ I3  If the checkpoint vanishes or an unknown file replaces the log, the end of t
     missing. If none matches, every record counts as missing. The exception is an unknown file that
     is evidently a new log to which another program has written. See `LogWriter._locate`.
 I4  If a restored log has fewer lines than the ledger has records, logd only warns. The backup may
-    have omitted rotated files, but they may equally have been deleted on purpose. Lines have no
-    IDs, so logd cannot tell which records are absent.
-I5  If a log that should be new ends with records that logd has already written, the log is a
-    restored copy, and logd writes the later records again. Any other contents do not imply a loss,
-    because another program may have written them after a rotation.
+    have omitted rotated files, or an operator may have deleted them on purpose. Lines have no IDs,
+    so logd cannot tell which records are absent.
+I5  After a rotation, logd expects a new log. If that log ends with records that logd has already
+    written, it is a restored copy, and logd writes the later records again. Any other contents do
+    not imply a loss, because another program may have written them after the rotation.
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ class LogFile(BaseSink):
 
     @property
     def stale(self) -> bool:
-        """Whether the log must be reopened, because another program changed its .mark file."""
+        """Whether the log must be reopened, because another program changed its checkpoint file."""
         return self._file is not None and self._file.stale
 
     def attach(
@@ -196,7 +197,8 @@ class LogFile(BaseSink):
             with suppress(OSError):
                 deletion.watch(log.path, None if log.stale else log._file)
             self._file = None
-            # Keep the lock meanwhile, or a waiting logd could take over and assume a rotation.
+            # Keep the lock until any deletion is recorded in the checkpoint file. Otherwise, a
+            # waiting logd could take over and mistake the deletion for a rotation.
             with log:
                 if log._file is not None:
                     log._file.close()
@@ -310,7 +312,9 @@ class LogWriter(Forwarder):
         # the directory may reappear. The run must not end with a stale log, so force it to be
         # reopened.
         if self._file.stale:
-            raise SinkChanged("another program has changed, replaced or deleted the .mark file")
+            raise SinkChanged(
+                "another program has changed, replaced or deleted the checkpoint file (.mark)"
+            )
 
     def _allow_expiry(self, reconciler: Reconciler, checked_ns: int) -> None:
         if not self._file.stale:
@@ -329,9 +333,9 @@ class LogWriter(Forwarder):
         ledger, resending = self._state.ledger, self._is_rewriting()
         log = self._file.attach(self._resume, self._rewind, self._locate, self._recognize)
         if not self._file._load_omissions():
-            # The .mark file has no list of the items that the log lacks, because that file is new
-            # or logd was killed while creating it. An earlier list may have been lost, so save a
-            # list which says that any item up to the current position may be absent.
+            # The checkpoint file has no list of the items that the log lacks, because that file is
+            # new or logd was killed while creating it. An earlier list may have been lost, so save
+            # a list which says that any item up to the current position may be absent.
             self._file._save_omissions(json.dumps(Omissions(start=position_of(log.position))))
         if not log.was_restored and (resending or self._resumed_at >= ledger.confirmed):
             return
@@ -347,9 +351,9 @@ class LogWriter(Forwarder):
     def _resume(self, uuid: str, last: Offset) -> Offset:
         """Choose the offset after which logd resumes writing, and update the ledger to match.
 
-        `uuid` and `last` are the queue UUID and the offset in the log's checkpoint, or "" and (0,
-        0) if the log has no checkpoint. The result is normally `last`. It is (0, 0) if all queued
-        items must be written, for example because the ledger describes another log.
+        `uuid` and `last` are the queue UUID and the offset in the log's checkpoint. If the log has
+        no checkpoint, they are "" and (0, 0). The result is normally `last`. It is (0, 0) if all
+        queued items must be written, for example because the ledger describes another log.
         """
         file, ledger, position = self._state, self._state.ledger, position_of(last)
         address, origin = address_of(self._file), self._offsets.first_epoch
@@ -364,16 +368,16 @@ class LogWriter(Forwarder):
             position = min(position, position_of((ancestors[uuid] + 1, 0)) - 1)
         related = uuid == self._queue.uuid or uuid in ancestors
         # A missing ledger is normal on the first run, so treat it as lost only if logd has written
-        # records before. The sign of that is a state file that is not empty, or a checkpoint from
-        # this queue or its original. A checkpoint without a position does not count if an empty
-        # state file exists, because the earlier run then wrote nothing.
+        # records before. Assume that it has if the state file is not empty, or if the checkpoint
+        # comes from this queue or its original. The exception is an empty state file together with
+        # a checkpoint that has no position, which shows that the earlier run wrote nothing.
         has_run = self._state_size or (related and (position or self._state_size is None))
         ledger_lost = bool(has_run) and not file.state.sink
         outdated = file.state.sink == address and not ledger.explains(position)
         if ledger_lost or (uuid == self._queue.uuid and outdated):
             position = self._extend_ledger(position if related else 0)
         same_path = (ledger_lost or file.state.sink == address) and ledger.confirmed > 0
-        if same_path and not uuid:  # The log's .mark file is missing or corrupt.
+        if same_path and not uuid:  # The log's checkpoint file is missing or corrupt.
             uuid, position = self._queue.uuid, self._position_without_checkpoint(position)
         own = uuid == self._queue.uuid
         related |= own
@@ -405,29 +409,31 @@ class LogWriter(Forwarder):
         return offset_of(self._resumed_at)
 
     def _position_without_checkpoint(self, default: Position) -> Position:
-        """Return the position of the last record in a log whose .mark file is missing or corrupt.
+        """Return the position of the log's last record if the checkpoint is missing or corrupt.
 
         The position is found by comparing the end of the log with the records that the queue still
         stores. It is at most the last confirmed position. The special results are:
 
         - `default`, if neither the log nor a rotated file has any data.
-        - 0, if no record is found, or if the .mark file was lost while logd was rewriting missing
-          records. Every record then counts as missing.
+        - 0, if no record is found, or if the checkpoint file was lost while logd was rewriting
+          missing records. Every record then counts as missing.
         """
         confirmed, ends = self._state.ledger.confirmed, endings(self._file.address)
         if (newest := next(ends, None)) is None:
-            self._warn(f"{self._file.name}: the log and its .mark file have disappeared")
+            self._warn(
+                f"{self._file.name}: the log and its checkpoint file (.mark) have disappeared"
+            )
             return default
         if self._is_rewriting():
             self._warn(
-                f"{self._file.name}: the .mark file was lost while missing records were being "
-                "rewritten, so every record counts as missing"
+                f"{self._file.name}: the checkpoint file (.mark) was lost while logd was rewriting "
+                "missing records, so every record counts as missing"
             )
             self.lost_is_exact = False
             return 0
         self._warn(
-            f"{self._file.name}: the .mark file is missing or corrupt, so the log is compared with "
-            "the records in the queue"
+            f"{self._file.name}: the checkpoint file (.mark) is missing or corrupt, so logd "
+            "compares the log with the records in the queue"
         )
         # If the current file matches no record, try the next older file. The current one may
         # contain only a line that another program has written.
@@ -583,8 +589,8 @@ class LogWriter(Forwarder):
           would have recognized any unedited record. To hide a loss, another program would have had
           to append that many bytes, in exactly as many lines as were lost.
         - The log has lost lines, and the search failed because the queue no longer stores the
-          record at `start`. This case applies only if the records in (start, end] have exactly the
-          size that the file has lost, or if the queue no longer stores one of them either.
+          record at `start`. In addition, either the records in (start, end] have exactly the size
+          that the file has lost, or one of those records is gone from the queue too.
         """
         if (delta.copytruncate and delta.lines > 0) or not delta.ending:
             return True
@@ -641,8 +647,8 @@ class LogWriter(Forwarder):
         found = self._find(ending)
         if not found:
             is_header = b"\n" not in ending[:-1]
-            # A failed search proves that the file has no record only if the whole file was searched
-            # and the line format has never changed. The queue must also still store every record.
+            # The search found no record. That proves that the file has none only if the whole file
+            # was searched, the line format has never changed, and the queue stores every record.
             comparable = len(ending) < CHUNK and not file.notes.startswith(_MIXED)
             # Text without a newline does not indicate a new log, because it may be a torn record.
             may_be_new = not backdated and b"\n" in ending

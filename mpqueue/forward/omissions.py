@@ -9,13 +9,14 @@ list before that batch is stored. Only delayed items are exempt, because the for
 one as already sent (see `Sequencer._admit`). They are common, and listing them would cost a request
 per batch.
 
-A range that a batch passes over is known to consist of delayed items if both of the following are
+A range that a batch passes over is known to consist of delayed items if all of the following are
 true:
 
 - When the forwarder connected, no consumer had resolved, held or passed over any item in or after
   the range. This covers every way in which an item can leave the queue between connections.
-- Since then, the sink has rejected no item that may be in the range. In addition, any such item
-  that has left the queue was acked by the forwarder itself, or was moved to the end of the queue.
+- Since then, the sink has rejected no item that may be in the range.
+- If an item in the range has left the queue since then, either the forwarder itself acked it, or it
+  was moved to the end of the queue.
 """
 
 from __future__ import annotations
@@ -162,11 +163,11 @@ class OmissionList:
         Rolling the queue back to a snapshot also rolls back its count of lost items, but not the
         sink's copy of that count. The result is the larger of two estimates:
 
-        - The sink's count minus the queue's, limited to the acked items that the ledger lists and
-          the sink may lack. This is too low if the queue has since counted losses on another
-          server.
+        - The sink's count minus the queue's count, but at most the number of acked items that the
+          ledger lists and the sink may lack. This estimate is too low if the forwarder has since
+          counted losses on another server.
         - The number of acked items that the ledger lists as sent or presumed sent, but that the
-          sink certainly lacks according to its list. This is limited to the sink's count.
+          sink certainly lacks according to its list. This estimate is at most the sink's count.
         """
         ledger, counted = self._file.ledger, self.saved.lost
         listed = [span for each in self.ranges for span in ledger.between(*each)]

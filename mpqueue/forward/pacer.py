@@ -3,9 +3,10 @@
 Repeating a write that timed out would fail in the same way forever. The next write is therefore
 smaller. A single record cannot be divided, so a large one gets a longer timeout instead.
 
-Any write that fails slowly is treated as a timeout, whatever its error. The time limit may be that
-of a proxy, a server or an `exec:` command, and each reports it differently. Writes also shrink if
-they keep failing quickly, because a proxy or server may limit the size of a request.
+If a write raises SinkUnavailable after a second or more, it is treated as a timeout, whatever the
+message says. A proxy, a server or an `exec:` command may have its own time limit, and each reports
+that limit differently. Writes also shrink if they keep failing quickly, because a proxy or server
+may limit the size of a request.
 """
 
 from __future__ import annotations

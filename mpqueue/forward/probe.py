@@ -16,7 +16,9 @@ sink only when the sink is opened with the same queue UUID and name as before. E
 may now lead to another table or stream. The sink must therefore check that the receipt describes
 the table or stream that it has opened.
 
-`mpqueue._model.reconciliation` has the rules that determine which problems --acked applies to.
+A question is a possible loss that stops the forwarder until the operator passes --acked. In the
+code, `problem` is usually the one-line summary that identifies a question.
+`mpqueue._model.reconciliation` has the rules that determine which questions --acked answers.
 """
 
 from __future__ import annotations
@@ -94,8 +96,9 @@ class Run(NamedTuple):
     trust_backup: bool
     # Returns the value of --acked, or None once the first connection has succeeded.
     acked: Callable[[], str | None]
-    # Is called with the summary of each problem to which the value of --acked is applied.
+    # Is called with the summary of each possible loss to which the forwarder applies --acked.
     on_choice: Callable[[str], object]
+    # Is called with the number of records that left the sink before its readers processed them.
     on_removed: Callable[[int], object]
     warn: Callable[[str], object]
     heartbeat: Callable[[], object]
@@ -109,7 +112,7 @@ class Prober:
 
     With --acked resend, some sinks reset their offset at once. Before that happens, this class
     calls `require_resendable` with the position after which the records will be resent. With
-    --strict, that function raises if the queue no longer stores all of those records.
+    --strict, that function raises SinkLost if any of those records is gone from the queue.
     """
 
     def __init__(
@@ -125,7 +128,8 @@ class Prober:
         self._sink_problem = ""  # The last possible loss that the open sink has reported.
         self._is_elsewhere = False  # Whether the sink is known to differ from the last run's.
         self._opened_at: Position | None = None  # The sink offset when it was opened, if known.
-        # The number of records that were removed unread and are not yet counted, by UUID and name.
+        # For each UUID and name, the number of records that left the sink before its readers had
+        # processed them, and that are not yet counted as lost.
         self._removed_unread: dict[tuple[str, str], int] = {}
         # The ranges sent under a former UUID or name that count as missing, although the sink may
         # still have some of their records.
@@ -143,7 +147,7 @@ class Prober:
 
     @property
     def questions(self) -> Questions:
-        """The current value of --acked, and the facts that decide which problems it answers."""
+        """The current value of --acked, and the facts that decide which questions it answers."""
         return self._questions._replace(acked=self._run.acked(), target=self.target)
 
     @questions.setter
@@ -169,7 +173,7 @@ class Prober:
         self.unverified, self._removed_unread, self._is_elsewhere = {}, {}, False
         queue, found = self._queue, self._destination()
         if found.unused and self.questions.acked is None:
-            return found  # The operator's choice determines which records must be checked.
+            return found  # Which records to check depends on --acked, so the run must stop here.
         state = own = found.state
         watches = *self._file.watches, *(watch for watch, _ in found.watched)
         watches += tuple(self._watch_forgotten(state))
@@ -186,7 +190,7 @@ class Prober:
         if last and saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
             # The operator once passed --acked skip for a sink that lacked the early items. This
             # sink has some of those items, so it must be a different sink that the queue used
-            # before. The choice to skip does not apply to it.
+            # before. That --acked skip does not apply to this sink.
             _, bases, gaps = self._check_bases(state, _without_skips(saved))
             last = self._open(queue.uuid, own, (end_of(bases), _NO_END))
         stats = queue._counter_stats()
@@ -250,8 +254,8 @@ class Prober:
 
         - None: The range is stored together with the records of the current UUID and name, so the
           caller must use the current sink offset.
-        - 0: All of the records count as gone, for example because the sink suspects a loss. This
-          does not require --acked.
+        - 0: All of the records count as gone, for example because the sink suspects a loss. The
+          forwarder does not stop to ask for --acked in that case.
 
         Raises:
             SinkUnavailable: The records cannot be checked now. With --acked skip, they count as
@@ -259,8 +263,8 @@ class Prober:
         """
 
         def answer(doubt: Doubt = Doubt.UNREAD, *_: object) -> str | None:
-            # Give the sink the --acked choice only if it asks whether to use a server that may be a
-            # former primary. That choice applies to all names and UUIDs.
+            # Give the sink the value of --acked only if it asks whether to use a server that may be
+            # a former primary. The answer to that question applies to all names and UUIDs.
             asks = doubt is Doubt.FORMER_PRIMARY
             return self._answer_sink(watch.uuid, watch.name, 0, doubt) if asks else None
 
@@ -293,13 +297,13 @@ class Prober:
     def _require_skip(self, error: SinkError, state: State, problem: str) -> None:
         """Raise `error`, which occurred under a former name or UUID, unless --acked skip applies.
 
-        `problem` is the summary under which the error is reported to the operator. If the sink has
-        already attached a possible loss to the error, the error is always raised.
+        `problem` is the summary that identifies the error as a question. If the sink itself has
+        reported a possible loss with the error (`error._problem`), the error is always raised.
         """
         if error._problem:
             raise error
-        # Try the current name too. If that also fails, the whole sink is down, and that error
-        # propagates so that the former name is not abandoned by mistake.
+        # Try the current name too. If that also fails, the whole sink is down. Let the new error
+        # propagate, so that --acked skip does not abandon the former name by mistake.
         self._open(self._queue.uuid, _unconfirmed(state))
         error._problem = problem
         if self._choice(problem) != "skip":
@@ -314,9 +318,10 @@ class Prober:
         - The parts of the remaining ranges that the sink has.
         - The parts that the sink has lost.
 
-        --acked skip abandons a former name whose records are all gone or unreadable. However, in a
-        run that switches to an unused name, records that are gone count as missing. There, "skip"
-        only means that the new name does not need the acked items.
+        If all records of a former name are gone or unreadable, --acked skip abandons that name, so
+        that it is no longer checked. The exception is a run that switches to an unused name. In
+        that run, records that are gone count as missing, and "skip" only means that the new name
+        does not need the acked items.
         """
         abandoned: list[Base] = []
         renaming = self.questions.renaming
@@ -335,7 +340,7 @@ class Prober:
             except SinkError as error:
                 if not base.name:
                     raise
-                if error._problem:  # The sink's message already says which --acked choices apply.
+                if error._problem:  # The sink's message already says which --acked values apply.
                     advice = messages.BEFORE_RENAMING if renaming else messages.FORMER_NAME
                 elif isinstance(error, SinkUnavailable) and not _is_deleted(error):
                     advice = messages.FORMER_NAME  # The error may be temporary.
@@ -404,7 +409,7 @@ class Prober:
                 for base in sent
             )
         if stored := max(found.values()):
-            # A choice to skip acked items applied only to the previous destination.
+            # An earlier --acked skip applied only to the previous destination.
             bases, receipt = resume(_without_skips(sent), uuid, name, stored)
             if self._sink._rejects_receipt(receipt):
                 # Later records were sent through another address. They may have been stored in a
@@ -460,9 +465,9 @@ class Prober:
         `stored` that was sent under another name, so that later checks notice if those copies are
         lost.
         """
-        # Clear the receipts, so that the sink creates new ones when the ranges are checked. An old
-        # receipt may show an earlier sign of a loss. The records would then count as gone, although
-        # the sink may still have them.
+        # Clear the receipts, so that the sink creates new ones when the ranges are checked. With an
+        # old receipt, the sink might report an earlier possible loss again. The records would then
+        # count as gone, although the sink may still have them.
         sent = tuple(base._replace(receipt=0) for base in sent)
         watches = watches_for(self._ledger, sent, stored, state.sink)
         watched = [(each, each.until) for each in watches if each.name != state.name]
@@ -490,9 +495,9 @@ class Prober:
         Return the value that the caller must merge into `State.in_doubt`:
 
         - If the sink has reported no possible loss, return 0.
-        - If the sink is known to be another database than in the last run, return 0, because
-          `State.in_doubt` describes the last run's sink. Durably erase the receipt that is saved
-          for the other database, so that the next run that uses it requires --acked again.
+        - If this run's sink is known to be a different database from the last run's, return 0,
+          because `State.in_doubt` describes the last run's sink. Instead, durably erase the saved
+          receipt of this run's sink, so that the next run that uses it requires --acked again.
         - Otherwise, return the value that identifies the affected names.
         """
         if not (self._is_elsewhere and self.questions.doubt):
@@ -537,11 +542,11 @@ class Prober:
         return False
 
     def _choice(self, problem: str) -> str | None:
-        """Return the value of --acked if it applies to this problem, or else None.
+        """Return the value of --acked if it applies to a possible loss, or else None.
 
-        "resend" applies to every problem. "skip" applies to the problems that earlier runs have
-        reported. If they have reported none and the destination is unchanged, it applies to this
-        run's first problem.
+        `problem` is the summary of that loss. "resend" applies to every possible loss. "skip"
+        applies to those that earlier runs have reported. If they have reported none and the
+        destination is unchanged, "skip" applies to the first one that this run finds.
         """
         self.questions, choice = self.questions.ask(problem)
         if choice:
@@ -557,7 +562,7 @@ class Prober:
         extent: str = "",
         rewind: _Rewind | None = None,
     ) -> str | None:
-        """Implement `Source.acked`: note a possible loss, and return the --acked choice or None.
+        """Implement `Source.acked`: note a possible loss, and return the value of --acked or None.
 
         The loss concerns the records after the position `after` that were sent under `uuid` and
         `name`. Only a built-in sink passes the last three arguments. `doubt` is the kind of loss.
@@ -596,9 +601,9 @@ class Prober:
         self._sent_range = end_of(self._file.bases), _NO_END
 
     def take_removed(self) -> int:
-        """Return and reset the number of records that the sink removed before they were read.
+        """Return how many records left the sink before its readers had processed them.
 
-        The caller must count those records as lost.
+        The call resets that number, so the caller must count those records as lost.
         """
         removed, self._removed_unread = self._removed_unread, {}
         return sum(removed.values())
@@ -614,11 +619,11 @@ class Prober:
         return self._ledger.count_missing(position) if concerned else 0
 
     def questions_in(self, error: SinkError) -> set[int]:
-        """Return the hashes of the problems that --acked skip may dismiss in the next run.
+        """Return the hashes of the possible losses that --acked skip may dismiss in the next run.
 
-        They are the problem that caused `error`, and any problems that result from a missing
-        ledger. The latter are appended to the error's message, so that the operator sees every
-        problem that "skip" will dismiss. The result is empty if "skip" cannot dismiss `error`.
+        They are the possible loss that caused `error`, and any that result from a missing ledger.
+        This method appends the latter to the error's message, so that the operator sees everything
+        that "skip" will dismiss. If "skip" cannot dismiss `error`, the result is empty.
         """
         questions, state = self.questions, self._file.state
         # "skip" never dismisses a loss that the sink reports during a switch to an unused name.
@@ -630,7 +635,7 @@ class Prober:
         if state.missing and not state.sink:
             also.append(Problem.counting(Reason.HIDDEN, state.missing))
         others = [each.summary for each in also if each and each.summary != error._problem]
-        for summary in others:  # Show the operator the other problems that "skip" will dismiss.
+        for summary in others:
             error.args = (f"{error}. {messages.ALSO_SKIPPED}: {summary}",)
         return {*questions.hashes_for(error._problem), *map(questions.hash_of, others)}
 

@@ -8,9 +8,9 @@ made in `mpqueue._model.ledger` and `mpqueue._model.reconciliation`.
   newest item that was put in this queue. It also refuses the sink if the offset identifies an item
   that this queue never sent, and that item or an earlier one is still queued. The second check
   does not apply if the offset is below the last offset that the sink confirmed.
-- If it cannot tell whether the sink should have items that are already acked, it stops until the
-  operator chooses to resend or to skip them. If the sink itself reported a possible loss, the
-  reconciler saves that report, because the sink may be unable to detect the loss again later.
+- If it cannot tell whether the sink should have items that are already acked, it refuses the sink
+  until the operator passes `--acked resend` or `--acked skip`. If the sink itself reported a
+  possible loss, the reconciler saves that report, because the sink may not detect the loss again.
 - Before each write, it adds the batch to the ledger. If the sink has lost earlier records that were
   not resent, it counts them as lost, because the batch moves the sink offset past them. The
   sink is told which items the batch passes over. See `mpqueue.forward.omissions`.
@@ -99,17 +99,17 @@ class Reconciler:
 
         If the sink is unavailable or refused, the saved offset is unchanged.
 
-        If the sink has lost records that precede its last one, such as those sent under a former
-        name or UUID, they cannot be resent. Count them as lost, or raise SinkLost if `strict` is
-        set.
+        A lost record cannot be resent if the sink has a later one. For example, the sink may have
+        lost the records of a former name but still have those of the current name. Count such
+        records as lost, or raise SinkLost if `strict` is set.
         """
         file, ledger = self._file, self.ledger
         self._queue._check_path()  # Items to resend are read through the queue's path.
         self._checked_seq = self._queue._counter_stats().next_seq
         outcome = self._decide(observed := self._observe(), checking=False)
         found, unproven = outcome.found, list(self._find_unproven(observed))
-        # Reset `doubt`, because the operator has passed --acked to resolve any possible loss that
-        # the sink reported.
+        # Reset `doubt`. If the sink reported a possible loss, --acked has answered that report, or
+        # the sink would have been refused.
         self.prober.questions = outcome.questions._replace(doubt=0)
         for each in outcome.doubted:
             file.apply(ledger.weaken(*each, Kind.PRESUMED))
@@ -139,8 +139,9 @@ class Reconciler:
         """After a reboot of the queue's machine, store the queue's new epoch in the sink.
 
         A reboot may have rolled the queue's disk back. If items were queued at that time, the
-        server may lack some of them although it has later ones. The stored epoch shows later
-        connections that the forwarder has already dealt with that risk for this server.
+        server may lack some of them although it has later ones. This method first arranges for
+        those queued items to be sent under new offsets. The epoch that it then stores tells later
+        connections that they need not repeat this step for this server.
         `mpqueue._model.ledger.Reboots` has the details.
 
         Return a copy of `found` whose `state` is the one to save in the state file.
@@ -220,8 +221,8 @@ class Reconciler:
 
         If the last run used the same address and name, also update the state file:
 
-        - Save that number, so that the next run knows of the loss even if it uses another sink, or
-          if writes by other clients have hidden the loss.
+        - Save that number. The next run then knows of the loss even if it uses another sink, or if
+          other clients have since written to the sink and so hidden the loss.
         - If `renew` is true and nothing is missing, save the sink's current receipt for every name
           and UUID.
         """
@@ -252,13 +253,14 @@ class Reconciler:
         rolled back to a snapshot. A rollback begins a new epoch, so only earlier epochs are
         checked.
 
-        The offsets of the sink's records are read back if possible, and the items that are not
-        found are yielded. Which items are checked depends on whether the sink stores `Omissions`:
+        If the sink supports it, this method reads the offsets of the sink's records. It yields the
+        items that it does not find there. Which items it checks depends on the sink:
 
-        - If it does not, even confirmed items are checked, because the sink may have lost them
-          after the snapshot.
-        - If it does, only unconfirmed items are checked, and only if the sink has gained a
-          partition. After the snapshot, that partition may have received those items and lost them.
+        - If the sink does not store `Omissions`, it checks even confirmed items, because the sink
+          may have lost them after the snapshot.
+        - If the sink stores `Omissions` and has gained a partition, it checks only unconfirmed
+          items. After the snapshot, the new partition may have received those items and lost them.
+        - If the sink stores `Omissions` and has not gained a partition, it checks nothing.
         """
         has_list = self._omissions.is_kept
         if not found.last or (has_list and not self._sink._has_outgrown(found.state.receipt)):
@@ -276,9 +278,9 @@ class Reconciler:
             for position in history.queued_until(self._queue, until, latest):
                 if position <= self.ledger.confirmed and self.ledger.was_sent(position):
                     raise self._refusal(Problem(Reason.NEVER_SENT, offset_of(position)))
-        # The sink offset normally proves that the record at that offset was stored. It does not if
-        # `_offset_is_exact` is false, because the sink may be repeating the forwarder's own value.
-        # Nor does it if a partition may have lost the record.
+        # The sink offset normally proves that the sink stored the record at that offset. There are
+        # two exceptions. If `_offset_is_exact` is false, the sink may only be repeating the offset
+        # that the forwarder gave it. If `has_list` is true, a partition may have lost the record.
         stored = {found.position} if self._sink._offset_is_exact and not has_list else set()
         for offset in self._sink._read_back(offset_of(end + 1)):
             stored.add(position_of(offset))
@@ -293,9 +295,9 @@ class Reconciler:
 
         Then save the sink's receipt, a value that the sink uses to detect a later loss.
 
-        The check covers every name and UUID under which the sink has this queue's records. Some
-        evidence of a loss is temporary, so a former name or UUID must be checked as often as the
-        current one.
+        The check covers every name and UUID under which the sink has this queue's records. A sink
+        can detect some losses only for a short time, so a former name or UUID must be checked as
+        often as the current one.
 
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
@@ -309,12 +311,14 @@ class Reconciler:
     def verify_new_offsets(self, batch: Batch) -> None:
         """Before a write, check that the sink has no other items under the batch's offsets.
 
-        A virtual machine that is reverted with its memory reuses offsets. If its next write then
-        failed, the items that were sent before the revert would appear to confirm that write.
+        If the queue's virtual machine is reverted to a snapshot that includes its memory, the queue
+        gives new items the offsets of items that it has already sent. If the next write then
+        failed, the forwarder would find those offsets in the sink and assume that it had succeeded.
 
         A broker stores the enqueue time of its last item, which normally reveals reused offsets.
         However, a moved or imported item keeps its original enqueue time, and a file sink stores no
-        time to compare. In those cases, the sink is checked between the put and the write.
+        time to compare. In those cases, this method checks the sink, unless the sink was already
+        checked after the batch's last item was put.
         """
         if batch.items[-1].seq < self._checked_seq:
             return
@@ -337,8 +341,9 @@ class Reconciler:
     def _copy_notes(self) -> bool:
         """Copy the sink's data for detecting a loss (its notes) into the state to be saved next.
 
-        If the sink's last check found that unread records were removed, also count them as lost,
-        because no later check finds them again. Return whether the state has changed.
+        The sink's last check may have found that records were removed before its readers had
+        processed them. Count those records as lost now, because no later check finds them again.
+        Return whether the state has changed.
         """
         file, before = self._file, self._file.notes
         if (notes := self._sink._notes) is not None:
@@ -351,9 +356,9 @@ class Reconciler:
     def save_missing(self, position: Position | None = None) -> None:
         """Save in the state file an upper bound on the confirmed records that the sink lacks.
 
-        This method is called when the sink no longer matches what was written to it, as after a
-        failover. The saved number lets the loss be reported even if the run ends before it can
-        reconnect.
+        Call this method if the sink no longer matches what was written to it, for example because
+        of a failover. The saved number lets the forwarder report the loss even if the run ends
+        before it can reconnect.
 
         `position` is the sink offset. If it is omitted, the sink is asked for it. If the sink does
         not answer, all confirmed records are counted as missing.
@@ -406,7 +411,8 @@ class Reconciler:
     def saving_evidence(self) -> Iterator[None]:
         """If the block raises SinkError, save what the error has revealed, for the next run.
 
-        This includes the number of missing records and the problems that require --acked.
+        This includes the number of missing records, and the possible losses that `--acked skip` may
+        dismiss in that run.
         """
         try:
             yield
@@ -515,11 +521,14 @@ class Reconciler:
         passed = max([file.state.passed, *(offset_of(until)[1] for _, until in skipped)])
         passes, file.state = passed > file.state.passed, file.state._replace(passed=passed)
         # After a power cut, the unsynced part of the ledger is reconstructed by assuming that
-        # consecutive items were sent. Sync now if this batch breaks that assumption. If `fills_gap`
-        # is true, the batch has an item that was withdrawn, and the reconstruction would list it as
-        # unsent. If `skips` is true, the batch leaves out an item that another consumer may have
-        # acked, and the reconstruction would list it as sent. If `retracts` is true, an item was
-        # just removed from the ledger, and the reconstruction would list it as sent again.
+        # consecutive items were sent. Sync now if this batch breaks that assumption:
+        #
+        # - `fills_gap`: The batch has an item that was withdrawn from the ledger earlier. The
+        #   reconstruction would list that item as unsent.
+        # - `skips`: The batch leaves out an item that another consumer may have acked. The
+        #   reconstruction would list that item as sent.
+        # - `retracts`: An item was just removed from the ledger. The reconstruction would list that
+        #   item as sent again.
         if fills_gap or (retracts and not resending) or (skips and any(self._permitted)):
             file.save(file.state)
             file.sync_or_discard_journal()

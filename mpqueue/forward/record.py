@@ -109,12 +109,12 @@ class Source(NamedTuple):
     decrypted_from: str = ""
     """The queue's codec, such as "json+aes", if the bodies have been decrypted, or else ""."""
     acked: Callable[..., str | None] = lambda *_: None
-    """A function that reports a possible loss and returns the operator's `--acked` choice.
+    """A function that reports a possible loss and returns the value of `--acked`, or None.
 
-    The sink calls it if it cannot tell whether it has lost the record at the offset `confirmed`.
-    For "resend", the sink must treat the record as lost, and for "skip" as delivered. For None, the
-    sink must refuse to continue. The result must not be reused for a later loss. Only the built-in
-    sinks may pass arguments.
+    The sink calls it if it cannot tell whether it has lost the record at the offset `confirmed`. If
+    the result is "resend", the sink must treat the record as lost. If it is "skip", the sink must
+    treat the record as delivered. If it is None, the sink must refuse to continue. The sink must
+    not reuse the result for a later loss. Only the built-in sinks may pass arguments.
     """
     offered: Offset = (0, 0)
     """An upper bound on the offsets of the unconfirmed records that this queue may have sent."""
@@ -148,12 +148,14 @@ class Source(NamedTuple):
     """
     annotate: Callable[[Callable[[str], str]], object] = lambda change: None
     """For the built-in sinks only. A function that replaces the saved `notes` with `change(notes)`
-    at once, so that evidence survives a check that does not complete."""
+    and syncs them at once. A sink uses it to keep its findings even if its check is interrupted."""
     write_off: Callable[[int], bool] = lambda records: False
-    """For the built-in sinks only. A function to call if the sink has deleted unread records.
+    """For the built-in sinks only. A function that asks the forwarder to count records as lost.
 
-    The argument is an upper bound on the number of those records. The function returns True if the
-    forwarder will count them as lost. With `strict`, it returns False, and the sink must raise.
+    The sink calls it if records were deleted before the sink's readers had processed them. The
+    argument is an upper bound on their number. If the function returns True, the sink may continue.
+    If it returns False, as it does with `strict`, the sink must handle the deletion as a possible
+    loss that requires `--acked`.
     """
     read_body: Callable[[Offset], bytes | None] = lambda offset: None
     """For the built-in sinks only. A function that returns the body of a record that may have been
@@ -164,8 +166,8 @@ class Source(NamedTuple):
     It covers everything that was sent to any destination before this connection was opened.
     """
     new_epoch: bool = False
-    """For the built-in sinks only. Whether the queue's epoch is later than that of `confirmed`, as
-    it is after a reboot or a rollback of the queue's disk."""
+    """For the built-in sinks only. Whether the queue's epoch is later than that of `confirmed`. For
+    example, a reboot or a rollback of the queue's disk begins a new epoch."""
     sends_as: tuple[str, str] | None = None
     """For the built-in sinks only. The name and UUID under which the queue sends new records.
 

@@ -14,11 +14,13 @@ from urllib.parse import unquote, unquote_plus
 
 from mpqueue.exceptions import MpqueueError
 
-# A reply can be truncated, so the beginning of a secret is hidden too if it has this many
-# characters. A shorter secret is hidden only as a whole word, or messages would become unreadable.
+# A reply can be truncated, so any text that matches at least this many leading characters of a
+# secret is hidden too. A secret that is shorter than this is hidden only where it is a whole word,
+# because hiding it inside other words would make messages unreadable.
 _PREFIX_MIN = 8
-# Hiding one of mpqueue's own words would make messages unreadable, and would reveal that the word
-# is the password or its beginning, as with "postgres" or "postgres123".
+# These words occur in mpqueue's own messages, and are not hidden even if they match a secret. If
+# the password were "postgres" or "postgres123", hiding the word "postgres" would make messages
+# unreadable, and would reveal the password or its beginning.
 _OWN_WORDS = (
     "(?i)(database|default|jetstream|mpqueue|nats|password|postgres(ql)?|queue|redis|sentinel"
     "|server|stream|user)"

@@ -13,12 +13,13 @@ that makes repairs must detect this case.
 
 If the queue's disk is rolled back, two servers can also reach the same offset with different
 records. The forwarder detects that for a sink that stores `Omissions`. Any other sink must itself
-detect that it is connected to a former leader again.
+detect that it is connected to the broker's former leader again.
 
 If a sink may have lost confirmed records, it calls `Source.acked()`. The call reports the possible
-loss and returns the operator's `--acked` choice, or None if no choice applies. The report covers
-the records sent under the queue UUID and name with which the sink was opened. A built-in sink can
-pass a `Doubt` to report another kind of loss, and a description of the extent of the loss.
+loss. It returns "resend" or "skip" if the operator has passed an `--acked` option that applies to
+that loss, and None otherwise. The report covers the records sent under the queue UUID and name with
+which the sink was opened. A built-in sink can pass a `Doubt` to report another kind of loss, and a
+description of the extent of the loss.
 
 The `exec:` sink does not follow these rules. It cannot store an offset, and may receive a batch
 twice.
@@ -45,7 +46,7 @@ from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redaction import Redactor, secrets_in
 
 GROUP = "mpqueue.sinks"
-IN_DOUBT = "an earlier run found that unread items may have been lost"
+IN_DOUBT = "an earlier run found that items may have been lost before readers processed them"
 NO_RESPONSE = "the server did not respond within --timeout"
 ASYNC_FAILOVER = "a failover, because replication is asynchronous"  # See `BaseSink._rollback_risk`.
 
@@ -95,7 +96,8 @@ class SinkError(MpqueueError):
     # The sink offset, if it is known despite the error, or (0, 0) if the sink has no records. For
     # SinkChanged, it is the offset on the new primary.
     _kept: Offset | None = None
-    # If the operator must pass --acked to get past this error, a description of the problem.
+    # If the operator must pass --acked to get past this error, this is the one-line summary that
+    # identifies the possible loss in the state file. Otherwise it is "".
     _problem = ""
 
     def _with_offset(self, offset: Offset | None) -> Self:
@@ -221,8 +223,9 @@ class BaseSink(Sink):
     # can then add the batch to its ledger while the server is busy, instead of before the write.
     _calls_before_commit = False
     _before_commit: Callable[[], object] = list
-    # Whether the sink is a file. Checking a file is cheap, but its deletion can be told from a
-    # rotation only while it is open, so it is opened again without being closed first.
+    # Whether the sink is a file. A file is cheap to check. The sink can distinguish a deletion from
+    # a rotation only while the file is open, so the forwarder does not call `close()` before it
+    # calls `open()` again.
     _is_file = False
     _min_retain_s = 0.0  # While the forwarder runs, it retains acked items for at least this long.
     # Whether a failover can replace the sink with a server that has received different items.
@@ -273,9 +276,9 @@ class BaseSink(Sink):
         """
 
     def _rejects_receipt(self, receipt: int) -> bool:
-        """Return whether `receipt` describes other storage than the open sink's.
+        """Return whether `receipt` describes a different table, stream or file from the open one.
 
-        An example is a receipt for another table. Opening the sink with it would require --acked.
+        If the sink were opened with such a receipt, it would report a loss and require --acked.
         """
         return False
 
@@ -294,9 +297,9 @@ class BaseSink(Sink):
     def _next_batch(self, records: Sequence[Record]) -> Sequence[Record]:
         """Return the leading records to add to the ledger and write next, at least one.
 
-        A sink that cannot store omissions must return a record that it will reject on its own.
-        Otherwise, after a rollback of the queue, a later record of the same batch would appear to
-        confirm the rejected one.
+        If a sink cannot store omissions and is going to reject a record, it must put that record in
+        a batch by itself. Otherwise, after a rollback of the queue, a later record of the same
+        batch would appear to confirm the rejected one.
         """
         return records
 

@@ -39,7 +39,8 @@ class Checkpoint(NamedTuple):
     epoch: int
     seq: int
     # The inode of the data file. It is 0 if lines are missing from that file and the operator has
-    # not yet chosen whether to write them again, or if the file was deleted while logd had it open.
+    # not yet chosen whether to write them again. It is also 0 if another program deleted that file
+    # while logd or the file sink had it open.
     inode: int
     size: int
     tail: int  # A hash of the last 64 committed bytes, to detect a new file with the same inode.
@@ -118,16 +119,23 @@ class CheckpointFile:
         return os.fstat(self.file.fileno()).st_mtime_ns
 
     def read(self, warn: Callable[[str], object]) -> Checkpoint | None:
-        """Return the current checkpoint, or None if the file is empty or corrupt."""
+        """Return the current checkpoint, or None if the file is empty or corrupt.
+
+        Call `warn` if the file is corrupt. Raise FileExistsError if it does not look like a
+        checkpoint file at all.
+        """
         saved = read_newest(self.file.fileno())
         if saved is None and (data := os.pread(self.file.fileno(), 2 * SLOT + 1, 0)):
             if not is_corrupt_checkpoint(data):
                 text = (
-                    "cannot create the .mark file, because an unrelated file has its name; move "
-                    "the existing file away"
+                    "cannot create the checkpoint file (.mark), because an unrelated file has its "
+                    "name; move the existing file away"
                 )
                 raise FileExistsError(errno.EEXIST, text, self._path)
-            warn(f"{self._path} is corrupt; the last lines may be written twice")
+            warn(
+                f"the checkpoint file {self._path} is corrupt; the last lines of the output file "
+                "may be written twice"
+            )
         return saved
 
     def write(self, saved: Checkpoint, *, flush: bool) -> None:
@@ -146,19 +154,23 @@ class CheckpointFile:
             raise OSError(error.errno, error.strerror, self._path) from error
 
     def record_loss(self, saved: Checkpoint, warn: Callable[[str], object]) -> OSError | None:
-        """Durably write a checkpoint that records lost lines, or else delete the checkpoint file.
+        """Durably write the checkpoint `saved`, which records that the data file has lost lines.
 
-        The deletion needs no free space, and also keeps the next writer from assuming a rotation.
-        Return the error that made it necessary, if any. The caller must then close this file.
+        Return None on success. If the write fails, delete the checkpoint file, call `warn` and
+        return the error. The caller must then close `self.file`.
+
+        Deleting the checkpoint file needs no free space. Like a successful write, it keeps the next
+        writer from mistaking the loss for a rotation.
         """
         try:
             self.write(saved, flush=True)
         except OSError as error:
             os.unlink(self._path)
             warn(
-                f"{self._data_path}: the file has lost lines or was deleted without being renamed "
-                f"first, and its .mark file cannot be updated ({error.strerror}). The .mark file "
-                "was deleted, so the items that are not in the remaining files count as missing"
+                f"{self._data_path}: this output file has lost lines, or another program deleted "
+                "it without renaming it first. mpqueue could not record the loss in the checkpoint "
+                f"file {self._path} ({error.strerror}), so mpqueue removed the checkpoint file "
+                "instead. Items that are not in the remaining output files now count as missing"
             )
             with descriptors.directory(os.path.dirname(self._path)) as fd:
                 os.fsync(fd)
@@ -231,7 +243,7 @@ def source_uuid(path: str | os.PathLike[str]) -> str | None:
 
 
 def read_rotated(path: str) -> Checkpoint | None:
-    """Return the checkpoint in the newest rotated copy of the .mark file of `path`, or None."""
+    """Return the checkpoint in the newest rotated copy of `path`'s checkpoint file, or None."""
     for name in line_files.names_of(f"{path}.mark")[1:]:
         return _newest(line_files.read(name, lambda file: file.read(2 * SLOT)) or b"")
     return None

@@ -1,12 +1,13 @@
 """Notice that an output file was deleted, even if its disk is too full to record that at once.
 
-A deletion can be told from a rotation only through an open descriptor. On a full copy-on-write
-filesystem such as btrfs, the checkpoint cannot be overwritten until that descriptor is closed and
-the file's space is freed. The deletion must therefore be remembered in memory in between.
+A writer can tell a deletion from a rotation only while it has the output file open. However, the
+space of a deleted file is not freed until the file is closed. On a full copy-on-write filesystem
+such as btrfs, the checkpoint cannot be overwritten without that space. `DeletionWatch` therefore
+remembers the deletion in memory, closes the output file, and only then updates the checkpoint.
 
-The disk can also stay full, for example because a snapshot keeps the file's data. The checkpoint
-file is then deleted, which needs no free space. A writer that finds no checkpoint cannot assume a
-rotation, and treats every item after the last remaining line as missing.
+The disk can also stay full, for example because a snapshot keeps the output file's data.
+`DeletionWatch` then deletes the checkpoint file, which needs no free space. A writer that finds no
+checkpoint cannot assume a rotation, and treats every item after the last remaining line as missing.
 """
 
 from __future__ import annotations
@@ -49,10 +50,11 @@ class DeletionWatch:
         self._path, self._file = path, Descriptor(fd, last_name)
 
     def record(self, locked: CheckpointFile | None = None) -> None:
-        """If the file was deleted, record that in its checkpoint. Its writer must have closed it.
+        """If the watched file was deleted, record that in its checkpoint.
 
-        The next writer then treats the file's lines as lost. If OSError is raised, call this method
-        again before opening a writer. `locked` is the checkpoint file, if the caller has its lock.
+        The next writer then treats the file's lines as lost. The previous writer must already have
+        closed the file. If this method raises OSError, call it again before opening a writer.
+        `locked` is the checkpoint file, if the caller has its lock.
         """
         file = self._file
         note_name(file)
@@ -81,9 +83,10 @@ class DeletionWatch:
         except OSError as error:
             if self._deleted_inode:
                 self._warn(
-                    f"{self._path}: the file was deleted without being renamed first, so its lines "
-                    f"may be lost. This cannot be recorded ({error.strerror}); delete the .mark "
-                    "file to have all retained items written again"
+                    f"{self._path}: another program deleted this output file without renaming it "
+                    "first, so its lines may be lost. mpqueue could not record the loss in the "
+                    f"checkpoint file {self._path}.mark ({error.strerror}). To have all retained "
+                    "items written again, delete the checkpoint file"
                 )
         self.release()
 

@@ -9,7 +9,8 @@ and of a random number, the *stamp*, in the checkpoint. The stamp is replaced in
 cases, none of which results from a rotation:
 
 - The checkpoint is missing, or is older than the last entry that the sink has confirmed.
-- The current file has entries, but has another inode or an earlier last entry.
+- The current file has entries, but its inode differs from the one in the checkpoint, or its last
+  entry is earlier than the checkpoint states.
 - The current file has gained an entry that was written to an earlier file.
 - The modification time of the current file has been set back.
 - The operator is asked about missing lines.
@@ -50,8 +51,8 @@ class Audit:
 
     Attributes:
         checking: Whether `forward --check` is running. If the output file has disappeared, the
-            writer then raises `FileVanished`. Normally it assumes a rotation and overwrites the
-            checkpoint, which is the only evidence of the missing file.
+            writer then raises `FileVanished`. Without `--check`, the writer assumes a rotation and
+            overwrites the checkpoint, which is the only record that the file existed.
         first: The sequence number of the first item that the current file must hold.
         highest: The highest sequence number that was ever written.
         mtime: The modification time of the file when it was last written or scanned.
@@ -134,7 +135,7 @@ class Audit:
         return _count(runs, 0, until)
 
     def is_unchanged(self, fd: int, saved: Checkpoint | None) -> bool:
-        """Return whether an open file is as the checkpoint describes it."""
+        """Return whether an open file has the inode, size and modification time in `saved`."""
         found = os.fstat(fd)
         state = found.st_ino, found.st_size, found.st_mtime_ns
         return saved is not None and state == (saved.inode, saved.size, saved.mtime)

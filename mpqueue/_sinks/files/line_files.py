@@ -22,7 +22,8 @@ BLANK = (b"", b"\n")  # The contents of an emptied file. `echo > FILE` leaves a 
 CHUNK = 1 << 16
 DECOMPRESSORS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "compression.zstd"}
 DATED = re.compile(r"\.\d{8}-\d{6}-\d{6}")  # Matches the dated names that `rotated_names` creates.
-# An NFS client does not delete an open file. It gives the file such a name until it is closed.
+# An NFS client does not delete an open file. It renames the file to `.nfsXXXX`, and deletes it when
+# it is closed.
 _NFS_DELETED = re.compile(r"(.*)/\.nfs[0-9a-f]+", re.DOTALL)
 _TRUNCATE_WAIT_S = 300  # How long to postpone a rotation if logrotate may be copying the file.
 _MAGIC = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
@@ -71,7 +72,11 @@ def is_deleted(fd: int) -> bool:
 def may_be_deleted_from(path: str, fd: int) -> bool:
     """Return whether an open file may have been deleted or replaced while its name was `path`.
 
-    NFS reveals only the directory of a deleted file, and not its last name.
+    On a local filesystem, the result is exact, because Linux reports the file's last name.
+
+    On NFS, a deleted file that is still open is renamed to `.nfsXXXX` in the same directory, so its
+    last name is unknown. The result is then True if the file was deleted from the directory that
+    contains `path`, even if it had another name at the time.
     """
     name = linux.descriptor_path(fd)
     hidden = _NFS_DELETED.fullmatch(name)
@@ -150,7 +155,11 @@ class Delta(NamedTuple):
 
 
 def read(name: str, function: Callable[[BinaryIO], T]) -> T | None:
-    """Call `function` with the uncompressed contents of a file. Return None if it is unreadable."""
+    """Open the file `name`, pass it to `function`, and return the result.
+
+    A compressed file is decompressed as it is read. Return None if the file is missing, may not be
+    read, is not a regular file, or cannot be decompressed.
+    """
     try:
         fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except (FileNotFoundError, PermissionError):
@@ -160,7 +169,8 @@ def read(name: str, function: Callable[[BinaryIO], T]) -> T | None:
             return None
         with open(fd, "rb", closefd=False) as raw:
             module = DECOMPRESSORS.get(os.path.splitext(name)[1])
-            # The current file is not compressed, whatever its name is.
+            # Check the first bytes as well as the suffix. The current file is never compressed,
+            # even if its name ends in .gz.
             if module is None or not os.pread(fd, 6, 0).startswith(_MAGIC):
                 return None if module and not os.fstat(fd).st_size else function(raw)
             try:

@@ -8,16 +8,19 @@ written (the "tail") at the same offset.
 This module changes no file. `rotating_file` decides which entries to write again. As in that
 module, F is the output file and P is the position of its last entry.
 
-A rotated file is checked for lost entries in the same way as F. Even if it is complete, P is
-rewound if the new F ends with an earlier entry, because a restore can begin with a rename. If no
-rotated file is found, the outcome depends on the state of F:
+A rotated file is checked for lost entries in the same way as F. Even if the rotated file is
+complete, P is rewound if the new F ends with an entry before P. That can happen if an operator
+renames F and then restores an older copy in its place. If no rotated file is found, the outcome
+depends on the state of F:
 
-- F was emptied, deleted while open, or rotated or restored empty. If entries contain their
+- F was emptied, or was deleted while the writer had it open. F also counts as emptied if it was
+  empty when it was rotated, or if an empty file was restored in its place. If entries contain their
   positions, the caller decides whether to reset P. Otherwise P is rewound, so that the lines of F
   are written again. A line that is erased a second time is reported as lost instead.
 - F has other data, so it may be a copy from before a rotation. P is rewound to its last entry. If
   entries do not contain their positions, the caller finds that entry from the last bytes of F.
-- F is missing or is a new, empty file. P is kept, with a warning unless a rename was observed.
+- F is missing or is a new, empty file. P is kept. The writer logs a warning, unless it has seen
+  that the previous F was renamed.
 """
 
 from __future__ import annotations
@@ -176,7 +179,8 @@ def note_name(file: Descriptor | None) -> None:
 def was_unlinked(path: str, file: Descriptor | None) -> bool:
     """Return whether the open file was deleted or replaced while its name was `path`.
 
-    On NFS, that is assumed for a deleted file unless `note_name()` has seen it under another name.
+    NFS does not reveal a deleted file's last name. On NFS, the result is therefore True for a file
+    that was deleted from the directory of `path`, unless `note_name()` last saw another name.
     """
     if file is None or file.closed or not line_files.is_deleted(fd := file.fileno()):
         return False

@@ -106,16 +106,16 @@ class RotatingFile:
             rewind: Used instead of `position_of` if entries lack positions. If the file loses
                 lines, it receives the last position and a `Delta`, and returns the new position.
             locate: With `rewind`, runs if the file was replaced and no rotated copy is found. It
-                receives the last position, the replacement's last bytes, and whether it predates
-                the checkpoint. It returns the position to resume after, or None for an unused file.
-            recognize: With `rewind`, runs if the file should be empty, as after a rotation. It
-                receives the last position, and returns an earlier one for a restored older copy.
+                receives the last position, the replacement's last bytes, and whether its mtime is
+                backdated. It returns the position to resume after, or None if the file is new.
+            recognize: With `rewind`, checks whether a file that should be new is really a restored
+                older copy. It receives the last position, and returns the position to resume after.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It runs under the lock, before any write.
             audit: Compares a changed file with the ledger. It requires `on_missing`.
             on_missing: With `position_of`, runs if entries are missing. It receives whether the
-                file still has any, and returns whether to write all entries again. It can raise an
-                exception to postpone that decision.
+                file still has any entries, and returns whether to write all entries again. It can
+                raise an exception to postpone that decision.
             on_warning: Receives warnings for the operator.
 
         Raises:
@@ -189,7 +189,7 @@ class RotatingFile:
         resumption. A missing file is created again only if it was deleted or `create` is true.
 
         Raises:
-            OSError: The file is `stale` (ESTALE), and its directory exists.
+            OSError: `stale` is true, and the file's directory exists. The errno is ESTALE.
         """
         if os.path.isdir(os.path.dirname(self.path)):
             self._require_checkpoint()
@@ -222,7 +222,7 @@ class RotatingFile:
 
     def _require_checkpoint(self) -> None:
         if self.stale:
-            text = "another program has changed, replaced or deleted the .mark file"
+            text = "another program has changed, replaced or deleted the checkpoint file"
             raise OSError(errno.ESTALE, text, f"{self.path}.mark")
 
     @property
@@ -233,7 +233,7 @@ class RotatingFile:
         """Append entries in position order. The caller may ack their items on return.
 
         An entry is never split across files. After an OSError, the caller can retry the entries
-        that follow `position`. If the file is `stale`, it must be opened again first.
+        that follow `position`. If `stale` is true, the caller must first open the file again.
         """
         if self._lost:
             # The application closed these descriptors, typically by daemonizing, which released the
@@ -569,7 +569,7 @@ class RotatingFile:
         self._warn(
             f"{self.path}: the previous file and its {count(self._lines, 'line')} cannot be "
             "found, so a rotation is assumed. If the lines were not saved, stop this command, "
-            f"delete the .mark file and {step} to write all retained items again"
+            f"delete the checkpoint file (.mark) and {step} to write all retained items again"
         )
 
     def _decide(self, *, gap: bool) -> None:

@@ -204,10 +204,10 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
         )
         failed = False
     except exit_codes.Terminated as stop:
-        # SIGTERM normally gives status 0. With --once, that would wrongly say that every ready item
-        # was sent, so exit with 143. SIGHUP is often not a request to stop, so it gives 129, after
-        # which a service manager restarts the forwarder. If there is a loss to report, status 5
-        # takes precedence over both.
+        # After SIGTERM, the exit status is normally 0. With --once, 0 would wrongly imply that
+        # every ready item was sent, so exit with 143 instead. After SIGHUP, exit with 129 so that a
+        # service manager restarts the forwarder, because that signal is often not a request to
+        # stop. If there is a loss to report, status 5 takes precedence over both.
         unfinished = once or stop.number == signal.SIGHUP
         if unfinished and not (forwarder.lost or forwarder.missing or forwarder.loss_events):
             raise

@@ -1,7 +1,8 @@
 """`mpqueue logd`: write queued log records to a rotating file, each exactly once.
 
-The records usually come from `mpqueue.logging.QueueHandler`. See `mpqueue.forward.log_writer` and
-`mpqueue._sinks.files.rotating_file` for crash recovery.
+The records usually come from `mpqueue.logging.QueueHandler`. If the log file does not match the
+queue, for example because one of them was restored from a backup, logd may repeat lines. See
+`mpqueue.forward.log_writer` and `mpqueue._sinks.files.rotating_file` for crash recovery.
 """
 
 from __future__ import annotations

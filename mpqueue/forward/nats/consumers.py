@@ -432,7 +432,8 @@ def _had_acked(old: Progress, stream: Snapshot) -> bool:
 def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
     """Return whether a consumer seems to have processed the messages removed since the last check.
 
-    `workqueue` is true if acks remove messages, as with `workqueue` or `interest` retention.
+    `workqueue` is true if acks remove messages, which they do with `workqueue` or `interest`
+    retention.
     """
     ahead = new.ahead - (old.ahead if old else 0)
     total = ahead + new.skipped - (old.skipped if old else 0)

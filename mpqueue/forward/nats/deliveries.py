@@ -131,7 +131,7 @@ class DeliveryCheck:
                 self.warn(
                     f"the consumer {each.name} has skipped at least "
                     f"{count(each.missed, 'message')}, unless it was reset; the stream may still "
-                    "have the skipped messages, so read them before purging it"
+                    "have the skipped messages, so read them before purging the stream"
                 )
 
         return Baseline(

@@ -52,7 +52,7 @@ def is_from_leader(info: Any) -> bool:
         return True
     # In a new stream, a replica can respond although it names another leader or is still taking
     # over. Only an established leader reports `leader_since`. Old servers report neither that field
-    # nor `traffic_account`.
+    # nor `traffic_account`, so accept any response from them that names a leader.
     established = "leader_since" in cluster or "traffic_account" not in cluster
     return bool(cluster.get("leader")) and established
 

@@ -73,8 +73,8 @@ def classify(seen: Evidence) -> tuple[Verdict, str]:
     if seen.may_be_rebuilt:
         return Verdict.POSSIBLY_LOST, (
             "the stream may have been restored: it has elected a leader, and the last confirmed "
-            "message was removed before the forwarder saw its ack. To avoid false alarms, purge "
-            "messages no sooner than one minute after their ack"
+            "message was removed before the forwarder saw that a consumer had acked it. To avoid "
+            "false alarms, purge messages no sooner than one minute after consumers ack them"
         )
     return Verdict.UNVERIFIED, _describe_doubt(unproven, seen.elected)
 
@@ -124,7 +124,8 @@ class Evidence:
     # Describes how the last confirmed message has moved or vanished, if it has.
     displaced: str = ""
     replicas_in_doubt: bool = False  # Whether a replica may still use an old, unsafe setting.
-    leader_is_intact: bool = False  # Whether only the other replicas may lack messages.
+    # Whether the stream's leader has every message, although the other replicas may lack some.
+    leader_is_intact: bool = False
     read: dict[int, Link] = field(default_factory=dict)  # The newest messages, by sequence number.
 
     @property
@@ -204,10 +205,10 @@ class Evidence:
             # A resend would leave the leader's numbering wrong, and duplicate the messages on the
             # replicas that still have them.
             repair += (
-                "Only the leader may lack the messages, so first run nats stream cluster step-down "
-                f"{stream}. If the new leader has them, wait three minutes, restart the former one "
-                "with an empty disk, recreate each durable consumer so that it reads the messages "
-                "that it may have skipped, and pass --acked skip. "
+                "The other replicas may still have the messages, so first run nats stream cluster "
+                f"step-down {stream}. If the new leader has the messages, wait three minutes and "
+                "restart the former leader with an empty disk. Then recreate each durable consumer "
+                "so that it reads the messages that it may have skipped, and pass --acked skip. "
             )
         missing = f"lacks all items up to item {self.confirmed[1]}"
         if self.corrupt:
@@ -217,10 +218,10 @@ class Evidence:
             missing += f" (stream sequence {gap[1]})" if gap[1] else ""
         total = items and f"In total, {items}. "
         return (
-            f"the stream {stream} {missing} on the subject {subject}. {total}Unread items may be "
-            f"missing, because {self.reason}. {repair}If readers have processed the "
-            "missing items, pass --acked skip. Otherwise, pass --acked resend to send the acked "
-            "items again and count those that the queue no longer stores as lost"
+            f"the stream {stream} {missing} on the subject {subject}. {total}Items that readers "
+            f"have not processed may be missing, because {self.reason}. {repair}If readers have "
+            "processed the missing items, pass --acked skip. Otherwise, pass --acked resend to "
+            "send the acked items again and count those that the queue no longer stores as lost"
         )
 
 

@@ -55,9 +55,10 @@ def ask(source: Source, seen: Evidence, missing: Missing) -> str | None:
     # Corruption may leave the listed gaps unchanged, so it is a separate part of the extent.
     corruption = "the server cannot read or has lost some messages" * (seen.corrupt or seen.lost)
     choice = source.acked(Doubt.UNREAD, ", and ".join(filter(None, (missing.extent, corruption))))
-    # If only other replicas may lack messages, accept only "skip", because the leader could drop
-    # resent messages as duplicates. Report this as a separate kind of loss (`Doubt.REPLICAS`), so
-    # that a "skip" for the replicas cannot also dismiss a gap that appears on the leader.
+    # If the stream's leader has every message but other replicas may not, accept only "skip",
+    # because the leader could drop resent messages as duplicates. Report this as a separate kind of
+    # loss (`Doubt.REPLICAS`), so that a "skip" for the replicas cannot also dismiss a gap that
+    # appears on the leader.
     if choice != "skip" and seen.leader_is_intact:
         return "skip" if source.acked(Doubt.REPLICAS) == "skip" else None
     return choice

@@ -79,7 +79,10 @@ class Removals:
         return self._listed is not None and self._listed.issuperset(numbers)
 
     def gaps(self) -> list[int] | None:
-        """Return the sorted sequence numbers that the server last listed as removed, or None."""
+        """Return the sorted sequence numbers that the server last listed as removed.
+
+        Return None if that list has not been read, was too long, or contradicted the counters.
+        """
         return None if self._listed is None else sorted(self._listed)
 
     async def _details(self, state: Any) -> Any:

@@ -129,12 +129,15 @@ class Messages:
         return await self.scan()(seq)
 
     async def time_of(self, seq: int) -> str:
-        """Return when the subject's message with this sequence number was stored, or ""."""
+        """Return when the subject's message with this sequence number was stored.
+
+        The result is "" if there is no such message, and UNKNOWN_TIME if its body was skipped.
+        """
         link = await self.next_link(seq) if seq else None
         return link.time if link and link.seq == seq else ""
 
     def scan(self, known: Mapping[int, Link] = {}) -> NextLink:
-        """Return a function like `next_link()` that also prefetches the messages that follow.
+        """Return a function like `next_link()` that also reads the following messages ahead.
 
         The messages in `known`, whose keys are sequence numbers, are not read again.
         """
@@ -156,7 +159,7 @@ class Messages:
         stream sequence number of the last confirmed message.
 
         Return three values: a map from each offset to the offset of its successor, a map from each
-        offset to its sequence number, and the highest offset with `Mpq-Whole`, or (0, 0).
+        offset to its stream sequence number, and the highest offset with `Mpq-Whole`, or (0, 0).
         """
         links: dict[Offset, Offset] = {}
         numbers: dict[Offset, int] = {}

@@ -1,6 +1,7 @@
-"""Decide whether a NATS stream is known to keep unread messages, and whether a batch fits in it.
+"""Decide whether a NATS stream's settings are safe, and whether a batch fits in the stream.
 
-The decision uses an allow list, because NATS adds settings with every release. A stream is accepted
+A setting is safe if it never makes the stream discard messages that readers have not processed. The
+decision uses an allow list, because NATS adds settings with every release. A stream is accepted
 only if each of its settings has its default value or is known to be safe.
 """
 
@@ -61,8 +62,8 @@ _NEVER_DISCARDING = {"storage", "persist_mode", "first_seq", "sources"}
 _UNKNOWN = "which is not known to be safe; use a stream without that setting"
 _EXPLANATIONS = {
     "storage": "so it is stored in memory and a restart would empty it; use file storage",
-    "retention": "so it discards unread messages when their consumers are deleted or changed; use "
-    "limits or workqueue retention",
+    "retention": "so deleting or changing a consumer can make it discard messages that readers "
+    "have not processed; use limits or workqueue retention",
     "persist_mode": "so it confirms messages before it has written them; use the default mode",
 }
 
@@ -126,7 +127,7 @@ def forbids_removal(config: Mapping[str, Any], version: tuple[int, ...]) -> bool
 
 
 def may_discard(config: Mapping[str, Any], version: tuple[int, ...]) -> bool:
-    """Return whether a setting may make a running server remove unread messages."""
+    """Return whether a setting may make a running server remove unprocessed messages."""
     names = config.keys() - _NEVER_DISCARDING
     return not all(_is_default(config[name]) or _is_safe(config, name, version) for name in names)
 
@@ -227,7 +228,7 @@ def _explain(name: str, version: tuple[int, ...], clustered: bool) -> str:
     """Return the consequence of an unsafe setting, and the remedy for this deployment."""
     if name not in ("max_age", "max_bytes", "max_msgs", "max_msgs_per_subject"):
         return _EXPLANATIONS.get(name, _UNKNOWN)
-    text = "so it can discard unread messages; remove the limit"
+    text = "so it can discard messages that readers have not processed; remove the limit"
     if not clustered or version >= _SAFE_CLUSTER:
         usable = _is_safe({"discard": "new"}, name, version)
         text += " or set discard=new" if usable else " or replace it with max_msgs and discard=new"
@@ -239,7 +240,7 @@ def _is_default(value: object) -> bool:
 
 
 def _is_safe(config: Mapping[str, Any], name: str, version: tuple[int, ...]) -> bool:
-    """Return whether the stream keeps unread messages with its value of the setting `name`."""
+    """Return whether the stream's value of the setting `name` keeps unprocessed messages."""
     match name:
         case "storage":
             return bool(config[name] == "file")

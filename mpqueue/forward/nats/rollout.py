@@ -95,8 +95,9 @@ class Rollout:
         if self._pending:
             error = SinkUnavailable(
                 f"the replica {self._pending[0]} is down or behind and may not have the current "
-                f"settings of the stream {stream}, so it could discard new messages; start it, "
-                "move it to a spare server (nats stream cluster peer-remove), or pass --allow-weak"
+                f"settings of the stream {stream}. With older settings, the replica could discard "
+                "new messages. Start the replica, move it to a spare server (nats stream cluster "
+                "peer-remove), or pass --allow-weak"
             )
             # The replica must be checked even if the operator restores the earlier settings.
             error._distrust = partial(without_settings, created)

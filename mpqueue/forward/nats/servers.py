@@ -378,8 +378,8 @@ class Servers:
         """Raise unless the leader and a majority of the replicas have reported their ids."""
         if self._names and self._leader not in self._replies:
             raise (SinkRefused if self._denied else SinkUnavailable)(
-                "the stream's replicas did not report their ids, so a restart of the cluster would "
-                f"go unnoticed; permit the user to publish to {_PING}, or pass --allow-weak"
+                "the stream's leader did not report its server id, so a restart of the cluster "
+                f"would go unnoticed; permit the user to publish to {_PING}, or pass --allow-weak"
             )
         # Require answers from a majority. A replica that is only slow to report its id would
         # otherwise appear to have restarted.

@@ -131,8 +131,8 @@ class NatsSubject(BaseSink):
         self._resend_until = source.confirmed or NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
         self._sends_to = "mpq.{}.{}".format(*source.sends_as or (source.name, source.uuid))
-        # Renaming the queue changes its subject. For the other subjects, prefer the baselines in
-        # memory, which can be newer than the saved ones.
+        # Load the saved baseline for this subject. For other subjects, such as that of a former
+        # name, prefer the baselines in memory, which can be newer than the saved ones.
         loaded = consumers.load_baselines(source.notes)
         own = loaded.get(self._subject, Baseline())
         self._saved_findings = own.findings
@@ -437,7 +437,10 @@ class NatsSubject(BaseSink):
             )
 
     async def _examine_storage(self, saved: Receipt, seen: Evidence, ends: list[int]) -> Baseline:
-        """Add corrupt and removed messages to `seen`. For `ends`, see `_find_corruption()`."""
+        """Record corrupt and removed messages in `seen`. Return the baseline for the next check.
+
+        `ends` has the stream sequence numbers to pass to `_find_corruption()`.
+        """
         if not saved.created or self.receipt == NO_EVIDENCE:
             self._amend(unreadable=(), corrupt=False)  # These findings describe another stream.
         await self._judge_unreadable()

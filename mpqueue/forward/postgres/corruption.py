@@ -19,9 +19,9 @@ from mpqueue._model.offset import Offset
 # The message recommends VACUUM FULL because it rebuilds the free space map. With the old map, older
 # versions of PostgreSQL keep trying to insert rows into a page that no longer exists.
 CORRUPT = (
-    "the database is corrupt, so unread rows may have been lost. Repair it (after a truncated "
-    "file, run REINDEX TABLE, delete any unreadable rows and run VACUUM FULL), and then pass "
-    "--acked resend"
+    "the database is corrupt, so rows that readers have not processed may have been lost. Repair "
+    "the database, and then pass --acked resend. To repair a table whose file was truncated, run "
+    "REINDEX TABLE, delete any unreadable rows and run VACUUM FULL"
 )
 # Force an ordinary index scan, because the other kinds of scan ignore missing pages. Also turn off
 # JIT compilation. PostgreSQL gives a disabled kind of scan a very high cost estimate, and would
@@ -49,7 +49,8 @@ def is_corruption(error: errors.Error) -> bool:
 def read_newest_row(session: Any, queue: UUID) -> Offset:
     """Return the offset of the queue's newest row, or (0, 0) if the user can see no row.
 
-    Raise if the page with that row, or with a recent large payload, is missing.
+    If the page with that row, or with a recent large payload, is missing from its file, the query
+    fails and psycopg's exception propagates.
     """
     rows = f"FROM mpq_message WHERE queue = '{queue}'"
     with suppress(errors.InsufficientPrivilege):  # allow_weak accepts a user who cannot read rows.

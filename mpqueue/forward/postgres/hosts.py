@@ -242,7 +242,8 @@ class Hosts:
             elif not other.read_only and other.started != own.started:
                 raise SinkChanged(
                     f"both {own.address} and {other.address} accept writes, so rows may be written "
-                    "to the former primary and lost; stop that server, or remove it from the URL"
+                    "to the former primary and lost. Find out which of the two is the former "
+                    "primary, and stop it or remove it from the URL"
                 )
 
     def close(self) -> None:

@@ -1,8 +1,8 @@
 """Distinguish a partition that was replaced from partitions that were added or dropped.
 
 Only two changes are known to be safe: adding new tables as partitions, and dropping one partition.
-Any other change counts as a replacement, which may have lost unread rows. The exception is a
-*drained* table, from which readers had already deleted all of the queue's rows.
+Any other change counts as a replacement, which may have lost rows that readers have not processed.
+The exception is a *drained* table, from which readers had already deleted all of the queue's rows.
 
 Default and hash partitions receive rows of any age, so dropping one does not suggest that readers
 have finished with its rows. Dropping a default partition is therefore safe only if it had none of
@@ -89,12 +89,13 @@ def compare_partitions(
 ) -> tuple[int, bool]:
     """Compare the table's partitions with `summary`, their 96-bit digest from the last check.
 
-    Return the new digest, and whether a replaced partition may have lost unread rows.
+    Return the new digest, and whether a replaced partition may have lost rows that readers have not
+    processed.
 
     Args:
         summary: The digest that the last check returned.
-        listing: One line for each partition, with the OIDs of the table, its file and its parent,
-            followed by its bounds.
+        listing: One line for each partition, with the OIDs of the partition, its file and its
+            parent, followed by its bounds.
         drained: Whether the table has had no rows of the queue since the last check.
         default_used: Whether a default partition may have had rows of the queue in that time.
         has_copies: Returns whether another program may have inserted rows of the queue. Its
@@ -137,7 +138,7 @@ def compare_partitions(
 
 
 def has_dropped(summary: int) -> bool:
-    """Return whether `summary` records the drop of a partition that may have had unread rows."""
+    """Return whether `summary` records a dropped partition that may have had unprocessed rows."""
     return bool(_SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))[1])
 
 

@@ -73,7 +73,10 @@ def offsets(
 
 
 def has_rows(session: Any, queue: UUID, last: Offset, count: int) -> bool:
-    """Return whether the queue is known to have rows for `count` distinct offsets up to `last`."""
+    """Return whether the queue has rows for at least `count` distinct offsets up to `last`.
+
+    The result is also False if `count` exceeds `_COUNT_MAX`, or if the user may not read the rows.
+    """
     if count <= _COUNT_MAX:
         query = f"SELECT count(*) FROM (SELECT DISTINCT epoch, seq {_IN_RANGE} LIMIT %s) AS found"
         with suppress(errors.InsufficientPrivilege):

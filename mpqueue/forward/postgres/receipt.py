@@ -78,7 +78,7 @@ def renew(
     count_rows: Callable[[list[int] | None, int], int] = lambda partitions, until: 0,
     incomplete: Callable[[int], object] = lambda highest: None,
 ) -> tuple[int, bool]:
-    """Return a new receipt, and whether unread rows may have been lost since the previous one.
+    """Return a new receipt, and whether unprocessed rows may have been lost since `previous`.
 
     Args:
         previous: The last receipt. If it is 0, no loss is reported.

@@ -239,7 +239,8 @@ class PostgresTables(BaseSink):
         self._acked: Callable[..., str | None]
         self._plain = False  # Whether both tables are ordinary, without triggers or partitions.
         self._has_triggers = False
-        self._may_lack_rows = False  # Only `forward --check` sets this.
+        # Whether some sent rows may be gone from mpq_message. Only `forward --check` sets this.
+        self._may_lack_rows = False
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
         self._newest_row: Offset = (0, 0)  # The highest offset in mpq_message at the last check.
 
@@ -253,8 +254,9 @@ class PostgresTables(BaseSink):
             found.append("whether the rows of a dropped partition of mpq_message were read")
         if self._may_lack_rows:
             found.append(
-                "whether readers processed any rows that are gone from mpq_message, because a "
-                "data-only restore or a mistaken DELETE looks the same"
+                "whether readers processed any rows that are gone from mpq_message, because the "
+                "forwarder cannot tell a reader's DELETE from a data-only restore or a mistaken "
+                "DELETE"
             )
         return found + self._hosts.unverified
 
@@ -335,10 +337,12 @@ class PostgresTables(BaseSink):
                     )
 
     def _table_was_replaced(self, last: Offset) -> bool:
-        """Return whether mpq_message was replaced or truncated, and may have lost unread rows.
+        """Return whether mpq_message was replaced or truncated, and may have lost unprocessed rows.
 
         Also update `receipt`, with which the next call compares the table. `last` is the offset of
         the last stored record, which must have been read before this call.
+
+        If the server seems to be a former primary, raise SinkUnavailable unless --acked applies.
         """
         nonce = f"(SELECT host FROM mpq_source WHERE queue = '{self._repair_key}')"
         where = f"{_IDENTITY}, concat({nonce}), {self._location_query()}, {_PARTITIONS}"
@@ -362,7 +366,8 @@ class PostgresTables(BaseSink):
             raise SinkUnavailable(
                 f"{self._server.address} is on an earlier timeline than the server that was used "
                 "last, so it may be a former primary whose rows will be discarded. Start the "
-                "promoted server and stop this one. To keep this one instead, pass --acked resend"
+                "promoted server and stop the former primary. To keep using the former primary "
+                "instead, pass --acked resend"
             )
         self.receipt = receipt
         return changed
@@ -420,13 +425,15 @@ class PostgresTables(BaseSink):
         if (choice := self._acked(Doubt.STORAGE, extent, self._limit_resend)) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
-                "partitions, so unread rows may have been lost. This error also occurs if another "
-                "table shadows it in search_path, or if a hash or default partition was removed. "
-                "If a column was recreated, first delete the rows that lost its value"
+                "partitions. Rows that readers have not processed may therefore have been lost. "
+                "This error also occurs if another table named mpq_message now comes first in "
+                "search_path, or if a hash or default partition was removed. If the column payload "
+                "or headers was dropped and added again, first delete the rows whose values in "
+                "that column were erased"
             )
             raise SinkRefused(
                 f"{problem if replaced else IN_DOUBT}. Pass --acked resend to send the acked "
-                "items again, or --acked skip if no row was lost"
+                "items again. If no row was lost, pass --acked skip instead"
             )._with_offset(last)
         return choice == "resend"
 
@@ -602,8 +609,9 @@ class PostgresTables(BaseSink):
                 raise
             if control.sqlstate == error.sqlstate:
                 raise SinkUnavailable(
-                    f"{one_line(error)}, even for an empty item; widen the column that overflows, "
-                    "which is an extra column of mpq_message or one that a trigger writes"
+                    f"{one_line(error)}. This error occurs even for an empty item, so the column "
+                    "that overflows is an extra column of mpq_message or a column that a trigger "
+                    "writes; widen that column"
                 ) from error
 
     def _conceal(self, error: psycopg.Error) -> None:
@@ -629,7 +637,7 @@ class PostgresTables(BaseSink):
         except errors.InvalidSqlStatementName as error:
             self._may_prepare = False
             raise SinkUnavailable(
-                f"{one_line(error)}, so statements will not be prepared"
+                f"{one_line(error)}, so the forwarder will stop using prepared statements"
             ) from error
         except psycopg.Error as error:
             if error.sqlstate == requirements.TABLE_ALTERED or _MOVED in str(error):
@@ -722,9 +730,9 @@ class PostgresTables(BaseSink):
 def _missing_partition(record: Record, error: psycopg.Error) -> SinkUnavailable:
     when = datetime.fromtimestamp(record.enqueued_at, UTC).isoformat(" ")
     return SinkUnavailable(
-        f"{one_line(error)} (seq {record.offset[1]}, enqueued_at {when}); create that partition or "
-        "a default partition. If the row's range was dropped, use a default partition, because a "
-        "recreated partition looks like a restore"
+        f"{one_line(error)} (seq {record.offset[1]}, enqueued_at {when}); create a partition for "
+        "that row, or a default partition. If the row's partition was dropped earlier, create a "
+        "default partition, because the forwarder would mistake a recreated partition for a restore"
     )
 
 

@@ -43,7 +43,7 @@ class Group(NamedTuple):
 
 
 class Missed(NamedTuple):
-    """Evidence that a group did not ack at least `entries` removed entries in (after, until]."""
+    """A range (after, until] with at least `entries` removed entries that one group never acked."""
 
     after: int
     until: int

@@ -11,7 +11,11 @@ NO_ID = b"0-0"
 
 
 def may_have_read(group: dict[str, Any]) -> bool:
-    """Return whether a group may have read an entry. If not, its position proves no reads."""
+    """Return whether a group may have read an entry.
+
+    If the result is False, a command such as XGROUP CREATE has set the group's position. That
+    position then does not show that the group has read the earlier entries.
+    """
     return bool(group["consumers"] or group.get("entries-read", True))  # Redis 7 added the field.
 
 

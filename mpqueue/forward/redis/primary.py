@@ -326,8 +326,9 @@ class Primary:
             ours, theirs = groups.get(one), groups.get(other)
             if not (isinstance(ours, set) and isinstance(theirs, set)):
                 raise SinkUnavailable(
-                    f"{problem}, and one did not list its replicas; if this persists, permit "
-                    "SENTINEL SLAVES, and check that the URL lists only the sentinels of one group"
+                    f"{problem}, and at least one of these sentinels did not list the replicas. If "
+                    "this error persists, permit SENTINEL SLAVES, and check that the URL lists "
+                    "only the sentinels of one group"
                 )
             if not {first.primary, *ours} & {second.primary, *theirs}:
                 # If a primary is down, its sentinel may just have an outdated address, so retry.

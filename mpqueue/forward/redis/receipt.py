@@ -130,8 +130,9 @@ class Receipt(NamedTuple):
         """Return a lower bound on the sent entries that were never added to the current stream.
 
         `self` and `now` are the earlier and the current counters. The result is positive if, for
-        example, the stream was replaced by an incomplete copy. `count_received` returns a lower
-        bound on the items in some ranges of the ledger that the stream must have received.
+        example, the stream was replaced by an incomplete copy. `count_received(spans)` takes ranges
+        from the ledger, and returns a lower bound on how many of their items the stream must have
+        received.
         """
         if not now.added and not (now.seq and self.is_counted):
             return 0

@@ -54,7 +54,10 @@ def describe_extent(missing: int) -> str:
 
 
 def describe_loss(key: str, unread: int, ambiguous: bool, undone: bool) -> str:
-    """Describe the strongest evidence that the stream `key` has lost unread entries.
+    """Explain why the stream `key` may have lost entries that readers have not processed.
+
+    The text describes the first of `unread`, `ambiguous` and `undone` that is true. If none is, the
+    text says that an earlier run found a possible loss.
 
     Args:
         key: The name of the stream.
@@ -66,19 +69,20 @@ def describe_loss(key: str, unread: int, ambiguous: bool, undone: bool) -> str:
     if unread:
         return (
             f"at least {count(unread, 'item', 'were')} removed from {key} without being read and "
-            "acknowledged by any consumer group, or a group was reset (trim with XTRIM MINID to "
-            "avoid removing unread items)"
+            "acknowledged by any consumer group. Resetting a group can also cause this error. To "
+            "remove only processed items in the future, trim with XTRIM MINID"
         )
     if ambiguous:
         return (
-            f"unread items may have been removed from {key}: its first entry is beyond the "
-            "position of a consumer group, and the forwarder has no exact record of the items it "
-            "sent in between (trim with XTRIM MINID at the group's last delivered ID to avoid this)"
+            f"items that readers have not processed may have been removed from {key}. The stream's "
+            "first entry is beyond the position of a consumer group, and the forwarder has no "
+            "exact record of the items it sent in between. To avoid this error in the future, trim "
+            "with XTRIM MINID at the group's last delivered ID"
         )
     if undone:
         return (
             "the server has restarted or failed over since the last check, and entries were "
-            f"removed from {key}. Unread items may have been lost, because the server may have "
-            "restored the incomplete stream that an earlier resend replaced"
+            f"removed from {key}. The server may have restored the incomplete stream that an "
+            "earlier resend replaced, so items that readers have not processed may have been lost"
         )
     return IN_DOUBT

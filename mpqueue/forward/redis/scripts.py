@@ -7,11 +7,15 @@ The script first checks that the stream ends at the expected id. Behind a proxy,
 stay open during a failover to a server that has lost entries. Without the check, the next write
 would move the last id past those entries, and their loss would go unnoticed.
 
-The script records the batch's last id in its second key, so that the sink can tell its own entries
-from those of other clients. That step comes last, because Redis rejects the batch if another client
-has added an entry and deleted it again. If the id had already been recorded, the other client's
-entry could be mistaken for the sink's own. The key also gets the enqueue time of the last record,
-which distinguishes two items with the same offset even after the entry has been trimmed.
+The script records the batch's last id in its second key, `mpq-omitted:{STREAM}:last`, so that the
+sink can tell its own entries from those of other clients. That key also gets the enqueue time of
+the last record, which distinguishes two items with the same offset even after the entry has been
+trimmed.
+
+The script updates the second key last, because Redis can reject a batch that has passed the check.
+For example, another client may have added an entry and deleted it again. The check can overlook
+that entry, but Redis does not let the batch reuse its id. If the script had already recorded the
+batch's last id, the sink could mistake the other client's entry for its own.
 """
 
 ADD = """

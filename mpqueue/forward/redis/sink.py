@@ -345,7 +345,7 @@ class RedisStream(BaseSink):
         if self._acked(Doubt.INCOMPLETE, describe_extent(absent)) != "skip":
             raise SinkRefused(f"{problem}. {_RECOVERY}")
         # The operator has accepted the incomplete copy. _check_removals() must now ask for --acked
-        # only if it finds evidence that unread entries were removed.
+        # only if the consumer groups show that unprocessed entries may have been removed.
         self._in_doubt = False
 
     def _check_removals(
@@ -485,7 +485,7 @@ class RedisStream(BaseSink):
     def _record_acks(
         self, stream: dict[str, Any], groups: Any, before: History, checked: int
     ) -> History:
-        """Return `before` with the groups' acks of the entries after the number `checked` added."""
+        """Return the history `before`, plus the groups' acks of the entries after `checked`."""
         history, trimmed = self._observe(stream, groups, before), removed_until(stream)[0]
         acked, uncertain, last = dict[str, list[Range]](), list[Range](), seq_of(last_id_of(stream))
         for group in groups:
@@ -586,8 +586,8 @@ class RedisStream(BaseSink):
     ) -> bool:
         """Return whether unread entries may have been trimmed from a range with an unknown count.
 
-        For some ranges, such as after a power cut, the forwarder does not know how many items it
-        sent. `_count_lost()` returns a lower bound, so it counts nothing in those ranges even if
+        After an event such as a power cut, the forwarder may not know how many items it sent in a
+        range. `_count_lost()` returns a lower bound, so it counts nothing in such a range even if
         entries were lost.
         """
         now, history = counters(stream), self._observe(stream, groups, history)

@@ -36,7 +36,8 @@ _HIDDEN = (
 )
 _OPTIONAL_HINT = (
     "'|| true' or 'else true' is accepted only for a single program, and only if another program "
-    "may send the batch. Never apply it to the send. In a pipeline, write 'A | { B || true; }'"
+    "may send the batch. Never apply it to the program that sends the batch. In a pipeline, write "
+    "'A | { B || true; }'"
 )
 _HINTS = {  # The remedy for each kind of construct that can contain the program.
     "$(": "To use its output, write 'value=$(PROGRAM);' first, without 'export' or 'local'",
@@ -102,7 +103,7 @@ def _waits_for_several(tree: Node) -> bool:
 
 
 def _with_errexit(node: Node) -> Node:
-    """Return a copy of a script without each `set +e` and the later commands of the same list."""
+    """Return a copy of a script in which each command list is cut off just before any `set +e`."""
     parts = takewhile(lambda part: not DISABLES_ERREXIT.match(part.text), node.parts)
     return replace(node, parts=list(map(_with_errexit, parts)))
 
@@ -139,7 +140,8 @@ def _problems(tree: Node) -> Iterator[str]:
         ignored = [each for each, _ in ignored_conditions(tree) if each in around]
         if ignored:
             hints.append(_OPTIONAL_HINT)
-        # Without pipefail, only a test of its output can reveal that the program has failed.
+        # Suggest turning pipefail off only if the pipeline ends with a test, such as grep. Without
+        # pipefail, only a test of the program's output can reveal that the program has failed.
         if any(each.kind == "|" and ends_with_test(each) for each in set(around) - set(ignored)):
             hints.append(_PIPEFAIL_HINT)
         if any(each.kind == "trap" and _mentions(each, r"^ex(?:it|ec)\b") for each in tree.walk()):
@@ -150,7 +152,10 @@ def _problems(tree: Node) -> Iterator[str]:
 
 
 def find_problem(command: str) -> str | None:
-    """Describe how `command` could hide a failure and how to fix it. Return None if it cannot."""
+    """Return a message that explains how `command` could hide a failure, and how to fix it.
+
+    Return None if the checks find no such mistake.
+    """
     tree = parse(command)
     # If the script calls `wait`, allow background commands after `set +e`. The script may detect
     # their failures in another way, for example through a file.

@@ -6,7 +6,9 @@ assumes that all other programs succeed, except that repeating the same command 
 example, if A fails in `A && B; C`, the shell skips B, runs C and exits with 0, so A is reported.
 
 A script may mark a single program as optional with `|| true` or `else true`, provided that another
-program confirms the batch. It may also take responsibility for all later failures with `set +e`.
+program *confirms* the batch. A program confirms the batch if it may be the one that sends the
+batch, and its failure makes the script fail. A script may also run `set +e`. The simulation then
+assumes that the script checks all later exit statuses itself.
 """
 
 from __future__ import annotations
@@ -67,7 +69,9 @@ class _Shell:
     errexit: bool = True
     pipefail: bool = True
     inherit_errexit: bool = True  # Whether errexit stays in effect inside `$(...)`.
-    last_only: bool = False  # Whether `set +o pipefail` has excused all but the last command.
+    # Whether the script begins with `set +o pipefail`. Only the last command of each pipeline is
+    # then simulated, because the script has chosen to ignore failures of the others.
+    last_only: bool = False
     # In a trap, whether a plain `exit` gives the status 0. It is None outside a trap and in a trap
     # for ERR.
     ok_before_trap: bool | None = None
@@ -324,9 +328,10 @@ def _may_send(program: Node) -> bool:
 def find_hidden_failure(script: Node) -> Node | None:
     """Return a command whose failure can leave the script with the exit status 0, if any.
 
-    An optional program is not returned. A program is optional if it is the whole of an ignored
-    condition, and a program outside that construct confirms the batch. A list or pipeline is never
-    optional, because it can contain both the send and the step that `|| true` was meant for.
+    An optional program is not returned. The program A is optional if it stands alone in a construct
+    such as `A || true` (see `ignored_conditions()`), and a program outside that construct confirms
+    the batch. A list or pipeline is never optional, because it can contain both the send and the
+    step that `|| true` was meant for.
     """
     ends = {
         each: _start(each, script, "sh -e -o pipefail").run_to_exit(script, _State())

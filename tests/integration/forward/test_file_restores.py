@@ -356,7 +356,7 @@ def test_a_deletion_is_remembered_while_the_checkpoint_cannot_be_written(
     error = OSError(errno.ENOSPC, "No space left on device")
     full = mock.patch.object(CheckpointFile, "write", side_effect=error)
     with mock.patch.object(Forwarder, "_pause", pause), mock.patch.object(LinesFile, "write", fill):
-        assert "deleted without being renamed first" in out.send("2")
+        assert "another program deleted it without renaming it first" in out.send("2")
     assert out.bodies() == set("012")
 
 

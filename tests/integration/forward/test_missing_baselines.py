@@ -181,7 +181,8 @@ def test_a_snapshot_of_the_queue_does_not_hide_a_later_loss_of_acked_items(
     nats.roll_back()
     with mock.patch.object(history, "missing_records", lambda *a: list(stored(*a))[-2:]):
         forward_once(nats.url, code=5)
-    assert "Unread items may be missing" in forward_once(nats.url, path=snapshot, code=7)
+    error = forward_once(nats.url, path=snapshot, code=7)
+    assert "Items that readers have not processed may be missing" in error
     forward_once(nats.url, "--acked=resend", path=snapshot, code=0 if retain else 5)
     forward_once(nats.url, path=snapshot)
     assert {each.body for each in nats.stored(q.uuid)} == set(

@@ -48,7 +48,7 @@ def test_a_default_partition_accepts_an_item_whose_partition_was_dropped(
     client.execute("DROP TABLE past")
     forward_once(url)
     client.execute("DELETE FROM mpq_message; UPDATE mpq_source SET next_seq = 2")
-    assert "use a default partition" in forward_once(url, "--retry-timeout=1ms", code=74)
+    assert "create a default partition" in forward_once(url, "--retry-timeout=1ms", code=74)
     client.execute("CREATE TABLE other PARTITION OF mpq_message DEFAULT")
     for _ in range(2):
         assert " 0 lost" in forward_once(url)

@@ -58,7 +58,7 @@ def test_a_rollback_does_not_hide_the_truncation_of_a_newer_partition(
 ) -> None:
     q, url, client = partitioned
     q.put_many([b"1", b"2", b"3", b"4"])
-    assert "create that partition" in forward_once(url, "--retry-timeout=1ms", code=74)
+    assert "create a partition for that row" in forward_once(url, "--retry-timeout=1ms", code=74)
     snapshot = shutil.copytree(q.path, tmp_path / "snapshot")
     client.execute(SECOND_PARTITION)
     forward_once(url)

@@ -239,7 +239,7 @@ def test_only_unsafe_changes_to_time_partitions_require_a_choice(
         client.execute("VACUUM FULL past")
         q.put(b"first")
         text = forward_once(postgres.url, "--create", "--retry-timeout", "0s", code=74)
-        assert "create that partition" in text
+        assert "create a partition for that row" in text
         assert len(q) == 1
         client.execute(create.format("present", 2000, 3000))
         assert "1 sent" in forward_once(postgres.url)
