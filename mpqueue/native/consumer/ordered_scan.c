@@ -196,7 +196,7 @@ static bool request_pages(struct mpq_consumer *consumer, struct mpq_segment *seg
                                  ? MPQ_POSITION_OFF(consumer->limit)
                                  : segment->bytes;
     const uint64_t page = ~(uint64_t)(MPQ_PAGE - 1);
-    const uint64_t from = mpq_max64(offset & page, segment->prefetched);
+    const uint64_t from = mpq_max64(offset & page, segment->prefetch_end);
     const uint64_t end = mpq_min64((visible + MPQ_PAGE - 1) & page, segment->bytes);
     /* If the segment is larger than segment_size, it was created for one large item, so request the
      * whole segment. */
@@ -207,7 +207,7 @@ static bool request_pages(struct mpq_consumer *consumer, struct mpq_segment *seg
      * keeps up with the producers, page faults cost less than the prefetch. */
     if (to > from + 2 * MPQ_PAGE) {
         mpq_segment_prefetch(segment, from, to);
-        segment->prefetched = to;
+        segment->prefetch_end = to;
     }
     segment->read_ahead = mpq_max64(all ? end : to - READ_AHEAD_BYTES / 2, offset + 1);
     return all;

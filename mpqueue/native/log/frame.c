@@ -176,9 +176,9 @@ bool mpq_frame_next(const struct mpq_queue *queue, struct mpq_frame_iter *iter)
         struct mpq_frame_info info;
         uint64_t offset = iter->next;
         /* Do not prefetch for the first frame, because many callers read only that frame. */
-        if (iter->offset != 0 && offset >= iter->prefetched) {
-            iter->prefetched = mpq_min64(offset + ITER_READ_AHEAD, limit);
-            mpq_segment_prefetch(iter->segment, offset, iter->prefetched);
+        if (iter->offset != 0 && offset >= iter->prefetch_end) {
+            iter->prefetch_end = mpq_min64(offset + ITER_READ_AHEAD, limit);
+            mpq_segment_prefetch(iter->segment, offset, iter->prefetch_end);
         }
         if (mpq_frame_read(queue, iter->segment, offset, min_seq, &info) != MPQ_FRAME_VALID) {
             offset = mpq_frame_search(queue, iter->segment, offset + MPQ_FRAME_ALIGN, limit,

@@ -104,7 +104,7 @@ struct mpq_frame_iter {
     uint64_t next, limit; /* offsets of the next frame and of the end of the range */
     uint64_t offset; /* where `frame` is stored */
     struct mpq_frame_info frame;
-    uint64_t prefetched; /* The iterator has asked the kernel to read ahead up to this offset. */
+    uint64_t prefetch_end; /* The iterator has asked the kernel to read ahead up to this offset. */
     uint64_t corrupt_from, corrupt_to; /* a range that includes all skipped corrupt bytes, or 0 */
 };
 

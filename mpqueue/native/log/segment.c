@@ -434,7 +434,7 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
     segment->inherited_end = mapping_reused ? UINT64_MAX : used_bytes(queue, generation);
     segment->is_new_file = segment->inherited_end < segment->bytes - MPQ_PAGE &&
                            io->data_end(io, fd, segment->bytes - MPQ_PAGE) < segment->bytes;
-    segment->prefetched = 0;
+    segment->prefetch_end = 0;
     segment->read_ahead = dirty ? segment->bytes : 0;
     segment->epoch = 0;
     atomic_store(&segment->references, 1);

@@ -377,11 +377,11 @@ static void scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *segmen
 {
     struct mpq_queue *queue = r->queue;
     struct mpq_frame_info info = {.extent = 0};
-    uint64_t prefetched = 0; /* end of the prefetched range */
+    uint64_t prefetch_end = 0;
     for (;;) {
-        if (offset >= prefetched && info.extent <= SMALL_EXTENT)
-            prefetched = read_ahead(segment, offset);
-        offset = scan_fast(r, segment, offset, prefetched);
+        if (offset >= prefetch_end && info.extent <= SMALL_EXTENT)
+            prefetch_end = read_ahead(segment, offset);
+        offset = scan_fast(r, segment, offset, prefetch_end);
         enum mpq_frame_result result = mpq_frame_read(queue, segment, offset, r->next, &info);
         if (result == MPQ_FRAME_END)
             break;

@@ -30,9 +30,7 @@ struct mpq_segment {
     /* An upper bound on the end offset of the frames that existed when this handle mapped the file.
      * The first flush rewrites those that are not yet durable (see `flushed_before`). */
     uint64_t inherited_end;
-    /* The consumer has asked the kernel to read ahead up to this offset. Despite its name, this
-     * field is unrelated to prefetched items. */
-    uint64_t prefetched;
+    uint64_t prefetch_end; /* The consumer has asked the kernel to read ahead up to this offset. */
     uint64_t read_ahead; /* The consumer asks for more pages when it reaches this offset. */
     /* The value of queue->map_clock when this mapping was last looked up, or 0 if its pages have
      * since been removed from the process's resident set. */
