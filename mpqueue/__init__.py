@@ -14,6 +14,7 @@ import _imp
 import os
 import sys
 from importlib import import_module
+from types import ModuleType
 
 # Python runs this file before __main__.py can install its signal handlers. Names are imported on
 # first use (PEP 562) so that Ctrl-C does not print a traceback while the CLI is starting.
@@ -70,14 +71,27 @@ if sys.version_info >= (3, 15) and sys.get_lazy_imports() == "all":
     _keep_imports_eager()
 
 
+def _submodule(name: str) -> ModuleType:
+    """Return a module of this package, and import it only if that has not happened yet.
+
+    Finalizers run at exit after Python has emptied `sys.modules`, so even a repeated import fails
+    there. The module is then still an attribute of its parent.
+    """
+    first, _, second = name.partition(".")
+    found = globals().get(first)
+    if found and second:
+        found = getattr(found, second, None)
+    return found or import_module(f"{__name__}.{name}")
+
+
 def _load(name: str) -> object:
     if name == "__version__":
         return import_module("importlib.metadata").version(__name__)
     if name in _SUBMODULES:
-        return import_module(f"mpqueue.{name}")
+        return _submodule(name)
     if name in _EXPORTS:
-        return getattr(import_module(f"mpqueue.{_EXPORTS[name]}"), name)
-    exceptions = import_module("mpqueue.exceptions")
+        return getattr(_submodule(_EXPORTS[name]), name)
+    exceptions = _submodule("exceptions")
     if name == "__all__":
         return sorted([*_EXPORTS, *exceptions.__all__])
     if name in exceptions.__all__:

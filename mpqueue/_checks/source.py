@@ -14,8 +14,9 @@ from types import CodeType, FrameType, ModuleType
 from mpqueue._util import log
 
 # The source file may have changed since its import, and some versions of ast.parse() raise
-# SystemError if two threads call it at once. Neither problem should cause the item to fail.
-UNREADABLE = SyntaxError, ValueError, RecursionError, SystemError
+# SystemError if two threads call it at once. In a finalizer at exit, ast.walk() raises ImportError.
+# None of these problems should cause the item to fail.
+UNREADABLE = SyntaxError, ValueError, RecursionError, SystemError, ImportError
 _VARIABLE_LOADS = frozenset({"LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_GLOBAL", "LOAD_NAME"})
 
 

@@ -81,6 +81,8 @@ def _substitute(value: Any) -> object:
 _encoder = json.JSONEncoder(separators=(",", ":"), default=_substitute, allow_nan=False)
 _encode_fields = msgspec.json.Encoder().encode
 _decode_fields = msgspec.json.Decoder(_ExactFields).decode
+# Make msgspec resolve the annotations now. It could not do so in a finalizer that logs at exit.
+msgspec.json.Decoder(_Fields)
 
 
 def _as_json(values: dict[str, Any]) -> bytes:
