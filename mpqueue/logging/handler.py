@@ -37,11 +37,11 @@ _NOTICE_BYTES = 4096  # Ample space for a warning about dropped records.
 class QueueHandler(logging.handlers.QueueHandler):
     """Put each log record into a queue as JSON.
 
-    A record that does not fit is dropped and counted in `dropped` and in the queue's
-    `items_dropped`. The handler later puts a WARNING from the `mpqueue.logging` logger that reports
-    the count. It does so at most once a minute, or sooner if the queue is empty. Every failure goes
-    to `handleError`, except that a full queue is reported only for the first drop since the last
-    warning.
+    If a record cannot be put, it is dropped and counted in `dropped`. If it did not fit, it is also
+    counted in the queue's `items_dropped`. The handler later puts a WARNING from the
+    `mpqueue.logging` logger that reports the count and the causes. It does so at most once a
+    minute, or sooner if the queue is empty. Every failure goes to `handleError`, except that a full
+    queue is reported only for the first drop since the last warning.
 
     The handler works in threads, signal handlers and forked children. Unlike the standard handlers,
     it lets several threads run `emit()` at once, so a subclass must protect its own state.
@@ -100,8 +100,7 @@ class QueueHandler(logging.handlers.QueueHandler):
         self._timeout = float("inf") if timeout is None else timeout
         self._process = process_key()
         self.dropped = self._unreported_drops = 0
-        self._dropping = False  # True from a drop until the warning about it has been put.
-        self._too_large = False  # Whether an unreported drop was due to the record's size.
+        self._causes: dict[type, str] = {}  # A description of each kind of unreported failure.
         self._notice_at = 0.0  # The monotonic time at which the rate limit on warnings ends.
 
     @property
@@ -158,26 +157,26 @@ class QueueHandler(logging.handlers.QueueHandler):
                 # `cause`, and the message is going into the same queue. To prevent an endless loop,
                 # flag the message as "feedback", and drop it if `cause` was already feedback.
                 if records.is_feedback(cause):
-                    self._count_drop(report=False)
+                    self._count_drop(None)
                     return
                 record = records.as_feedback(record)
             self.enqueue(self.prepare(record))
-        except mpqueue.Full:
+        except mpqueue.Full as error:
             # `cause` is set if the record was logged by a handler of this queue's own listener.
             # Report no error in that case. The listener would retry the handler, but the put cannot
             # succeed until the listener itself frees space.
             if cause:
-                self._count_overflow(report=False)
+                self._count_overflow(None)
             # If another queue's listener is calling this handler, the record is not dropped: that
             # listener sees the error and retries.
-            elif current() or self._count_overflow(report=True):
+            elif current() or self._count_overflow(error):
                 self.handleError(record)
-        except (mpqueue.TooLarge, mpqueue.NoSpace) as error:
+        except (mpqueue.MpqueueError, OSError) as error:
             # Do not count a drop if a listener is calling this handler, because the listener will
             # retry or dead-letter the record.
-            if not current():
-                self._too_large |= isinstance(error, mpqueue.TooLarge)
-                self._count_overflow(report=True)
+            if not current() and not getattr(error, "accepted", 0):
+                lacks_space = isinstance(error, mpqueue.TooLarge | mpqueue.NoSpace)
+                (self._count_overflow if lacks_space else self._count_drop)(error)
             self.handleError(record)
         except Exception:
             self.handleError(record)
@@ -230,6 +229,7 @@ class QueueHandler(logging.handlers.QueueHandler):
             except mpqueue.QueueRemoved as error:
                 if self._path is not None and _close_if_replaced(queue) and not error.accepted:
                     self._put(body, timeout)
+                    error.accepted = 1
                 # Report the error even if this record was put into the new queue, because earlier
                 # records may have been left in the original queue.
                 raise
@@ -241,27 +241,28 @@ class QueueHandler(logging.handlers.QueueHandler):
         found = listeners.get(threading.get_ident())
         return found is not None and found.uuid == self.queue.uuid
 
-    def _count_overflow(self, *, report: bool) -> bool:
+    def _count_overflow(self, error: Exception | None) -> bool:
         """Count a dropped record, both in this handler and in the queue's `items_dropped`.
 
-        `report` and the result are as for `_count_drop()`.
+        `error` and the result are as for `_count_drop()`.
         """
         with contextlib.suppress(mpqueue.MpqueueError):
             self.queue._count_dropped()
-        return self._count_drop(report=report)
+        return self._count_drop(error)
 
-    def _count_drop(self, *, report: bool) -> bool:
-        """Count a dropped record, and return whether to pass it to `handleError()`.
+    def _count_drop(self, error: Exception | None) -> bool:
+        """Count a record that was dropped because of `error`.
 
-        Only the first drop since the last "records were dropped" warning is passed on. If `report`
-        is false, the drop is neither passed on nor included in that warning.
+        Return whether it is the first drop since the last "records were dropped" warning. If
+        `error` is None, return False, and leave the drop out of the next warning.
         """
         with self.lock:
             self.dropped += 1
-            if not report:
+            if error is None:
                 return False
             self._unreported_drops += 1
-            first, self._dropping = not self._dropping, True
+            first = not self._causes
+            self._causes[type(error)] = _describe(error, self.queue.path)
             return first
 
     def _notice_is_due(self, record: bytes) -> bool:
@@ -292,10 +293,10 @@ class QueueHandler(logging.handlers.QueueHandler):
         """
         with self.lock:
             drops, self._unreported_drops = self._unreported_drops, 0
+            causes = "; ".join(dict.fromkeys(self._causes.values()))
         if not drops:
             return
-        cause = "was full or a record was too large" if self._too_large else "was full"
-        text = f"{count(drops, 'log record', 'were')} dropped: {self.queue.path} {cause}"
+        text = f"{count(drops, 'log record', 'were')} dropped: {causes}"
         warning = records.notice(logging.WARNING, text)
         try:
             try:
@@ -308,11 +309,15 @@ class QueueHandler(logging.handlers.QueueHandler):
                 self._put(body, timeout)
         except BaseException as error:
             if not isinstance(error, Exception if closing else mpqueue.TooLarge):
-                with self.lock:
-                    self._unreported_drops += drops
+                # Remove `accepted`, or emit() would conclude that its own record was put.
+                if not vars(error).pop("accepted", 0):
+                    with self.lock:
+                        self._unreported_drops += drops
                 raise
             records.print_to_stderr(warning)
-        self._dropping = self._too_large = False
+        with self.lock:
+            if not self._unreported_drops:  # Another thread may have dropped a record meanwhile.
+                self._causes = {}
         self._notice_at = time.monotonic() + _NOTICE_INTERVAL_S
 
     def _after_fork(self) -> None:
@@ -321,7 +326,7 @@ class QueueHandler(logging.handlers.QueueHandler):
             if self._process == process_key():
                 return
             self.dropped = self._unreported_drops = 0
-            self._dropping = self._too_large = False
+            self._causes = {}
             # This call reattaches the handle. The put would too, but its timeout may be too short
             # for that. Ignore any error here, because the put will report it.
             with contextlib.suppress(mpqueue.MpqueueError, OSError):
@@ -350,6 +355,15 @@ class QueueHandler(logging.handlers.QueueHandler):
                 self.queue.close()
         finally:
             super().close()
+
+
+def _describe(error: Exception, path: str) -> str:
+    """Return the cause of a failed put, for the warning about dropped records."""
+    if isinstance(error, mpqueue.Full | mpqueue.NoSpace):
+        return f"{path} was full"
+    if isinstance(error, mpqueue.TooLarge):
+        return f"a record was too large for {path}"
+    return f"a put failed with {type(error).__name__}: {error}"
 
 
 def _close_if_replaced(queue: mpqueue.Queue) -> bool:

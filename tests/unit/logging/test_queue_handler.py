@@ -6,6 +6,7 @@ import json
 import logging
 import logging.config
 import os
+import shutil
 import signal
 import threading
 from collections.abc import Callable, Iterator
@@ -111,7 +112,44 @@ def test_queue_failures_are_reported_without_raising(
     FAILURES[failure](q)
     log.info("lost")
     assert "--- Logging error ---" in capsys.readouterr().err
-    assert handler.dropped == (failure == "too large"), "only records that do not fit are counted"
+    assert handler.dropped == 1
+
+
+def test_records_lost_to_a_system_error_are_counted_and_announced(
+    spool: Path, run_python: RunPython
+) -> None:
+    run_python(
+        """
+        import logging, resource, sys
+        from mpqueue.logging import QueueHandler
+        logging.raiseExceptions = False
+        log, handler = logging.Logger("app"), QueueHandler(sys.argv[1])
+        log.addHandler(handler)
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        for _ in range(100):  # These records need another segment, which cannot be opened.
+            log.error("x" * 20_000)
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+        log.error("dropped %d", handler.dropped)
+        """,
+        spool,
+    )
+    with mpqueue.Queue(spool) as q:
+        *arrived, warning, last = _messages(q)
+        assert q.stats().items_dropped == 0, "that counter is for records that did not fit"
+    assert last == f"dropped {100 - len(arrived)}"
+    assert warning.startswith(f"{100 - len(arrived)} log records were dropped: a put failed")
+    assert "Too many open files" in warning
+
+
+def test_a_record_that_reaches_a_replaced_queue_is_not_counted_as_dropped(
+    logger: Logger, spool: Path
+) -> None:
+    log, handler = logger()
+    shutil.rmtree(spool)
+    with mpqueue.Queue(spool) as q:
+        log.info("first")
+        assert (_messages(q), handler.dropped) == (["first"], 0)
 
 
 def test_formatting_error_is_reported_like_in_standard_handlers(
@@ -405,7 +443,7 @@ def test_an_oversized_record_counts_as_dropped(logger: Logger, open_queue: OpenQ
     log.info("next")
     assert handler.dropped == q.stats().items_dropped == 1
     notice, last = _messages(q)
-    assert notice.endswith("too large") and last == "next"
+    assert notice.endswith(f"too large for {q.path}") and last == "next"
 
 
 def test_the_warning_about_a_stalled_log_call_bypasses_the_queue(
