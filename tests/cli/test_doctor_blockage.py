@@ -28,10 +28,9 @@ pytestmark = pytest.mark.extended
 
 def _blocked(path: Path, code: int = 6) -> str:
     assert main(["doctor", str(path)]) == code
-    (text,) = (
-        entry.text for entry in doctor.examine(str(path)) if entry.topic in ("blocked", "sealed")
-    )
-    return text
+    (entry,) = (each for each in doctor.examine(str(path)) if each.topic in ("blocked", "sealed"))
+    assert entry.level == ("error" if entry.topic == "blocked" else "warning")
+    return entry.text
 
 
 def _refuse_a_segment(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

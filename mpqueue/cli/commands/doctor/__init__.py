@@ -35,7 +35,12 @@ mpqueue doctor spool --json
 """
 
 # The label and color for each level.
-_LEVELS = {"ok": ("ok", "green"), "warning": ("warning", "yellow"), "corrupt": ("error", "red")}
+_LEVELS = {
+    "ok": ("ok", "green"),
+    "warning": ("warning", "yellow"),
+    "error": ("error", "red"),
+    "corrupt": ("error", "red"),
+}
 _UNSUPPORTED = ("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster", "afs", "lustre")
 _LIMITATIONS = {
     "tmpfs": "tmpfs is stored in memory, so a reboot or power cut loses all items; use a disk",
@@ -56,7 +61,7 @@ docs/_static/prometheus-rules.yml uses the same threshold.
 
 
 class Advice(NamedTuple):
-    """The result of one check. `level` is "ok", "warning" or "corrupt" (shown as "error")."""
+    """The result of one check. `level` is a key of `_LEVELS`."""
 
     level: str
     topic: str
@@ -99,9 +104,10 @@ def _table(advice: Sequence[Advice]) -> list[str]:
 
 def _summary(advice: Sequence[Advice]) -> str:
     parts = []
-    for level, label in (("corrupt", "errors"), ("warning", "warnings")):
-        if topics := dict.fromkeys(entry.topic for entry in advice if entry.level == level):
-            parts.append(f"{label}: {', '.join(topics)}")
+    for label in "error", "warning":
+        found = (entry.topic for entry in advice if _LEVELS[entry.level][0] == label)
+        if topics := dict.fromkeys(found):
+            parts.append(f"{label}s: {', '.join(topics)}")
     return "; ".join(parts) or "no problems found"
 
 
@@ -124,7 +130,7 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
     path = view.path / "dead"
     cannot_store = f"dead letters cannot be stored in {path}"
     if path.is_symlink() or (path.exists() and not path.is_dir()):
-        yield Advice("warning", "blocked", f"{cannot_store}: not a directory; move it elsewhere")
+        yield Advice("error", "blocked", f"{cannot_store}: not a directory; move it elsewhere")
         return
     waiting = _awaiting_dead_letter(view)
     if not (path / "meta").exists():  # If the file was lost, _files() reports that.
@@ -147,7 +153,7 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
     if waiting is not None and not problems:
         yield _stuck_item(view, waiting, free_bytes, counts.backlog_bytes)
     for text in problems:
-        yield Advice("warning", "blocked", f"{cannot_store}: {text}")
+        yield Advice("error", "blocked", f"{cannot_store}: {text}")
     if counts.ready:
         remedy = shlex.join(["mpqueue", "dead", "list", str(view.path)])
         text = f"{count(counts.ready, 'dead letter')}; review with `{remedy}`"
@@ -184,7 +190,7 @@ def _stuck_item(view: Inspection, item: QueueRecord, free_bytes: int, backlog: i
             if limit := view.options["max_attempts"]:
                 remedy = blockage.command(view, "set", f"max_attempts={limit + 1}")
                 cause += f", or run {remedy} and restart the consumer to deliver the item again"
-            return Advice("warning", "blocked", f"{name} cannot be dead-lettered: {cause}")
+            return Advice("error", "blocked", f"{name} cannot be dead-lettered: {cause}")
     text = f"{name} is waiting for a consumer to dead-letter it; if one is running, check its log"
     return Advice("warning", "dead", text)
 
@@ -357,7 +363,7 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
             )
         yield Advice("warning" if age > _MAX_AGE_S else "ok", "consumer", text)
     for text in blockage.find(view, counts, now):
-        yield Advice("warning", "blocked", text)
+        yield Advice("error", "blocked", text)
 
 
 def _is_sparse(view: Inspection, generation: int) -> bool:
