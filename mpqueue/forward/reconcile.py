@@ -63,7 +63,7 @@ Before an item is sent, the state file must durably record that the item may hav
 sync records this for later items too, so that most batches need no sync.
 """
 
-_MOVED = "the stored items no longer match those that were written"
+_MOVED = "the items in the sink have changed since the last write"
 
 
 class Reconciler:

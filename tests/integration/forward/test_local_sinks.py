@@ -120,7 +120,7 @@ def test_lines_that_an_older_copy_of_the_file_lacks_are_resent(
     found = [json.loads(line)["body"] for line in out.read_text().splitlines() if line[-1] == "}"]
     assert (found, running.resent) == ((["4"], 0) if how == "rotated" else (items, 2))
     if when == "idle" and how != "rotated":
-        assert "no longer match those that were written" in warnings[0]
+        assert "have changed since the last write" in warnings[0]
 
 
 def test_a_file_of_another_queue_is_refused(
