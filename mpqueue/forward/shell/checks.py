@@ -15,6 +15,7 @@ from itertools import pairwise, takewhile
 from mpqueue.forward.shell.simulation import (
     DISABLES_ERREXIT,
     RUNS_EVAL,
+    disables_pipefail,
     ends_with_test,
     find_hidden_failure,
     ignored_conditions,
@@ -43,7 +44,12 @@ _HINTS = {  # The remedy for each kind of construct that can contain the program
     "$(": "To use its output, write 'value=$(PROGRAM);' first, without 'export' or 'local'",
     "shell": "Start a nested shell as 'bash -e -o pipefail -O inherit_errexit -c'",
 }
-_PIPEFAIL_HINT = "To test only the last command of a pipeline, start with 'set +o pipefail;'"
+_TEST_HINT = "To fail if a program prints an error, write 'PROGRAM | { ! grep ERROR; }'"
+_PIPEFAIL_HINT = "Remove 'set +o pipefail', which makes the shell ignore failures in a pipeline"
+_OPT_OUT_HINT = (
+    "To turn this check off, start the command with 'set +e;'. The command must then check every "
+    "exit status itself, or items can be lost"
+)
 _TRAP_HINT = "An 'exit' in a trap can replace the exit status, so remove it or write 'exit 1'"
 _WAITS_FOR_SEVERAL = "'wait $A $B' ignores a failure of process A. Write 'wait $A; wait $B'"
 _IGNORED_NOT = (
@@ -140,9 +146,9 @@ def _problems(tree: Node) -> Iterator[str]:
         ignored = [each for each, _ in ignored_conditions(tree) if each in around]
         if ignored:
             hints.append(_OPTIONAL_HINT)
-        # Suggest turning pipefail off only if the pipeline ends with a test, such as grep. Without
-        # pipefail, only a test of the program's output can reveal that the program has failed.
         if any(each.kind == "|" and ends_with_test(each) for each in set(around) - set(ignored)):
+            hints.append(_TEST_HINT)
+        if disables_pipefail(tree) and any(each.kind == "|" for each in around):
             hints.append(_PIPEFAIL_HINT)
         if any(each.kind == "trap" and _mentions(each, r"^ex(?:it|ec)\b") for each in tree.walk()):
             hints.append(_TRAP_HINT)
@@ -167,5 +173,5 @@ def find_problem(command: str) -> str | None:
     if any(each.kind == "until" for each in readers + (steps if len(steps) == 1 else [])):
         return _RETRIES_WITHOUT_INPUT
     if problem := next(_problems(tree), None):
-        return f"{problem}. If the command checks every exit status itself, start it with 'set +e;'"
+        return f"{problem}. {_OPT_OUT_HINT}"
     return None

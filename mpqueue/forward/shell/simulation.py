@@ -49,6 +49,7 @@ _HOUSEKEEPING = re.compile(
     rf"{_ASSIGNED}(?:(?:/usr)?/bin/)?(?:cd|chmod|chown|date|kill|mkdir|rm|rmdir|sync|touch)(?![^ ])"
 )
 _ENABLES_ERREXIT = re.compile(r"set (?:.* )?-(?:\w*e|o errexit)")
+_ENABLES_PIPEFAIL = re.compile(r"-\w*o pipefail")
 DISABLES_ERREXIT = re.compile(r"set .*\+(?:\w*e|o errexit)")
 RUNS_EVAL = re.compile(rf"{_ASSIGNED}(?:(?:builtin|command|time) )*eval ")
 
@@ -69,9 +70,6 @@ class _Shell:
     errexit: bool = True
     pipefail: bool = True
     inherit_errexit: bool = True  # Whether errexit stays in effect inside `$(...)`.
-    # Whether the script begins with `set +o pipefail`. Only the last command of each pipeline is
-    # then simulated, because the script has chosen to ignore failures of the others.
-    last_only: bool = False
     # In a trap, whether a plain `exit` gives the status 0. It is None outside a trap and in a trap
     # for ERR.
     ok_before_trap: bool | None = None
@@ -179,7 +177,7 @@ class _Shell:
         return results
 
     def _pipeline(self, node: Node, state: _State) -> Iterator[_State]:
-        for left in {state} if self.last_only else self._subshell(node.parts[0], state):
+        for left in self._subshell(node.parts[0], state):
             for right in self._subshell(node.parts[1], left._replace(ok=state.ok)):
                 yield right._replace(ok=right.ok and (left.ok or not self.pipefail))
 
@@ -255,19 +253,23 @@ def _start(failing: Node, script: Node, command: str) -> _Shell:
     """Return the simulated shell in which `command`, such as `bash -ec`, runs `script`.
 
     Its options come from `command`, and from any `set` among the script's first two commands.
+    However, a `set +o pipefail` anywhere in the script counts as applying to all of it.
     `failing` is the command that is assumed to fail.
     """
     settings = ["set " + command.partition(" ")[2]]
     settings += [part.text for part in script.parts[:2] if part.text.startswith("set ")]
-    last_only = any(re.search(r"\+\w*o pipefail", each) for each in settings)
     return _Shell(
         failing,
         errexit=any(map(_ENABLES_ERREXIT.match, settings)),
-        pipefail=not last_only and any("pipefail" in each for each in settings),
+        pipefail=any(map(_ENABLES_PIPEFAIL.search, settings)) and not disables_pipefail(script),
         inherit_errexit=not re.match(r"\W*(?:bash|BASH|SHELL)", command)
         or "inherit_errexit" in command,
-        last_only=last_only,
     )
+
+
+def disables_pipefail(script: Node) -> bool:
+    """Return whether `script` contains `set +o pipefail`."""
+    return any(re.match(r"set .*\+\w*o pipefail", each.text) for each in script.walk())
 
 
 def programs(node: Node, substituted: bool = False, negated: bool = False) -> Iterator[Node]:
@@ -350,7 +352,7 @@ def find_hidden_failure(script: Node) -> Node | None:
         optional = command in ignored and confirming.difference(ignored[command].walk())
         if not optional and any(each.ok and each.lost for each in states):
             return command
-    # A script that always succeeds confirms nothing, as in `set +o pipefail; A | grep B || true`.
+    # A script that always succeeds confirms nothing, even if it never runs a program.
     always_succeeds = all({state.ok for state in states} == {True} for states in ends.values())
     if not always_succeeds or any(DISABLES_ERREXIT.match(each.text) for each in script.walk()):
         return None

@@ -25,6 +25,7 @@ from mpqueue.forward.shell.checks import find_problem
 __all__ = ["forward_once"]  # a fixture
 
 HIDDEN = "can exit with status 0 although"
+GREP_HINT = "PROGRAM | { ! grep ERROR; }"
 
 
 @pytest.fixture
@@ -41,24 +42,26 @@ def q(open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.parametrize(
     ("command", "cause"),
     [
-        ("! sh reject | grep -q ERROR", "pipefail"),
-        ("cd . && ! sh reject 'a;b' \\\n 2>&1 | grep -q ERROR", "pipefail"),
-        ("! (sh reject | grep -q ERROR)", "pipefail"),
-        ("if sh reject | grep -q ERROR; then echo failed; exit 1; fi", "pipefail"),
-        ("if sh reject |\n grep -q ERROR\nthen\n false\nfi", "pipefail"),
-        ("sh reject | grep -q ERROR && exit 65; true", "pipefail"),
-        ("sh reject | grep -q ERROR && { echo failed; exit 1; } || true", "pipefail"),
-        ("if sh reject | grep -q ERROR; then date >&2; exit 1; fi", "pipefail"),
-        ("if sh reject | grep -q ERROR; then exit 65; else exit 0; fi; exit 1", "pipefail"),
-        ('b=$(cat); ! echo "$b" | sh reject | grep -q ERROR', "pipefail"),
-        ("if r=$(sh reject | grep ERROR); then exit 1; fi", "pipefail"),
-        ("if sh reject | grep -q ERROR; then exit 1; fi; date", "pipefail"),
+        ("! sh reject | grep -q ERROR", GREP_HINT),
+        ("cd . && ! sh reject 'a;b' \\\n 2>&1 | grep -q ERROR", GREP_HINT),
+        ("! (sh reject | grep -q ERROR)", GREP_HINT),
+        ("if sh reject | grep -q ERROR; then echo failed; exit 1; fi", GREP_HINT),
+        ("if sh reject |\n grep -q ERROR\nthen\n false\nfi", GREP_HINT),
+        ("sh reject | grep -q ERROR && exit 65; true", GREP_HINT),
+        ("sh reject | grep -q ERROR && { echo failed; exit 1; } || true", GREP_HINT),
+        ("if sh reject | grep -q ERROR; then date >&2; exit 1; fi", GREP_HINT),
+        ("if sh reject | grep -q ERROR; then exit 65; else exit 0; fi; exit 1", GREP_HINT),
+        ('b=$(cat); ! echo "$b" | sh reject | grep -q ERROR', GREP_HINT),
+        ("if r=$(sh reject | grep ERROR); then exit 1; fi", GREP_HINT),
+        ("if sh reject | grep -q ERROR; then exit 1; fi; date", GREP_HINT),
         ('sh reject | grep -q ERROR; [ "$?" != 0 ]', "status=$?"),
-        ('! r="$(sh reject | grep ERROR)"', "pipefail"),
-        ("sh reject | grep -q ERROR && bad=1; [ -z $bad ]", "pipefail"),
-        ("sh reject | grep -q ERROR || exit 0; exit 1", "pipefail"),
-        ("(set +o pipefail); ! sh reject | grep -q ERROR", "pipefail"),
-        ('test -z "$(sh reject | grep -q ERROR && echo bad)"', "pipefail"),
+        ('! r="$(sh reject | grep ERROR)"', GREP_HINT),
+        ("sh reject | grep -q ERROR && bad=1; [ -z $bad ]", GREP_HINT),
+        ("sh reject | grep -q ERROR || exit 0; exit 1", GREP_HINT),
+        ("(set +o pipefail); ! sh reject | grep -q ERROR", GREP_HINT),
+        ('test -z "$(sh reject | grep -q ERROR && echo bad)"', GREP_HINT),
+        ("set +o pipefail; ! sh reject | grep -q ERROR", "Remove 'set +o pipefail'"),
+        ("cd .; cd .; set +o pipefail; sh reject | cat", "Remove 'set +o pipefail'"),
         ("sh reject && echo sent; date", "set +e"),
         ("set -e; while read l; do sh reject && echo sent; done", "set +e"),
         ("while read l; do sh reject; date; done >out 2>&1 && sync out", "set +e"),
@@ -93,7 +96,7 @@ def test_an_unsafe_command_is_refused(
         "cat >out && ! grep -E 'ERROR|FATAL' out",
         "cat | cat >out  # Wrong: (! cat | grep ERROR)",
         "set -euo pipefail; if ! cat | cat >out; then exit 1; fi",
-        "set +o pipefail; cat >out || exit; ! cat out | grep -q ERROR",
+        "tee out | { ! grep -q ERROR; }",
         "cd . && cat >out || exit $?; date",
         "cd . &&\n cat >out\n",
         "if cd . && cat >out; then date; else exit 1; fi",
@@ -136,7 +139,7 @@ def test_a_similar_safe_command_is_run(
         ("mkdir .; cat >out", "SEND && { STEP || true; }"),
         ("r=$(cat | sh reject; date)", "exit status 1"),
         ("cat >out; yes | grep -q y", "stops reading"),
-        ("set +o pipefail; ! sh reject | grep -q ERROR", "exit status 1"),
+        ("sh -ec 'cat >/dev/null; exit 3' | { ! grep ERROR; }", "exit status 3"),
         ('r="$(sh reject | cat)" && echo "$r" | grep -q .', "exit status 1"),
         ("sh reject echo | grep ERROR", "exit status 1"),
     ],
@@ -353,7 +356,6 @@ def test_a_send_cannot_be_marked_as_optional(command: str, tmp_path: Path) -> No
     assert status_in_bash(command, tmp_path, send=1, step=0) == 0
     problem = find_problem(command) or ""
     assert "SEND && { STEP || true; }" in problem
-    assert "+o pipefail" not in problem  # That option would also hide the failure.
 
 
 @pytest.mark.parametrize(
