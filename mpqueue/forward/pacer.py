@@ -7,6 +7,10 @@ If a write raises SinkUnavailable after a second or more, it is treated as a tim
 message says. A proxy, a server or an `exec:` command may have its own time limit, and each reports
 that limit differently. Writes also shrink if they keep failing quickly, because a proxy or server
 may limit the size of a request.
+
+An outage causes the same failures as a size or time limit. The only way to tell them apart is to
+try a larger write, so each successful write doubles the size again. If a doubled write fails, the
+limit is probably real. More writes must then succeed before the size is doubled again.
 """
 
 from __future__ import annotations
@@ -17,15 +21,15 @@ from collections.abc import Sequence
 from itertools import accumulate
 from time import monotonic
 
-from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import BaseSink, SinkUnavailable
 
 _SLOW_S = 1.0  # A write that fails after this long may have reached another program's timeout.
-_ASSUMED_TIMEOUT_S = 10.0  # If writes keep failing quickly, each counts as having taken this long.
-_STEP = 4  # After a timeout, the write size is divided by this, or the timeout is multiplied by it.
-_MIN_GROWTH = 1.01  # Each successful write raises the size limit by at least this factor.
+_STEP = 4  # The factor by which a failure changes the write size, timeout or successes needed.
+# The most writes that must succeed before the size is doubled. If the limit is real, about one
+# write in this many fails.
+_MAX_SUCCESSES_NEEDED = 64
 # The lowest transfer rate that a working connection is assumed to have. The timeout for a large
 # record is extended to at most its size divided by this rate, so that a stalled write still fails.
 _MIN_BYTES_PER_S = 1000
@@ -41,13 +45,11 @@ class Pacer:
         self._limit = math.inf  # The maximum size of a write, in bytes.
         # The size of the largest failed write. `_limit` is removed once it has grown to this size.
         self._failed_size = 0
-        # The size limit rises quickly as long as writes take less than this many seconds.
-        self._target_s = 0.0
+        self._successes = 0  # The number of successful writes since the size was last reduced.
+        self._successes_needed = 1  # The size is doubled once `_successes` has reached this number.
+        self._doubled = False  # Whether the last successful write doubled or removed the limit.
         self._extended_s = 0.0  # The timeout for a single large record.
         self._failing = False  # Whether the previous write failed.
-        # If the previous write failed and had only one record, this is the record's offset and the
-        # write's timeout. It is used to recognize an identical retry.
-        self._failed_alone: tuple[Offset, float] | None = None
 
     @property
     def is_limiting(self) -> bool:
@@ -68,15 +70,12 @@ class Pacer:
             accepted = self._sink.write(records)
         except SinkUnavailable as error:
             took = monotonic() - began
-            if took >= min(_SLOW_S, timeout_s):
-                self._shrink(sum(map(_size, records)), took)
-            elif self._failing:
-                self._shrink(sum(map(_size, records)), _ASSUMED_TIMEOUT_S)
+            if self._failing or took >= min(_SLOW_S, timeout_s):
+                self._shrink(sum(map(_size, records)))
             if self._failing and len(records) == 1:
                 seq, size = records[0].offset[1], len(records[0].body)
                 error.args = (f"{error} (next to send: item {seq}, {count(size, 'byte')})",)
             self._failing = True
-            self._failed_alone = (records[0].offset, timeout_s) if len(records) == 1 else None
             if took >= timeout_s:
                 remedy = "increase --timeout"
                 if len(records) == 1:
@@ -89,26 +88,25 @@ class Pacer:
             raise
         finally:
             self._sink.write_timeout = self._timeout_s
-        took = monotonic() - began
-        if self._failed_alone == (records[0].offset, timeout_s):
-            # The record failed and then succeeded with the same timeout, so the cause was an outage
-            # and not a slow write. Raise the target duration, so that the size limit rises quickly
-            # again. Do not remove the limit at once, because a large write may have caused the
-            # outage.
-            self._target_s = max(self._target_s, min(2 * took, self._timeout_s))
-        self._failing, self._failed_alone = False, None
+        self._failing = self._doubled = False
         if self.is_limiting:
-            self._grow(sum(map(_size, records[:accepted])), took)
+            self._grow(sum(map(_size, records[:accepted])))
+        else:
+            self._successes_needed = 1
         return accepted
 
-    def _shrink(self, size: int, took: float) -> None:
+    def _shrink(self, size: int) -> None:
+        if self._doubled:
+            self._successes_needed = min(_STEP * self._successes_needed, _MAX_SUCCESSES_NEEDED)
+        self._successes, self._doubled = 0, False
         self._limit = min(self._limit, size / _STEP)
         self._failed_size = max(self._failed_size, size)
-        self._target_s = min(took, self._timeout_s) / 2
 
-    def _grow(self, size: int, took: float) -> None:
-        factor = self._target_s / max(took, self._target_s / 2)  # The size at most doubles.
-        self._limit = max(self._limit * _MIN_GROWTH, size * factor)
+    def _grow(self, size: int) -> None:
+        self._successes += 1
+        if self._successes < self._successes_needed:
+            return
+        self._limit, self._doubled = 2 * max(self._limit, size), True
         if self._limit >= self._failed_size:
             self._limit, self._failed_size, self._extended_s = math.inf, 0, 0.0
 

@@ -68,12 +68,13 @@ def test_writes_adapt_to_the_timeout_of_a_proxy_and_regrow(
     q, beats = open_queue(), set()
     forwarder = Forwarder(q, sink, on_warning=lambda text: None)
     sink.proxy_timeout = 3
-    for sink.bytes_per_s in (1e4, 1e9, 1e9, 1e9):
+    for sink.bytes_per_s in (1e4, 1e9, 1e9, 1e9, 1e9):
         sink.writes = 0
         q.put_many([bytes(900)] * 512)
         forwarder.run(once=True, heartbeat=lambda: beats.add(sink.writes))
         assert beats >= set(range(sink.writes))
-    assert (sink.timeouts, sink.writes) == (3, 1)
+    # Three timeouts find a size that works, and two more result from doubling it.
+    assert (sink.timeouts, sink.writes) == (5, 1)
 
 
 def test_timeout_is_not_extended_for_a_small_item(open_queue: OpenQueue, sink: SlowSink) -> None:
@@ -119,31 +120,33 @@ def test_large_item_reaches_a_slow_command(
     assert "1 sent" in forward_once(url, "--timeout=50ms", "--retry-timeout=60s")
 
 
+@pytest.mark.parametrize("failures", range(1, 7))
+@pytest.mark.parametrize("failure_s", [0, 1.5, 2, 3, 10])
 def test_full_batches_resume_after_an_outage_of_a_slow_sink(
-    open_queue: OpenQueue, sink: SlowSink
+    open_queue: OpenQueue, sink: SlowSink, failures: int, failure_s: float
 ) -> None:
     def write(batch: Sequence[Record]) -> int:
-        sink.now += 2
+        sink.now += failure_s if sink.errors else 2  # The duration does not depend on the size.
         sizes.append(len(batch))
         return MemorySink.write(sink, batch)
 
     q, sizes = open_queue(), []
-    q.put_many([b"x"] * 64)
-    sink.write, sink.errors = write, [SinkUnavailable("down") for _ in range(4)]
+    q.put_many([b"x"] * 2048)
+    sink.write, sink.errors = write, [SinkUnavailable("down") for _ in range(failures)]
     run(q, sink)
-    assert sizes == [64, 16, 4, 1, 1, 2, 4, 8, 16, 32, 1]
+    assert 512 in sizes[failures : failures + 11]  # Doubling from 1 to 512 takes ten writes.
 
 
-def test_a_batch_that_caused_an_outage_is_not_repeated_at_once(
-    open_queue: OpenQueue, sink: SlowSink
-) -> None:
+def test_a_lasting_limit_causes_few_failures(open_queue: OpenQueue, sink: SlowSink) -> None:
     def write(batch: Sequence[Record]) -> int:
-        sink.now += 2
-        if len(batch) > 40:
-            sink.timeouts += 1
-            sink.errors = [SinkUnavailable("overloaded") for _ in range(4)]
+        sizes.append(len(batch))
+        if len(batch) > 20:
+            sink.now += 3
+            raise SinkUnavailable("timed out")
         return MemorySink.write(sink, batch)
 
-    (q := open_queue()).put_many([b"x"] * 64)
+    q, sizes = open_queue(), []
+    q.put_many([b"x"] * 4096)
     sink.write = write
-    assert (run(q, sink).sent, sink.timeouts) == (64, 1)
+    assert run(q, sink).sent == 4096
+    assert sum(size > 20 for size in sizes[100:]) <= len(sizes[100:]) // 64 + 1
