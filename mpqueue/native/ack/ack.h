@@ -1,5 +1,6 @@
 /* ack.h - Record that items are finished ("resolved"), because they were acked, dead-lettered, lost
- * or skipped. The caller holds consumer->mutex. */
+ * or skipped, or because their put never finished. Unless noted, the caller holds
+ * consumer->mutex. */
 #ifndef MPQ_ACK_ACK_H
 #define MPQ_ACK_ACK_H
 
@@ -24,6 +25,8 @@ void mpq_resolve_commit(struct mpq_consumer *consumer);
 mpq_status mpq_window_make_room(struct mpq_consumer *consumer, uint64_t seq,
                                 struct mpq_error *error);
 
+/* Sets `error` to say that the delivery of item `seq` has already ended, and returns MPQ_STALE.
+ * `acked` is true if the delivery ended with an ack. The caller need not hold consumer->mutex. */
 mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acked,
                           struct mpq_error *error);
 

@@ -34,20 +34,25 @@ void mpq_attempts_restore(struct mpq_consumer *consumer, struct mpq_frame *heade
  * imported. Returns 0 if the item's metadata has no such count or the item is a dead letter. */
 uint16_t mpq_attempts_inherited(const struct mpq_scan_result *out);
 
-/* Loads the stored attempt count of an item that this consumer reads for the first time. Also sets
- * out->attributed if no other item can have caused the item's last failure. */
+/* Loads the stored attempt count of an item that this consumer reads for the first time. Also loads
+ * out->attributed, which is true if the item itself is blamed for its last failure (see
+ * attempts.c). */
 void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *out);
 
-/* Counts the delivery of an in-flight item as an attempt. */
+/* Counts the delivery of an in-flight item as an attempt, and stores the new count. If this is the
+ * item's last allowed attempt and no other item is in flight, also records that a crash would be
+ * this item's fault. */
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Call this instead of mpq_attempts_increment() for a delivery whose attempt will be counted later,
- * as in a worker pool. If another item has been alone in flight until now, this function records
- * that a crash can no longer be blamed on that item. */
+ * as in a worker pool. An item that is alone in flight on its last allowed attempt is blamed for a
+ * crash. If there is such an item (consumer->sole_seq), this function removes that blame, because
+ * the new delivery could also cause the crash. */
 void mpq_attempts_defer(struct mpq_consumer *consumer);
 
-/* Subtracts the current delivery from the item's attempt count, in memory only. The caller must
- * then save the count with mpq_entry_store(). */
+/* Subtracts the current delivery from the item's attempt count, in memory only. The count is
+ * unchanged if the delivery was not counted or was already refunded. The caller must then save the
+ * count with mpq_entry_store(). */
 void mpq_attempts_refund(struct mpq_entry *entry);
 
 /* Records that the items in flight were interrupted by a normal close, so that the next consumer

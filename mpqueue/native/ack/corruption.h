@@ -8,7 +8,8 @@
  * skipped items as lost. If the segment has no further valid frame, the position moves to the next
  * segment or the tail. `segment` is NULL if the whole file is missing or unusable. Returns
  * MPQ_CORRUPT if items were lost, and MPQ_OK if none were. During a peek, if items would be lost,
- * returns MPQ_CORRUPT without moving the read position or recording the loss. */
+ * returns MPQ_CORRUPT without moving the read position or recording the loss. Any other status
+ * means that the skip failed, for example because a later segment could not be mapped. */
 mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment *segment,
                                struct mpq_error *error);
 
@@ -21,13 +22,16 @@ bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment 
                               uint64_t seq);
 
 /* Recomputes the totals of resolved items and bytes, by subtracting the unresolved items from the
- * totals at the tail. The caller holds consumer->mutex. */
+ * totals at the tail, and commits them. If some unresolved items cannot be counted, the total of
+ * resolved items is never raised. The caller holds consumer->mutex. */
 void mpq_recount(struct mpq_consumer *consumer);
 
-/* Records a loss in the statistics and in the handle's pending events, describes the loss in
- * `error`, and returns MPQ_CORRUPT. `offset` is the byte offset of the corrupt data in segment
- * `generation`, or 0 if the whole file is missing or unusable. `generation` is also 0 if it is not
- * known which file is missing. */
+/* Reports a loss: increments the loss_events statistic, posts MPQ_EVENT_LOSS, describes the loss in
+ * `error` and returns MPQ_CORRUPT. The caller holds consumer->mutex, and has already resolved the
+ * items as lost.
+ *
+ * `offset` is the byte offset of the corrupt data in segment `generation`, or 0 if the whole file
+ * is missing or unusable. `generation` is also 0 if it is not known which file is missing. */
 mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generation,
                                  uint64_t offset, uint64_t items, uint64_t bytes,
                                  struct mpq_error *error);
@@ -51,11 +55,17 @@ void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation);
 void mpq_defer_error(struct mpq_consumer *consumer, const struct mpq_error *error);
 void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_error *error);
 
-/* mpq_defer_held_loss() saves the loss of `items` held items for the next reserve to report.
- * `position` is the log position of the corrupt data, or 0 if a file is missing. The items stay
- * unresolved until mpq_commit_held_loss() is called, so if this consumer dies first, the next one
- * reports them. The caller of either function holds consumer->mutex. */
+/* Called when a new consumer cannot find all the held items that the previous consumer recorded.
+ * Saves an MPQ_CORRUPT error, which the next reserve returns, and posts MPQ_EVENT_LOSS. `items` is
+ * the number of missing items. `position` is the log position of the corrupt data, or 0 if a file
+ * is missing. The caller holds consumer->mutex.
+ *
+ * The missing items count as unresolved until mpq_commit_held_loss() is called. If this consumer
+ * dies before that call, the next consumer therefore reports them. */
 void mpq_defer_held_loss(struct mpq_consumer *consumer, uint64_t position, uint64_t items);
+/* Counts the items that were passed to mpq_defer_held_loss() as lost, and commits the totals. Does
+ * nothing if there are no such items. Call this when the saved error is returned to the
+ * application, or when the consumer closes. The caller holds consumer->mutex. */
 void mpq_commit_held_loss(struct mpq_consumer *consumer);
 
 #endif

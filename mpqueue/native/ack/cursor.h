@@ -4,6 +4,8 @@
 
 #include "include/mpq.h"
 
+/* Writes the current acks and counters to the older cursor slot, and syncs the file. The caller
+ * holds neither consumer->mutex nor cursor_mutex. */
 mpq_status mpq_cursor_write(struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* The cursor file stores two snapshots ("slots") of the acks. Reads slot `index` into a buffer of
@@ -30,7 +32,8 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
  * - A lease or delay ends before the thread would otherwise wake.
  * - Acks need to be synced, and the durability policy is `group` or `interval`.
  *
- * Does nothing if the queue is poisoned. The caller holds consumer->mutex. */
+ * Does nothing if the queue is poisoned or mpq_cursor_writer_stop() was called. The caller holds
+ * consumer->mutex. */
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer);
 void mpq_cursor_writer_stop(struct mpq_consumer *consumer);
 

@@ -30,15 +30,16 @@ struct mpq_entry {
     /* How often the item's lease has expired, up to MPQ_EXPIRIES_MAX. Each expiry doubles the
      * duration of its later leases. */
     uint8_t expiries : 5;
-    bool uncounted : 1; /* This delivery has not been counted as an attempt yet. */
+    /* The current delivery has not been counted as an attempt yet, or its attempt was refunded. */
+    bool uncounted : 1;
     bool prefetched : 1; /* The item is reserved, but the application has not received it yet. */
     /* True if a failure of the latest attempt is blamed on this item alone. See attempts.c. */
     bool attributed : 1;
     /* True if the item's frame header has a mark, which stores its attempt count and due time. The
      * mark must be rewritten when either value changes. */
     bool marked : 1;
-    /* This delayed item was copied to the end of the queue so that its original file could be
-     * freed. */
+    /* The item's frame is a copy that has a due time. Compaction makes such copies to free the file
+     * of the original. An imported item with a due time also has this flag. */
     bool copied : 1;
     /* The ack window (the bitmap of recent acks) has moved past this item, so an ack must be
      * recorded in the item's own header. If this is set, so is `marked`. */

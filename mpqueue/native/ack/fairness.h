@@ -63,9 +63,9 @@ static inline void mpq_fairness_note_redelivery(struct mpq_consumer *consumer, u
  * arranges for unread items to be delivered before it. Otherwise returns 0. */
 uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
-/* Called when an item's delay or lease has ended. If the item must be demoted (see fairness.c),
- * returns a rank that places it after all earlier retries. Otherwise returns 0, which means that
- * the item is delivered in its normal order. */
+/* Called when an item becomes ready after a nack, or because its delay or lease has ended. If the
+ * item must be demoted (see fairness.c), returns a rank that places it after all earlier retries.
+ * Otherwise returns 0, which means that the item is delivered in its normal order. */
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Demotes an item if it is ready and has failed or been postponed at least twice. fairness.c lists
@@ -80,7 +80,8 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
 /* Called when an item returns to the queue. `failed` is true if the delivery counted as an attempt,
  * and `delayed` is true if the item returns with a delay. If the item has now failed or been
  * postponed at least twice, arranges for a limited number of unread items to be delivered before
- * the demoted items (see fairness.c). */
+ * the demoted items. For postponements, that happens only once per round (I1 in fairness.c). It
+ * never happens if reordering is disabled (I6 in that file). */
 void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry, bool failed,
                               bool delayed);
 

@@ -78,7 +78,8 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
  * pointer is valid until a segment is added to or removed from consumer->held. */
 struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation);
 
-/* Like mpq_held_segment(), but creates the state if necessary. Returns NULL on error.
+/* Like mpq_held_segment(), but creates the state if necessary. Returns NULL on error. A missing or
+ * unusable file is not an error, but the new state then has no mapping.
  *
  * `seq` must be higher than the seq of every item in earlier segments, and no higher than that of
  * any item in later segments. The reason is that `seq` becomes the first_seq of a newly created
@@ -139,9 +140,10 @@ struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bo
  * must not hold consumer->mutex. */
 mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Releases the mappings. The entries remain until mpq_held_free(). The caller of either function
- * must hold the mutex or the last reference to the consumer. */
+/* Releases the mappings of the segments in consumer->held, but keeps their entries. The caller
+ * holds consumer->mutex or the last reference to the consumer. */
 void mpq_held_unmap(struct mpq_consumer *consumer);
+/* Like mpq_held_unmap(), but also frees the entries and the rest of consumer->held. */
 void mpq_held_free(struct mpq_consumer *consumer);
 
 #endif

@@ -289,8 +289,9 @@ static inline bool mpq_entry_is_acked(const struct mpq_entry *entry, uint64_t se
            entry->token == (uint32_t)token;
 }
 
-/* Returns true if the consumer will receive no more items. That is so if mpq_shutdown() was called
- * with `at_once`, or if the queue is empty and is sealed or this handle was shut down. */
+/* Returns true if the consumer will receive no more items. That is so in two cases:
+ * - mpq_shutdown() was called with `at_once`.
+ * - The queue is sealed or this handle was shut down, and no unresolved item remains. */
 bool mpq_drained(const struct mpq_consumer *consumer);
 
 mpq_status mpq_fail_memory(const struct mpq_consumer *consumer, struct mpq_error *error);

@@ -22,8 +22,8 @@ int mpq_descriptor_get(mpq_io *io, const struct mpq_descriptor *descriptor);
  * refers to the file. */
 int mpq_descriptor_stat(mpq_io *io, const struct mpq_descriptor *descriptor, struct stat *out);
 /* Returns the stored file descriptor, first reopening `name` if other code has closed the
- * descriptor. Returns -1 if `name` cannot be opened or is now a different file, and also if no
- * descriptor is stored, as after mpq_descriptor_close. Thread-safe. */
+ * descriptor. Returns -1 if `name` cannot be opened or is now a different file. Also returns -1 if
+ * no descriptor is stored, for example because mpq_descriptor_close() was called. Thread-safe. */
 int mpq_descriptor_reopen(mpq_io *io, struct mpq_descriptor *descriptor, int dirfd,
                           const char *name, int flags);
 void mpq_descriptor_close(mpq_io *io, struct mpq_descriptor *descriptor);

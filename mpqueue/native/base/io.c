@@ -50,9 +50,9 @@ static int reserve_standard_streams(void)
 }
 
 /* Gives a new file the owner and group of the queue, so that the queue's other users can access the
- * file. They are copied from the meta file or, failing that, from the directory `dirfd`.
- * `inside_queue` is false if `dirfd` is the queue's parent directory, which has no meta file to
- * copy from. Only root can change the owner, and other users can only choose one of their
+ * file. The owner and group are copied from the meta file or, if there is none, from the directory
+ * `dirfd`. `inside_queue` is false if `dirfd` is the queue's parent directory, which has no meta
+ * file to copy from. Only root can change the owner, and other users can only choose one of their
  * groups. */
 static void inherit_owner(int fd, int dirfd, bool inside_queue)
 {

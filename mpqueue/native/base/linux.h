@@ -38,7 +38,9 @@ uint64_t mpq_filesystem_free_bytes(mpq_io *io, int fd);
 /* Returns true if `fd` is known to be on overlayfs. */
 bool mpq_filesystem_is_overlay(mpq_io *io, int fd);
 
-/* On btrfs, disables copy-on-write for new files in the directory. Returns 0, or -1 on failure. */
+/* On btrfs, disables copy-on-write for new files in the directory. On overlayfs, which may hide a
+ * btrfs filesystem, also tries to do so. Returns -1 if the attempt fails on btrfs, and otherwise
+ * 0. */
 int mpq_filesystem_disable_cow(mpq_io *io, int dirfd);
 
 /* Returns a zeroed page that the kernel zeroes again in a forked child, or NULL on failure. */

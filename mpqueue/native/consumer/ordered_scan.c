@@ -203,8 +203,8 @@ static bool request_pages(struct mpq_consumer *consumer, struct mpq_segment *seg
     const bool all =
         end <= offset + 2 * READ_AHEAD_BYTES || segment->bytes > consumer->queue->segment_size;
     const uint64_t to = all ? end : (offset + READ_AHEAD_BYTES) & page;
-    /* Prefetch only if more than two pages are available. For fewer pages, as when the consumer
-     * keeps up with the producers, page faults cost less than the prefetch. */
+    /* Read ahead only if more than two pages are available. For fewer pages, as when the consumer
+     * keeps up with the producers, page faults cost less than the request to the kernel. */
     if (to > from + 2 * MPQ_PAGE) {
         mpq_segment_prefetch(segment, from, to);
         segment->prefetch_end = to;
@@ -288,8 +288,8 @@ mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *
         next = step(consumer, out, error);
     } while (next == STEP_CONTINUE);
     if (next == STEP_ITEM) {
-        /* Prefetch the frame after next. It may still be in the cache of its producer's CPU, from
-         * where it is slow to read. */
+        /* Prefetch the frame after next into this CPU's cache. The frame may still be in the cache
+         * of its producer's CPU, from where it is slow to read. */
         mpq_prefetch_frame(out->segment->base + out->offset + 2 * out->frame.extent);
         if (MPQ_UNLIKELY(waited))
             mpq_store(control->blocked_on_claim, 0);

@@ -26,7 +26,7 @@
 #include "consumer/copies.h"
 #include "consumer/ordered_scan.h"
 
-#define DISCARD_BATCH 1024u /* the number of items to read ahead and then discard together */
+#define DISCARD_BATCH 1024u /* the number of items to scan and then discard together */
 #define ISOLATION_POLL_NS (100 * MPQ_MS)
 
 /* Returns the ready item after `entry` in the order of delivery, or the first ready item if `entry`

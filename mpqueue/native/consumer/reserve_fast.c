@@ -23,8 +23,8 @@
 #include "retry/lease.h"
 #include "consumer/ordered_scan.h"
 
-/* How far ahead of the current frame to prefetch. Without prefetching, new frames are slow to read
- * because they are still in the cache of the producer's CPU. */
+/* How far ahead of the current frame to prefetch data into this CPU's cache. Without prefetching,
+ * new frames are slow to read because they are still in the cache of the producer's CPU. */
 #define PREFETCH_BYTES 1024u
 #define RUN_CHUNK 64u
 #define ANY_LENGTH UINT64_MAX

@@ -492,8 +492,8 @@ bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t to
 bool mpq_grants_leases(const struct mpq_consumer *consumer);
 /* Returns the seq of an item whose lease has expired since the previous call, or 0. */
 uint64_t mpq_take_expiry(struct mpq_consumer *consumer);
-/* Returns the seq of the last item that was retried with no other item in flight (see
- * retry/isolation.c), so that the caller can log a warning. Returns 0 if there is no such item.
+/* Returns the seq of the last suspect that was delivered (see retry/isolation.c), so that the
+ * caller can log a warning. Returns 0 if no suspect was delivered.
  * Only one call per consumer returns a seq, and all later calls return 0. The result is always 0
  * after mpq_supervise or mpq_keep_order. */
 uint64_t mpq_take_suspect(struct mpq_consumer *consumer);

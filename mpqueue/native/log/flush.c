@@ -10,9 +10,9 @@
  * to the first unpublished claim before it, and wakes waiters.
  *
  * After a put has published its frames, it reads the number that the next flush will take. That
- * number is the put's ticket, and any flush with at least that number covers the put. The leader is
- * the member that flushes on behalf of all waiters. Having a leader only avoids redundant work,
- * since concurrent flushes are safe.
+ * number is the put's ticket, and any flush with at least that number covers the put. The flush
+ * leader is the member that flushes on behalf of all waiters. Having a flush leader only avoids
+ * redundant work, since concurrent flushes are safe.
  *
  * I1. A flush takes its number before the snapshot, and the snapshot before msync.
  * I2. A flush holds flush_mutex from checking that the queue is not poisoned until it has recorded
@@ -362,8 +362,8 @@ static void count_flush(struct mpq_queue *queue, uint64_t took_ns)
     mpq_store(control->flush_recent_ns, recent == 0 ? took_ns : (recent * 7 + took_ns) / 8);
 }
 
-/* Gives up the role of leader, the member that flushes for all waiters. Returns false if this
- * handle was not the leader. */
+/* Gives up the role of flush leader, the member that flushes for all waiters. Returns false if this
+ * handle did not have that role. */
 static bool release_leadership(struct mpq_queue *queue)
 {
     uint64_t mine = queue->incarnation;
@@ -396,8 +396,8 @@ static mpq_status flush_locked(struct mpq_queue *queue, struct mpq_error *error)
     mpq_atomic_max(&control->flushed_at_ns, ended);
     mpq_members_flushed(queue);
     count_flush(queue, ended - began);
-    /* Give up the leader role before waking the waiters, so that one of them can lead the next
-     * flush. */
+    /* Give up the role of flush leader before waking the waiters, so that one of them can lead the
+     * next flush. */
     (void)release_leadership(queue);
     mpq_wake_flush_tickets(queue, number, in_order);
     mpq_wake_some(queue, &control->items_event, &control->items_waiting);
@@ -437,8 +437,8 @@ mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error)
 
 /* ---- waiting for the flush that includes a put */
 
-/* Makes this handle the leader, which flushes for all waiters, unless a live member already has
- * that role. Returns true on success. */
+/* Makes this handle the flush leader, which flushes for all waiters, unless a live member already
+ * has that role. Returns true on success. */
 static bool try_become_leader(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
@@ -451,17 +451,17 @@ static bool try_become_leader(struct mpq_queue *queue)
 static mpq_status lead_flush(struct mpq_queue *queue, uint64_t ticket, struct mpq_error *error)
 {
     mpq_status status = flush_unless_done(queue, ticket, error);
-    /* A successful flush has already given up the leader role. If the flush failed or was not
-     * needed, give up the role here and let a waiter take over. */
+    /* A successful flush has already given up the role of flush leader. If the flush failed or was
+     * not needed, give up the role here and let a waiter take over. */
     if (release_leadership(queue))
         mpq_wake_flush_waiters(queue);
     return status;
 }
 
 /* Estimates whether more than two producers are flushing. Two producers are faster if each runs its
- * own flush, but three or more are faster if a leader flushes for all of them. Threads of this
- * handle also count as producers, because they would otherwise queue up on flush_mutex. No lock is
- * needed, since a race only makes the estimate less exact. */
+ * own flush, but three or more are faster if a flush leader flushes for all of them. Threads of
+ * this handle also count as producers, because they would otherwise queue up on flush_mutex. No
+ * lock is needed, since a race only makes the estimate less exact. */
 static bool is_contended(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
@@ -540,7 +540,7 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
             if (leader_deadline == 0)
                 leader_deadline = now + timeout_ns;
             if (now >= leader_deadline)
-                /* The leader appears to be stalled, so flush here. */
+                /* The flush leader appears to be stalled, so flush here. */
                 return mpq_flush_now(queue, error);
             struct mpq_waiter waiter = mpq_wait_arm(&control->flush_event[ticket & 1],
                                                     &control->flush_waiting[ticket & 1]);

@@ -8,8 +8,8 @@
  * instead of sharing another put's. */
 #define MPQ_TICKET_OWN UINT64_MAX
 
-/* Flushes all completed puts in the calling thread, even if another process is already flushing.
- * The caller must hold no locks. */
+/* Flushes the completed puts of all producers. The calling thread runs the flush itself, even if
+ * another process is already flushing. The caller must hold no locks. */
 mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Dirties the segment's pages from offset `from` to offset `to` without changing their contents, so
@@ -28,7 +28,9 @@ mpq_status mpq_finish_put(struct mpq_queue *queue, uint64_t ticket, bool reporte
                           const struct mpq_call *call, struct mpq_error *error);
 
 /* Flushes the handle's unflushed items during close, unless the queue is poisoned. Under the
- * interval policy, also flushes the items of other producers. No other call may be in progress. */
+ * interval policy, also flushes the items of other producers. If this process has put items or
+ * waited for a flush, the function then syncs the watermark record (see watermark.c). No other call
+ * may be in progress. */
 mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Returns true if the policy (group or sync) hides items from the consumer until they are

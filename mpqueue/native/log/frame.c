@@ -20,7 +20,7 @@
 #include "log/segment.h"
 
 #define ITER_READ_AHEAD (1024u * 1024u)
-/* A search for a valid frame prefetches pages in steps of this many bytes, one step ahead of its
+/* A search for a valid frame reads pages ahead in steps of this many bytes, one step ahead of its
  * position. */
 #define SEARCH_STEP (128u * 1024u)
 
@@ -175,7 +175,7 @@ bool mpq_frame_next(const struct mpq_queue *queue, struct mpq_frame_iter *iter)
         const uint64_t min_seq = iter->offset != 0 ? iter->frame.header.seq + 1 : 0;
         struct mpq_frame_info info;
         uint64_t offset = iter->next;
-        /* Do not prefetch for the first frame, because many callers read only that frame. */
+        /* Do not read ahead for the first frame, because many callers read only that frame. */
         if (iter->offset != 0 && offset >= iter->prefetch_end) {
             iter->prefetch_end = mpq_min64(offset + ITER_READ_AHEAD, limit);
             mpq_segment_prefetch(iter->segment, offset, iter->prefetch_end);

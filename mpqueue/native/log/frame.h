@@ -93,7 +93,8 @@ bool mpq_cached_body_is_valid(const struct mpq_queue *queue, const struct mpq_se
 
 /* Searches from `offset` to `limit` for the first intact item or gap (canceled put) whose sequence
  * number is at least `min_seq`. If `live` is true, an item that is still being written also
- * matches. Returns its offset, or 0 if there is none. */
+ * matches. Unlike mpq_frame_read(), the search does not correct a flipped bit in a header. Returns
+ * the offset of the matching frame, or 0 if there is none. */
 uint64_t mpq_frame_search(const struct mpq_queue *queue, const struct mpq_segment *segment,
                           uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                           struct mpq_frame_info *info);

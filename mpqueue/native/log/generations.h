@@ -15,7 +15,8 @@ struct mpq_generations { /* generation numbers of the segment files, in ascendin
 mpq_status mpq_generations_list(struct mpq_queue *queue, struct mpq_generations *found,
                                 struct mpq_error *error);
 
-/* Appends a generation. Returns false and sets `failed` if memory runs out. */
+/* Appends a generation, which must be higher than those already in the list. Returns false and sets
+ * `failed` if memory runs out. */
 bool mpq_generations_add(struct mpq_generations *set, uint64_t generation);
 bool mpq_generations_contain(const struct mpq_generations *set, uint64_t generation);
 

@@ -18,7 +18,8 @@ unsigned mpq_mark_code(uint64_t state);
 struct mpq_mark mpq_mark_decode(uint64_t state);
 
 /* These functions return the state word that marks an item as held or as resolved, respectively.
- * The due time of a retry, `due`, is stored only if `attributed` is true. */
+ * The due time of a retry, `due`, is stored only if `attributed` is true. It is rounded up to a
+ * multiple of 2^MPQ_MARK_DUE_SHIFT ns. */
 uint64_t mpq_mark_held(uint16_t attempts, bool attributed, uint64_t due);
 uint64_t mpq_mark_resolved(uint64_t number);
 

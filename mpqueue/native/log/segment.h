@@ -42,7 +42,9 @@ static inline struct mpq_segment *mpq_segment_mapped(struct mpq_queue *queue, ui
 void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint64_t to);
 void mpq_segments_evict_all(struct mpq_queue *queue);
 
-/* Drops the mappings of segments that were reclaimed and not kept for reuse. */
+/* Drops the mappings of segments that were reclaimed and not kept for reuse. The mapping of a kept
+ * file is dropped too if its segment is more than max_segments generations below
+ * control->oldest_generation. The caller holds queue->mutex. */
 void mpq_segments_evict_freed(struct mpq_queue *queue);
 uint64_t mpq_segment_header_hash(const struct mpq_segment_header *header, uint64_t hash_seed);
 mpq_status mpq_segment_header_check(struct mpq_queue *queue, const uint8_t *base, uint64_t bytes,
@@ -96,11 +98,12 @@ uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t bytes);
  * function rounds that sum up to whole segments. */
 void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes);
 
-/* Returns the number of segments that count toward max_segments if `generation` is the newest. */
+/* Returns the number of segments that count toward max_segments if `generation` is the newest. That
+ * number includes control->held_segments, the share of the detached segments. */
 uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation);
 
-/* Returns the limit on mpq_ring_used(), which is max_segments plus control->extra_segments. The
- * extra segments compensate for files that recovery has shortened (see
+/* Returns the limit on mpq_ring_used(), which is max_segments plus control->extra_segments, but at
+ * most MPQ_RING / 2. The extra segments compensate for files that recovery has shortened (see
  * recovery/shorten_segment.c). */
 uint64_t mpq_ring_limit(const struct mpq_queue *queue);
 
@@ -108,8 +111,8 @@ uint64_t mpq_ring_limit(const struct mpq_queue *queue);
 void mpq_ring_count_extra(struct mpq_queue *queue);
 
 /* Fills in *error to report that max_segments has been reached, and returns MPQ_FULL. `generation`
- * and `bytes` describe the segment that the put needs. `bytes` may be 0, in which case the message
- * does not mention the size. */
+ * and `bytes` describe the segment that the put needs. The message mentions the size only if
+ * `bytes` exceeds segment_size, so `bytes` may be 0 if the size is unknown. */
 mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                               struct mpq_error *error);
 

@@ -148,10 +148,10 @@ static MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue,
                : status;
 }
 
-/* Prefetches a range that is about to be overwritten. Before the first store to a page of a reused
+/* Reads ahead a range that is about to be overwritten. Before the first store to a page of a reused
  * file, the kernel must read the page's obsolete contents from disk, unless they are cached.
  *
- * The last page of the file is never prefetched. A handle regards a segment file as never used if
+ * The last page of the file is never read ahead. A handle regards a segment file as never used if
  * lseek(SEEK_DATA) finds no data in its last page (see is_new_file in log/segment.c), and that call
  * would report a cached page as data. */
 static void prefetch_for_write(const struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
@@ -160,7 +160,7 @@ static void prefetch_for_write(const struct mpq_segment *segment, uint64_t offse
         mpq_segment_prefetch(segment, offset, mpq_min64(offset + bytes, segment->bytes - MPQ_PAGE));
 }
 
-/* Prefetches the `bytes` bytes that a batch will occupy: at the position `tail` if the batch fits
+/* Reads ahead the `bytes` bytes that a batch will occupy: at the position `tail` if the batch fits
  * there, or else at the start of the next segment. */
 static void prefetch_batch(struct mpq_queue *queue, uint64_t tail, uint64_t bytes)
 {
@@ -593,8 +593,8 @@ MPQ_NOINLINE void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item
 {
     uint64_t offset = claim->offset;
     const uint64_t generation = claim->segment->generation;
-    /* Prefetch the likely location of the next claim, to avoid cache misses under the header
-     * lock. */
+    /* Load the likely location of the next claim into the CPU cache, to avoid cache misses under
+     * the header lock. */
     const uint64_t ahead = claim->bytes + PREFETCH_BYTES;
     for (uint32_t i = 0; i < count; i++) {
         const struct mpq_item_in *item = &items[i];

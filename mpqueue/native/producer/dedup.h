@@ -35,7 +35,8 @@ uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], u
                         uint64_t depth, uint64_t *position);
 
 /* Forgets the deduplication key, if any, of item `seq`, whose put never finished, so that the key
- * can be put again. The consumer must call this before it resolves the gap that the put left. */
+ * can be put again. The consumer must call this before it resolves the gap that the put left. A key
+ * that recovery has flagged MPQ_DEDUP_DURABLE stays valid (see dedup.c). */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq);
 
 /* Identifies the deduplication key of the lost item `seq`. If the item was moved to the tail, the

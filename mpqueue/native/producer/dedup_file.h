@@ -16,8 +16,9 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_dedup_release(struct mpq_queue *queue, const uint8_t *key, size_t length,
                              uint64_t seq, struct mpq_error *error);
 
-/* Durably records that the keys of lost or purged items were released. The caller is the consumer,
- * and must not run mpq_dedup_save() concurrently. */
+/* Durably records that the keys of lost or purged items were released. If the `keys` file is
+ * missing or incomplete and the disk has no space to replace it, records nothing and still returns
+ * MPQ_OK. The caller is the consumer, and must not run mpq_dedup_save() concurrently. */
 mpq_status mpq_dedup_save_lost(struct mpq_queue *queue, struct mpq_error *error);
 
 uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue,

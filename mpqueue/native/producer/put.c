@@ -239,8 +239,8 @@ static bool is_empty(const struct mpq_queue *queue)
  * the disk has no room for the requested size, these sizes are tried in order, each raised if
  * necessary to fit the items. The last two must match those in _model/sizing.py.
  * - segment_size. A file of that size may have been kept for reuse, and needs no new space.
- * - A small size. Once the tail has moved into even a small segment, the current one can be
- *   reclaimed.
+ * - MPQ_SMALL_SEGMENT_BYTES, or half of segment_size if that is less. Once the tail has moved into
+ *   even a small segment, the current one can be reclaimed.
  * - SMALLEST_SEGMENT_BYTES. This may use up the disk's last free blocks, so it is tried only for a
  *   copy or move of existing items, which can free more space than it takes, or for an empty queue,
  *   where waiting for acks would never free any space.
@@ -334,7 +334,9 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             extended.deadline_ns =
                 mpq_max64(call->deadline_ns, queue->io->monotonic_ns(queue->io) + MPQ_GRACE_NS);
         if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_SEGMENT) {
-            if (claim_kind == MPQ_CLAIM_ROLL) /* The queue is idle, so a small segment is enough. */
+            /* The consumer requests a roll only if the window start has reached the tail. The queue
+             * is then idle, so a small segment is enough. */
+            if (claim_kind == MPQ_CLAIM_ROLL)
                 attempt.claim.need_bytes = mpq_min64(queue->segment_size, MPQ_SMALL_SEGMENT_BYTES);
             status = keyed != NULL
                          ? prepare_segment(queue, keyed->new_items, keyed->new_count,

@@ -16,7 +16,8 @@ mpq_status mpq_put_moved(struct mpq_queue *queue, const struct mpq_item_in *item
                          struct mpq_error *error);
 
 /* Moves the tail to a new segment if the current one has no room for an item of MPQ_PAGE bytes.
- * Then flushes the queue, whether or not the tail moved. */
+ * Then flushes the queue, whether or not the tail had to move. If the move fails, for example
+ * because no segment is available, returns that error without flushing. */
 mpq_status mpq_put_roll(struct mpq_queue *queue, struct mpq_error *error);
 
 #endif

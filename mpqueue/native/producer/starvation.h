@@ -11,8 +11,8 @@ void mpq_priority_request(struct mpq_queue *queue, uint64_t items, uint64_t byte
 
 /* Returns true if a waiting put that now fits may proceed, or false if it must leave the space to
  * the priority put (see starvation.c). `items` and `bytes` are as for mpq_priority_request().
- * `depth` and `resolved` are the queue's counts of unresolved and resolved items. The caller holds
- * the header lock. */
+ * `depth` and `resolved` are the queue's counts of unresolved and resolved items. If the put is
+ * itself the priority put, this call ends its priority. The caller holds the header lock. */
 bool mpq_priority_admits(struct mpq_queue *queue, uint64_t items, uint64_t bytes, uint64_t depth,
                          uint64_t resolved);
 

@@ -207,8 +207,8 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
 }
 
 /* Checks that the main queue can be repaired, then repairs the dead-letter queue, and repairs the
- * main queue last. If either queue cannot be repaired, for example because it is open, this order
- * makes the call fail before it has repaired the other one. */
+ * main queue last. If either queue is open or has a file with a newer format, this order makes the
+ * call fail before it has repaired the other one. */
 mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
                             const struct mpq_call *call, struct mpq_repair_report *report,
                             struct mpq_error *error)

@@ -43,7 +43,7 @@ static uint64_t search(struct mpq_queue *queue, uint64_t position, uint64_t end,
             break;
         struct mpq_frame_iter iter = mpq_frames_below(segment, tail);
         iter.next = MPQ_POSITION_OFF(position);
-        iter.prefetch_end = UINT64_MAX; /* Too few frames are read for prefetching to pay off. */
+        iter.prefetch_end = UINT64_MAX; /* Too few frames are needed to justify reading ahead. */
         uint64_t batch_next = 0; /* the next sequence number of an abandoned batch, or 0 */
         while (mpq_frame_next(queue, &iter)) {
             const struct mpq_frame *header = &iter.frame.header;

@@ -130,8 +130,9 @@ void mpq_rebuild_count_end(struct mpq_rebuild_state *r, const struct mpq_meta_sl
         const uint64_t window = r->queue->initial_options.window_items;
         count = mpq_max64(count, mpq_loss_bounds_items_from(&r->bounds, r->next, window));
     }
-    /* An interrupted rebuild may have removed the evidence of a loss. Use the number of accepted
-     * items that the interrupted rebuild saved in the intent record beforehand. */
+    /* An interrupted rebuild may have removed the files or frames that revealed a loss. Use the
+     * number of accepted items that the interrupted rebuild saved in the intent record
+     * beforehand. */
     if (r->resumed.accepted != 0)
         count = mpq_max64(count, mpq_excess(r->resumed.accepted, mpq_rebuild_items_counted(r)));
     else if (count == 0 && (all_segments_missing(r, meta) ||

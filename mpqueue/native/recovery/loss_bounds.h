@@ -52,7 +52,8 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
  * copy lacks are left over. A rebuild must not take items or deduplication keys from leftover
  * segments, or count the sequence numbers between them and the restored tail as lost.
  *
- * How a leftover segment is recognized depends on the kind of copy:
+ * Only a segment with a valid roll record can count as leftover. The other conditions depend on the
+ * kind of copy:
  * - For an mpqueue backup, the segment is at or above generation_high_water, or lacks the backup's
  *   tag.
  * - For any other copy, such as one made with cp, the segment lies beyond the restored tail and

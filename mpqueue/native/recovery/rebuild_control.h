@@ -76,7 +76,7 @@ struct mpq_rebuild_state {
     bool upgraded; /* This rebuild upgrades an older format, which does not count as a recovery. */
     bool has_old_attempts; /* Attempt counts were loaded from files of format version 1. */
     bool keys_unsaved; /* The `keys` file is lost, and the disk has no space for a new one. */
-    struct mpq_error map_error; /* an error that mpq_rebuild_borrow() saved for later reporting */
+    struct mpq_error map_error; /* an error that is saved for mpq_rebuild_check() to report */
     struct mpq_loss_bounds bounds; /* item totals read from the previous control file */
     uint64_t batch[MPQ_BATCH_MAX]; /* offsets of the frames of a partly scanned batch */
     bool batch_ready[MPQ_BATCH_MAX]; /* whether each frame in `batch` had been published */
@@ -100,7 +100,8 @@ bool mpq_rebuild_lose_key(struct mpq_rebuild_state *r, const struct mpq_segment 
 mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                              uint64_t next_seq, struct mpq_error *error);
 
-/* Rewrites the `keys` file from the rebuilt table, or sets r->keys_unsaved. */
+/* Rewrites the `keys` file from the rebuilt table. If that file is missing or incomplete and a
+ * rebuild in memory has no disk space to replace it, sets r->keys_unsaved and returns MPQ_OK. */
 mpq_status mpq_rebuild_save_keys(struct mpq_rebuild_state *r, struct mpq_error *error);
 
 mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, const char *boot_id,
@@ -117,8 +118,8 @@ struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t genera
 struct mpq_segment *mpq_rebuild_borrow(struct mpq_rebuild_state *r, uint64_t generation);
 
 /* If mpq_rebuild_borrow() has returned NULL because of an error that may be transient, such as
- * running out of memory, returns that error. Otherwise returns MPQ_OK. Call this before treating a
- * segment as missing. */
+ * running out of memory, returns that error. Also returns any error that another step has saved in
+ * r->map_error. Otherwise returns MPQ_OK. Call this before treating a segment as missing. */
 mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error *error);
 
 /* Turns the byte range [from, to) into padding by writing one frame header at `from`. Does nothing
@@ -126,14 +127,15 @@ mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error
 void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                      uint64_t to);
 
-/* Saves the bytes [from, to) in corrupt/ and counts them in the report. A dry run only counts
- * them. The second scan does neither, because the first one has done both. */
+/* Saves the bytes [from, to) in corrupt/ and counts them in the report. A dry run only counts them.
+ * The second scan does neither, because the first one has done both. The same applies if a rebuild
+ * other than a repair resumes an interrupted one that found torn items. */
 void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                             uint64_t to);
 
 /* Counts the held items, which are the unresolved items below the window start, and lists their
  * segments in r->held. The list also includes segments with corrupt data, which may have contained
- * held items. */
+ * held items. A repair also removes the held items that are corrupt, and counts them as lost. */
 mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             struct mpq_error *error);
 
@@ -152,8 +154,10 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
                                         const struct mpq_generations *found,
                                         struct mpq_meta_slot *meta, struct mpq_error *error);
 
-/* Frees the unused end of the last segment, which must already be padded and synced. Fails only if
- * the directory cannot be synced. */
+/* Frees the unused end of the last segment, which must already be padded and synced. Does so only
+ * if the unresolved items span several segments and at least half of the last one is unused. If the
+ * segment cannot be shortened, it keeps its size. The function fails only if the directory cannot
+ * be synced. */
 mpq_status mpq_rebuild_shorten(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                struct mpq_error *error);
 
@@ -195,8 +199,8 @@ mpq_status mpq_rebuild_load_format_1(struct mpq_rebuild_state *r, const char *bo
 mpq_status mpq_rebuild_upgrade(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                struct mpq_error *error);
 
-/* Syncs the segments, writes meta and the cursor, rebuilds the deduplication table and removes
- * unneeded segment files. Then installs the new control file. */
+/* Syncs the segments, writes meta, rebuilds the deduplication table, writes the cursor and `keys`
+ * files, and removes unneeded segment files. Then installs the new control file. */
 mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
                               const struct mpq_generations *found, struct mpq_error *error);
 

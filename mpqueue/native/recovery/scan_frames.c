@@ -331,12 +331,12 @@ static uint64_t find_nested_frame(struct mpq_rebuild_state *r, struct mpq_segmen
 }
 
 #define READ_AHEAD (1024u * 1024u)
-/* The scan prefetches only after frames up to this size. For larger frames, it usually needs just
+/* The scan reads ahead only after frames up to this size. For larger frames, it usually needs just
  * the page that contains the header. */
 #define SMALL_EXTENT (32u * 1024u)
 
-/* Prefetches the segment's pages from `offset` on, because the page cache is empty after a reboot.
- * Returns the offset at which the prefetched range ends. */
+/* Reads ahead the segment's pages from `offset` on, because the page cache is empty after a reboot.
+ * Returns the offset at which the requested range ends. */
 static uint64_t read_ahead(const struct mpq_segment *segment, uint64_t offset)
 {
     const uint64_t from = offset & ~(uint64_t)(MPQ_PAGE - 1);

@@ -6,7 +6,8 @@
 
 /* Removes the segment files in `found` whose generation is below `oldest`, except for those listed
  * in `held`, which are still needed. Up to `keep` of the unneeded files are kept for reuse instead
- * of being removed. A file that cannot be unlinked is quarantined. */
+ * of being removed, if their size is segment_size and their generation is within MPQ_KEPT_RANGE of
+ * `oldest`. A file that cannot be unlinked is quarantined. */
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
                         const struct mpq_generations *held, uint64_t oldest, uint32_t keep);
 

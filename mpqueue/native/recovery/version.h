@@ -5,7 +5,8 @@
 #include "include/mpq.h"
 #include "log/generations.h"
 
-/* Fails with MPQ_FORMAT if control, the cursor or a segment has a newer format version. */
+/* Fails with MPQ_FORMAT if the control file, the cursor file or a segment has a newer format
+ * version. */
 mpq_status mpq_versions_check(struct mpq_queue *queue, const struct mpq_generations *found,
                               struct mpq_error *error);
 

@@ -409,7 +409,7 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         return status;
     const uint64_t window_generation = MPQ_POSITION_GEN(r->window_position);
     const uint64_t tail_generation = MPQ_POSITION_GEN(tail.position);
-    /* No items remain to be read, so the consumer resumes where the next segment will begin. */
+    /* If the scan found no items, the consumer resumes where the next segment will begin. */
     if (r->last == 0)
         r->window_position =
             r->missing_end != 0 ? MPQ_POSITION(tail_generation - 1, 0) : tail.position;

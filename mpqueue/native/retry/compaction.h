@@ -14,8 +14,8 @@ bool mpq_compaction_due(const struct mpq_consumer *consumer);
 void mpq_compaction_note_copy(struct mpq_consumer *consumer, uint64_t end, uint64_t due);
 
 /* Does at most one of these two things:
- * - If the queue is short of disk space or segments, moves one batch of delayed items to the tail
- *   from a segment that is at most half full.
+ * - If the queue is short of disk space or segments, moves one batch of items from a detached
+ *   segment to the tail. The segment must contain only delayed items, and be at most half full.
  * - If the last segment is larger than segment_size and the ack window has passed all items, starts
  *   a new segment so that the large file can be freed.
  *

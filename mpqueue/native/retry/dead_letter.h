@@ -31,8 +31,9 @@ static inline bool mpq_dead_letter_due(const struct mpq_consumer *consumer)
  * (see mpq_keep_order()). The caller holds no lock. */
 bool mpq_dead_letter_run(struct mpq_consumer *consumer);
 
-/* Retries the failed moves to the dead-letter queue now, instead of after the usual pause. The
- * caller holds no lock. Fails only if the call is interrupted. */
+/* After a move to the dead-letter queue fails, further moves normally wait for a second. This
+ * function ends that pause and moves the waiting items, until none is left or a failure starts a
+ * new pause. The caller holds no lock. Fails only if the call is interrupted. */
 mpq_status mpq_dead_letter_retry_now(struct mpq_consumer *consumer, const struct mpq_call *call,
                                      struct mpq_error *error);
 void mpq_dead_letter_close(struct mpq_consumer *consumer);

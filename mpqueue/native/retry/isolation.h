@@ -7,9 +7,14 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-/* Decides when to deliver an item that must be retried alone. Returns MPQ_OK to deliver it now,
- * MPQ_EMPTY to deliver nothing until the items in flight have finished, MPQ_AGAIN if it was delayed
- * or deferred (ranked behind all other ready items), or MPQ_MEMORY. */
+/* Decides when to deliver a ready item that is a suspect (an item that must be retried alone), or
+ * for which mpq_isolation_excludes() is true. The result is one of these:
+ * - MPQ_OK: Deliver the item now. Other items can still be in flight if a time limit has passed (I5
+ *   and I6 in isolation.c).
+ * - MPQ_EMPTY: Deliver nothing until the items in flight have finished or the wait times out.
+ * - MPQ_AGAIN: The item was delayed or deferred (ranked behind all other ready items), so look for
+ *   another item.
+ * - MPQ_MEMORY: Memory ran out. */
 mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
                        struct mpq_error *error);
 
@@ -38,8 +43,12 @@ void mpq_isolation_end_deferral(struct mpq_consumer *consumer);
  * wait for earlier deliveries to finish, and ends at its time limit. */
 bool mpq_isolation_blocks(struct mpq_consumer *consumer);
 
-/* Records whether delivery is paused so that one item can be retried alone. The time at which the
- * pause ends is stored in shared memory for other processes to see. */
+/* Records whether delivery is paused so that one item can be retried alone. Also sets
+ * control->isolated_until_ns, for other processes to see:
+ * - During a pause, it is the time at which the pause ends.
+ * - Otherwise, if deferred items are waiting for a suspect in flight, it is the time at which they
+ *   stop waiting.
+ * - Otherwise, it is 0. */
 void mpq_isolation_set_blocking(struct mpq_consumer *consumer, bool blocking);
 
 #endif

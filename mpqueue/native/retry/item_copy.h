@@ -1,4 +1,5 @@
-/* item_copy.h - Copy an item to the tail or to another queue. The caller holds no lock. */
+/* item_copy.h - Copy an item to the tail or to another queue. The caller must not hold
+ * consumer->mutex. */
 #ifndef MPQ_RETRY_ITEM_COPY_H
 #define MPQ_RETRY_ITEM_COPY_H
 

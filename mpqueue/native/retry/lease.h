@@ -15,8 +15,9 @@ static inline bool mpq_has_leases(const struct mpq_consumer *consumer)
 
 /* Handles the deadlines that have passed. An item whose delay has ended becomes ready. An item
  * whose lease has expired is no longer in flight, and becomes ready unless a backoff delays it.
- * Also finishes any nacks that ran out of memory (see retry/nack.c). Call this before looking for
- * an item to deliver. Returns MPQ_OK or MPQ_MEMORY. */
+ * Also finishes any nacks that ran out of memory (see retry/nack.c), and calls
+ * mpq_isolation_end_deferral(). Call this before looking for an item to deliver. Returns MPQ_OK or
+ * MPQ_MEMORY. */
 mpq_status mpq_process_deadlines(struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* Locks consumer->mutex and calls mpq_process_deadlines(). The caller holds no lock. */

@@ -8,7 +8,8 @@
  * entry. */
 void mpq_lease_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns);
 
-/* Starts the lease of a delivery if lease_timeout is set. Does nothing if the consumer has called
+/* Starts the lease of a delivery if lease_timeout is set. The lease lasts for lease_timeout,
+ * doubled for each expiry that entry->expiries counts. Does nothing if the consumer has called
  * mpq_supervise() or mpq_keep_order(). */
 void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry);
 

@@ -26,8 +26,8 @@ uint64_t mpq_expiry_backoff(struct mpq_queue *queue, uint32_t attempts);
  * that the one that causes the crashes cannot keep the others from finishing.
  *
  * The item is delayed only if it was in flight during a crash, it has had at least three attempts,
- * and other items are in flight now. It is never delayed during a peek or if max_attempts is
- * set. */
+ * and other items are in flight now. It is never delayed during a peek, if max_attempts is set or
+ * if the backoff is 0. */
 bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 #endif

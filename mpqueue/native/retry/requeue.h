@@ -1,5 +1,5 @@
 /* requeue.h - The steps of moving an item: stop counting it as in flight, copy it, and ack the
- * original. The caller holds no lock. */
+ * original. The caller must not hold consumer->mutex. */
 #ifndef MPQ_RETRY_REQUEUE_H
 #define MPQ_RETRY_REQUEUE_H
 

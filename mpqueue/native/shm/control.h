@@ -65,7 +65,8 @@ uint64_t mpq_tail_position(const struct mpq_control *control);
  * overwritten. */
 bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_snapshot *now);
 
-/* Returns true if `head` is the intact header of a control file with this format and queue UUID. */
+/* Returns true if `head` is the intact header of a control file with the format `version` and the
+ * queue UUID `uuid`. */
 bool mpq_control_has_identity(const struct mpq_control *head, uint32_t version,
                               const uint8_t *uuid);
 

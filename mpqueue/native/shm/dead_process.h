@@ -15,15 +15,17 @@ bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
 /* Returns the ID of the marker (see base/linux.h) that accompanies a member's weak lock. */
 uint64_t mpq_member_marker(const struct mpq_queue *queue, uint64_t incarnation);
 
-/* Returns true if a member that has a weak lock and the given MPQ_ROLE_* is known to be alive,
- * whether or not it still holds the lock. The control file does not have to be mapped. */
+/* Returns true if a member that has a weak lock and the given MPQ_ROLE_* still has the queue open
+ * according to /proc, whether or not it still holds the lock. The control file does not have to be
+ * mapped. */
 bool mpq_weak_member_exists(struct mpq_queue *queue, uint32_t role);
 
 /* Returns the member's process id, or -1 if it is unknown. */
 int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation);
 
 /* Returns a phrase for messages that identifies the member's process, such as "process 123". The
- * phrase says so if the ID belongs to another PID namespace, such as a container's. */
+ * phrase says so if the ID belongs to another PID namespace, such as a container's. If the member
+ * is not in the member table, the phrase is "another process". */
 struct mpq_process_name {
     char text[64];
 };

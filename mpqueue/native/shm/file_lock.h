@@ -30,7 +30,8 @@ void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_l
 /* Locks the byte at `offset` in the meta file, retrying until the call's deadline. For the open
  * lock, it retries for at least MPQ_GRACE_NS. Returns MPQ_TIMEOUT if another handle still holds the
  * lock after that, MPQ_CLOSED if this handle starts closing during the wait, or MPQ_REMOVED if the
- * meta file was deleted or replaced. `lock_name` is used in error messages. */
+ * meta file was deleted or replaced. Returns MPQ_INTERRUPTED if call->check asks to stop.
+ * `lock_name` is used in error messages. */
 mpq_status mpq_file_lock_acquire(struct mpq_queue *queue, uint64_t offset,
                                  const struct mpq_call *call, struct mpq_file_lock *file_lock,
                                  const char *lock_name, struct mpq_error *error);

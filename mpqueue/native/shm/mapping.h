@@ -28,7 +28,8 @@ struct mpq_segment {
      * the file was recently used for an earlier segment. It is 0 for any other file. */
     uint64_t cached_until_ns;
     /* An upper bound on the end offset of the frames that existed when this handle mapped the file.
-     * The first flush rewrites those that are not yet durable (see `flushed_before`). */
+     * The first flush through the mapping rewrites any of those frames that are not yet durable
+     * (see `flushed_before`). */
     uint64_t inherited_end;
     uint64_t prefetch_end; /* The consumer has asked the kernel to read ahead up to this offset. */
     uint64_t read_ahead; /* The consumer asks for more pages when it reaches this offset. */

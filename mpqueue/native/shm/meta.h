@@ -41,7 +41,8 @@ mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
 mpq_status mpq_meta_write_or_poison(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                                     struct mpq_error *error);
 
-/* Reads meta, applies `change` and writes the result, all under the MPQ_BYTE_META lock. */
+/* Reads meta, applies `change` and writes the result, all under the MPQ_BYTE_META lock, which this
+ * function acquires. A failed write poisons the open queue. */
 mpq_status mpq_meta_update(struct mpq_queue *queue,
                            void (*change)(struct mpq_meta_slot *meta, void *arg), void *arg,
                            const struct mpq_call *call, struct mpq_error *error);

@@ -14,8 +14,8 @@
  * I2. Releasing the lock clears the waiters bit and wakes only one waiter. A thread that has slept
  *     therefore sets the bit again when it acquires the lock, so that its own release wakes the
  *     next waiter.
- * I3. The lock is taken over only after the kernel has released the owner's file lock. A timeout
- *     is never evidence that the owner died.
+ * I3. The lock is taken over only after the kernel has released the owner's file lock. A waiter
+ *     never concludes from a timeout that the owner has died.
  *
  * Model: tests/models/spin/lock.pml. */
 #include "shm/robust_lock.h"

@@ -22,7 +22,8 @@ void mpq_lock_release(struct mpq_queue *queue);
 
 /* Sleeps until the lock is released or one backoff interval has passed. Does not acquire the lock,
  * so MPQ_OK only means that the caller should try again. Returns MPQ_LOCK_TIMEOUT once the call's
- * deadline has passed and the wait has lasted at least MPQ_GRACE_NS. */
+ * deadline has passed and the wait has lasted at least MPQ_GRACE_NS. Returns MPQ_INTERRUPTED if
+ * call->check asks to stop. */
 mpq_status mpq_lock_sleep(struct mpq_queue *queue, struct mpq_lock_wait *wait,
                           const struct mpq_call *call, struct mpq_error *error);
 

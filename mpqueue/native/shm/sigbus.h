@@ -63,8 +63,9 @@ static inline void mpq_guarded_unlock(struct mpq_queue *queue)
     mpq_mutex_unlock(&queue->mutex);
 }
 
-/* Register a handle with the SIGBUS handler, or unregister it. If the control file of a registered
- * handle is truncated, the handler replaces the missing pages with private memory. */
+/* These functions register a handle with the SIGBUS handler, and unregister it. If the control file
+ * of a registered handle is truncated, the SIGBUS handler replaces the missing pages with private
+ * memory. */
 void mpq_guard_register(struct mpq_queue *queue);
 void mpq_guard_unregister(struct mpq_queue *queue);
 mpq_status mpq_fail_truncated(struct mpq_queue *queue, struct mpq_error *error);

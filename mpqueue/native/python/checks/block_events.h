@@ -5,10 +5,11 @@
 #include "python/support/state.h"
 #include "python/handle/objects.h"
 
-/* Returns false only if this thread is certainly not running an asyncio event loop. */
+/* Returns true if this thread is running an asyncio event loop, or if that cannot be determined. */
 bool may_run_loop(struct state *state);
 /* Returns the current counts of task cancellations, interrupting signals and started puts. A `with`
- * block saves them on entry, to detect such events when it ends. Never raises. */
+ * block saves them on entry, to detect such events when it ends. Inside an event loop, also
+ * registers the new block with begin_block() in mpqueue/_checks/uncommitted.py. Never raises. */
 struct block_events block_events(struct state *state);
 /* Implements __exit__() by calling settle(object, args), normally with `args` unchanged.
  *

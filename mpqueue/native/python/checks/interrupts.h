@@ -28,7 +28,7 @@ bool is_shutdown_since(PyObject *error, unsigned signals);
  * SystemExit. This runs no Python code. */
 bool is_canceled_by_signal(PyObject *error, unsigned signals);
 /* Returns whether an uncaught KeyboardInterrupt has ended the main program. The result is always
- * false in the main thread. */
+ * false in the main thread and in an interactive interpreter. */
 bool is_exiting_after_ctrl_c(void);
 
 PyObject *module_is_exiting_after_ctrl_c(PyObject *module, PyObject *ignored);

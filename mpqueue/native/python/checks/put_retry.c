@@ -7,9 +7,10 @@
  *
  * - Its key is the very object that `Item.key` last returned in this thread, for the same queue,
  *   and the queue still remembers that key.
- * - It has a delay, and it duplicates the item that the caller is processing. In a worker, that is
- *   the item of the running job. Elsewhere, it is the keyed item that the caller's thread or task
- *   read last, provided that the item is still in flight.
+ * - It duplicates the item that the caller is processing, and either has a delay or is made while
+ *   the caller handles that item's failure (see suggests_retry() in _core/retries.py). In a worker,
+ *   the item being processed is that of the running job. Elsewhere, it is the keyed item that the
+ *   caller's thread or task read last, provided that the item is still in flight.
  * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
  *
  * A put that may be either a retry or an ordinary duplicate is discarded with a warning. The cases

@@ -19,7 +19,8 @@ PyObject *module_is_shutdown(PyObject *module, PyObject *error);
  * it cannot be attributed to one of them. Never raises. */
 bool is_shared_failure(PyObject *error);
 /* Logs a warning that an item was left unacked, if `error` comes from a call of sys.exit() with
- * status 0 that no signal caused. Never raises. */
+ * status 0. Logs nothing if the program has received SIGINT or SIGTERM, or if the consumer is
+ * closed or was inherited through fork(). Never raises. */
 void exit_report(struct role *role, PyObject *error);
 
 #endif

@@ -4,9 +4,13 @@
 
 #include "python/handle/objects.h"
 
-/* Reports a loss by passing a Corrupt error to the on_loss callback. If there is no callback, the
- * error is raised, unless `keep` is true. In that case, it is saved for the next reserve to raise.
- * Returns -1 if this function or the callback raised, and otherwise 0. */
+/* Reports a loss as a Corrupt error, in one of these ways:
+ * - If the on_loss callback is set, passes the error to it.
+ * - Otherwise, if `keep` is true, saves the error for the next reserve to raise.
+ * - Otherwise, raises the error.
+ *
+ * Signal handlers run before the loss is reported. Returns -1 if this function, the callback or a
+ * signal handler raised, and otherwise 0. */
 int loss_report(struct consumer_object *self, const struct mpq_error *error, bool keep);
 /* Raises the Corrupt error that an earlier loss_report() saved, if there is one. */
 int loss_raise(struct consumer_object *self);

@@ -6,8 +6,10 @@
 
 #define SMALL_BYTES 512 /* items up to this size are copied through a buffer on the stack */
 
-/* Waits for items for a short time with the GIL released, then runs signal handlers. Returns 1 if
- * the caller should try to reserve again, 0 if the deadline has passed, or -1 on error. */
+/* Waits for items for a short time with the GIL released, then runs signal handlers. If the core
+ * has pending work, such as dead-lettering or compaction, does one step of that work instead of
+ * waiting. Returns 1 if the caller should try to reserve again, 0 if the deadline has passed, or -1
+ * on error. */
 int wait_for_items(struct consumer_object *self, uint64_t deadline);
 /* Reserves and returns the next Item, or None after `timeout` nanoseconds. Unless `range` is NULL,
  * only the items in that range are considered. */

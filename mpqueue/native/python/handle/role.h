@@ -6,14 +6,16 @@
 #include "python/handle/objects.h"
 
 void role_destroy(struct role *role);
-/* Closes the consumer after the last object or call that kept it open is gone (see role.c). Runs no
- * Python code, but releases the GIL. */
+/* Called when the last object or call that kept the consumer open is gone (see role.c). Syncs the
+ * acks and then closes the consumer. The consumer stays open if the sync fails, or if another
+ * thread starts to use it during the sync. Runs no Python code, but releases the GIL. */
 void role_auto_close(struct role *role);
 /* Returns MPQ_OK if the consumer is open, MPQ_STALE after role_auto_close() has closed it, or
  * MPQ_CLOSED once any other close has started. `error` may be NULL. */
 mpq_status role_check(const struct role *role, struct mpq_error *error);
-/* Logs a warning, once per consumer, if the consumer is closed. Call this when the application acks
- * an item or batch, or enters or leaves its `with` block. `role` may be NULL. Never raises. */
+/* Logs a warning, once per consumer, if the consumer was closed other than by role_auto_close().
+ * Logs nothing after Ctrl-C or SIGTERM. Call this when the application acks an item or batch, or
+ * enters or leaves its `with` block. `role` may be NULL. Never raises. */
 void role_report_closed(struct role *role);
 /* Returns the consumer's role, or raises Closed if the consumer is not open. */
 struct role *role_of(struct consumer_object *consumer);

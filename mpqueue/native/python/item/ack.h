@@ -9,7 +9,9 @@ int item_refuse_ack(const struct item_object *item);
 
 PyObject *item_get_ack_refused(PyObject *object, void *closure);
 int item_set_ack_refused(PyObject *object, PyObject *value, void *closure);
-/* Acks the item, and waits for the disk if `durable` or the durability policy requires it. */
+/* Acks the item, and waits for the disk if `durable` or the durability policy requires it. Raises
+ * UnsettledItem if `ack_refused` is set. If the delivery has ended because its lease expired, does
+ * not ack, logs a warning and returns 0. */
 int item_ack(struct item_object *item, bool durable);
 
 PyObject *item_method_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,

@@ -12,12 +12,14 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds);
  * returning it to the queue does not use a whole CPU. */
 void pause_busy_loop(void);
 
-/* Calls the function `name` of mpqueue._checks.blame to log a warning about an item. This runs
- * Python code, but never raises. */
+/* Calls the function `name` of mpqueue._checks.blame to log a warning about an item. Does nothing
+ * if role_check() returns MPQ_CLOSED. This runs Python code, but never raises. */
 void item_report(struct role *role, const char *name, uint64_t seq);
-/* Logs a warning if a lease has expired since the previous call. Also logs a warning the first time
- * that this consumer retries an item with no other item in flight. Such a retry shows whether the
- * item caused an earlier failure of several items (see retry/isolation.c). */
+/* Call this after a reserve. It can log two warnings, and logs neither if the consumer is closed:
+ * - A lease has expired since the previous call.
+ * - This consumer has begun to retry a suspect. A suspect is an item that reached max_attempts
+ *   through a failure that another item may have caused (see retry/isolation.c). This warning is
+ *   logged at most once per consumer, and never after mpq_supervise() or mpq_keep_order(). */
 void redelivery_report(struct role *role);
 
 /* Returns whether the delivery ended because its lease expired. Call this before setting

@@ -57,7 +57,8 @@ size_t reserved_end(struct reserved_object *self);
 void reserved_unreserve(struct reserved_object *self);
 /* The equivalent of items_refund() for batches. `shutdown` is true during an orderly shutdown, and
  * `failed` is true if this thread is handling an exception. Processing of a batch is always assumed
- * to have started, so its items are released only if `shutdown` is true. */
+ * to have started, so its items are released only if `shutdown` is true. Otherwise, if `failed` is
+ * true and a batch has items in flight, the next consumer treats the close as a crash. */
 void reserved_refund(struct handle *handle, bool shutdown, bool failed);
 /* The equivalent of items_inherit_role() for batches. */
 void reserved_inherit_role(struct role *role);

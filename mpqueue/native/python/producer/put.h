@@ -12,10 +12,12 @@ PyObject *queue_put_many(PyObject *object, PyObject *const *args, Py_ssize_t nar
 /* Like queue_put_many, for bodies that are already encoded. */
 PyObject *queue_put_encoded(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                             PyObject *kwnames);
-/* queue_claim() publishes an encoded body, and queue_await_flush() waits for its flush. Callers
- * such as event loops use them to run the two phases of a put separately. */
+/* Publishes an encoded body without waiting for its flush. With this function and
+ * queue_await_flush(), a caller such as an event loop can run the two phases of a put
+ * separately. */
 PyObject *queue_claim(PyObject *object, PyObject *args);
 
+/* Waits for the flush identified by the ticket `number`, which queue_claim() returned. */
 PyObject *queue_await_flush(PyObject *object, PyObject *number);
 PyObject *queue_count_full(PyObject *object, PyObject *ignored);
 PyObject *queue_count_dropped(PyObject *object, PyObject *ignored);

@@ -8,8 +8,9 @@
 /* Appends a deduplication key to *ext, which is NULL or was allocated with PyMem_Malloc. */
 int dedup_key_append(struct handle *handle, PyObject *key, uint8_t **ext, uint16_t *ext_length);
 /* Publishes one item with a deduplication key, without flushing. If the item is a duplicate,
- * publishes nothing, sets *duplicate, and sets *seq to the seq of the original. Blocks only if
- * `may_wait` is true, in which case it waits up to `timeout` nanoseconds. */
+ * publishes nothing, sets *duplicate, and sets *seq to the seq of the original. If `may_wait` is
+ * true, waits up to `timeout` nanoseconds. Otherwise never blocks, and returns MPQ_AGAIN without
+ * publishing if the body is larger than GIL_BYTES. */
 mpq_status dedup_claim(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
                        bool may_wait, uint64_t *seq, bool *duplicate, uint64_t *ticket,
                        struct mpq_error *error);

@@ -10,7 +10,8 @@
 mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uint32_t count,
                     struct mpq_dedup_batch *keyed, uint64_t deadline_ns, uint64_t *first,
                     uint64_t *ticket, struct mpq_error *error);
-/* Waits for the flush identified by `ticket`, with the GIL released. */
+/* Waits for the flush identified by `ticket`, with the GIL released. Even after a successful flush,
+ * fails if another queue has replaced this one at its path. */
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error);
 
 /* put_many(atomic=False) splits its items into atomic batches, called parts. This structure holds

@@ -36,8 +36,9 @@ void error_report(PyObject *source);
 int signals_check(void);
 /* Sets the `accepted` attribute of the current exception and returns NULL. */
 PyObject *raise_with_accepted(uint64_t accepted);
-/* Records in the current exception that put_many() accepted `done` of `count` items, both as the
- * `accepted` attribute and as a note for the traceback. Returns NULL. */
+/* Records in the current exception that put_many() accepted `done` of `count` items, and returns
+ * NULL. Sets the `accepted` attribute unless `done` is 0, and adds a note for the traceback unless
+ * all items were accepted. */
 PyObject *raise_partial_put(uint32_t done, uint32_t count);
 /* Raises the exception for a status with a printf-style message, and returns NULL. */
 PyObject *error_format(struct state *state, mpq_status status, const char *format, ...)

@@ -12,10 +12,10 @@ struct section {
 };
 void section_begin_unlocked(struct section *section);
 void section_end(struct section *section);
-/* The next two functions replace each function in a method table or type specification with a
- * wrapper that holds the module lock. Calling them twice on the same table has no further
- * effect. */
+/* Replaces each function in a method table with a wrapper that holds the module lock. A second call
+ * for the same table has no effect. */
 int methods_add_lock(PyMethodDef *methods);
+/* Like methods_add_lock(), for the methods, attributes and slots of a type. */
 int spec_add_lock(PyType_Spec *spec);
 #endif
 
