@@ -130,9 +130,9 @@ def _require_unsettled(batch: list[Item[Any]]) -> None:
 def _require_in_flight(items: Iterable[Item[Any]]) -> None:
     """Raise TransactionError if one of the items is no longer in flight.
 
-    Committing would then be unsafe. The block may have stopped partway, leaving the effect
-    incomplete. Or a redelivery may have applied the effect already, and its row may have been
-    pruned, so that the effect would be applied twice.
+    Committing the transaction of such an item is unsafe for two reasons. First, the block may have
+    stopped partway, leaving the effect incomplete. Second, a redelivery may already have applied
+    the effect. If the inbox has since pruned that row, this commit would apply the effect again.
     """
     for item in items:
         if item.settled:
@@ -364,7 +364,8 @@ class Inbox:
             ValueError: An item belongs to another consumer.
         """
         given = list(items)
-        # Leave out the items that _dead_letter_conflict() has dead-lettered during this delivery.
+        # An earlier once() block for the same delivery may have dead-lettered an item through
+        # _dead_letter_conflict(). Leave such items out.
         batch = [item for item in given if _CONFLICT not in getattr(item, "_outputs", ())]
         for item in batch:
             if not item.settled and not self._consumer._owns(item):
@@ -400,9 +401,9 @@ class Inbox:
                     for item in batch:
                         item._unreserve()
                     raise TransactionError(
-                        "the block caught the exception of a signal, such as Ctrl-C, so its work "
-                        "may be unfinished. The transaction was rolled back, and the items stay "
-                        "queued; catch the exception outside the block"
+                        "the block caught an exception that a signal such as Ctrl-C caused, so its "
+                        "work may be unfinished. The transaction was rolled back, and the items "
+                        "stay queued; catch the exception outside the block"
                     )
                 uncommitted.refuse_uncommitted(before, exempt=_in_block)
                 if not ignored:
@@ -414,8 +415,8 @@ class Inbox:
                 if self._reported_rollback:  # Keep a loop that catches the error from spinning.
                     time.sleep(_ROLLBACK_PAUSE_S)
                 self._reported_rollback = True
-            # Settle the items through an ExitStack. The queue then treats the exception as one that
-            # any of them may have caused, and retries an item alone before dead-lettering it.
+            # Any of the items may have caused the exception. Settling them through an ExitStack
+            # tells the queue so, and it then retries an item alone before dead-lettering it.
             with contextlib.ExitStack() as stack:
                 for item in batch:
                     stack.push(item)
@@ -515,8 +516,8 @@ class Inbox:
             if (same_queue or _CHECK in headers) and _once_id(body_of(body), headers) in identities:
                 raise ValueError(
                     f"{queue.path}: this put has the `once-id` header of the item being processed, "
-                    "so this inbox would discard the copy as a duplicate if it arrived here; "
-                    "nothing was put. Raise an exception to retry the item, or copy it with "
+                    "so this inbox would discard the copy as a duplicate if the copy reached its "
+                    "queue; nothing was put. Raise an exception to retry the item, or copy it with "
                     "mpqueue.pipeline.put()"
                 )
 
@@ -535,8 +536,9 @@ class Inbox:
         """Insert the item's row and return its `marked_at`, or return None for a duplicate."""
         # Item IDs are reused if the queue's files are restored to an earlier state. A row with this
         # ID belongs to a different item if it records another put time, or was written before this
-        # item was put. Replace such a row, so that this item is not skipped as a duplicate. The
-        # comparison allows a millisecond, because a tool that edits an export may round the time.
+        # item was put. Replace such a row, so that this item is not skipped as a duplicate. Put
+        # times that differ by up to a millisecond count as equal, because a tool that edits an
+        # export may round the time.
         enqueued_at = item.enqueued_at if identity(item) == item.id else 0.0
         put = _put_time(item)
         low, high = (put - 1000, put + 1000) if enqueued_at else (_TIMED, _HASHED)
@@ -552,7 +554,9 @@ class Inbox:
     def _refuse_second_block(self, item: Item[Any], marked_at: float | None) -> None:
         """Raise if this delivery has already had a once() block with the same inbox table.
 
-        `marked_at` is the result of `_insert_row()`.
+        Inside `with item:`, the application can run several once() blocks for one item. If two of
+        them used the same table, the second would find the first one's row and be skipped as a
+        duplicate. `marked_at` is the result of `_insert_row()`.
         """
         # Another database may have a table of the same name. Tell the two apart by the time at
         # which the item's row was written. PostgreSQL may round that time to 15 digits.
@@ -583,7 +587,8 @@ class Inbox:
         """
         reason = "its inbox transaction was committed before the end of the block"
         item.dead_letter(reason)
-        # Make the ack durable first, because a redelivery without the row would repeat the effect.
+        # Dead-lettering acks the item. Make that ack durable before deleting the inbox row, because
+        # a redelivery without the row would repeat the effect.
         self._consumer.queue.flush()
         self._delete_row(item)
         log.warn(
@@ -673,8 +678,8 @@ class Inbox:
         self._collect_enclosed()
         # Read the queue's state first and call checkpoint() afterward. Every ack that this state
         # reflects is then durable before the item's row is deleted.
-        # Check for dead letters before calling stats(). In the opposite order, both calls would
-        # miss a dead letter that is redriven in between.
+        # Check for dead letters before calling _counter_stats(). In the opposite order, both calls
+        # would miss a dead letter that is redriven in between.
         has_dead_letters = self._has_dead_letters()
         now = self._consumer.queue._counter_stats()
         queue, table = self._consumer.queue._files_uuid, self._table
@@ -696,7 +701,8 @@ class Inbox:
             self._counters.check()
         self._consumer.checkpoint()
         # A row is deleted once every item below the sequence number in its `settled_below` column
-        # is resolved. The value depends on whether the acked item may have a copy:
+        # is resolved. A crash during a move can leave a second copy of an item (I3), so the value
+        # depends on whether the acked item may have such a copy:
         # - If it cannot have one, store 0, so that the row is deleted at once.
         # - If the copy may be a dead letter, store nothing, so that the row stays until it expires.
         # - Otherwise, store the next sequence number, because any queued item may be the copy. One
@@ -751,7 +757,7 @@ class Inbox:
         if self._acks_since_expiry < threshold:
             return []
         self._acks_since_expiry = 0
-        # Allow more rows to be deleted than are added between two searches, so that the table
+        # Allow more rows to be deleted than the inbox adds between two searches, so that the table
         # shrinks even while items keep arriving.
         limit = _EXPIRE_AT_ONCE + 2 * (threshold + len(self._acked))
         sql = (

@@ -61,8 +61,8 @@ _LOCKED_TIMEOUT_S = 300.0
 # If other transactions have locked some rows, the relay enlarges its batch in order to reach the
 # rows after them. It adds at most this many rows, because each step reads the locked rows again.
 _LOCKED_ROWS_MAX = 10_000
-# The disk space to reserve for the list of rows that await deletion: the bytes for each row, and
-# the limit on the total.
+# The relay keeps a file that lists the rows that it has put but not yet deleted. It reserves
+# _STATE_ROW_BYTES of disk space for each row of a batch, and at most _STATE_BYTES_MAX in total.
 _STATE_ROW_BYTES, _STATE_BYTES_MAX = 64, 4 << 20
 _IS_OUTBOX = "cannot watch {}, which is the outbox or shares its rows; name a table of your own"
 _WATCH_CHECK_S = 10.0
@@ -373,7 +373,8 @@ class Relay:
             MpqueueError: A put or the flush failed, a watched table has had no triggers for 60
                 seconds, or a policy or trigger keeps the relay from reading or deleting rows.
         """
-        # Check the timeout here. A ValueError from the put would flag the row as refused.
+        # Validate the timeout here. If the put rejected it with a ValueError, the relay would blame
+        # the row and flag it as refused.
         _check("timeout", timeout)
         # Inside a transaction, the relay could read and put rows that are later rolled back.
         self._database.require_idle()
@@ -392,7 +393,8 @@ class Relay:
         )
         if rows:
             require_safe_writes(self._database)
-            # A power cut must not undo a commit after its rows have been put.
+            # The rows may come from a commit that is not durable yet. Sync it first, so that a
+            # power cut cannot undo the commit after its rows have been put.
             _database.sync_visible_commits(self._database)
         if rows and self._saved is None:
             # Reserve space for the file that lists the rows already put. On a full disk, the relay
@@ -431,8 +433,9 @@ class Relay:
             try:
                 self._finish(done, refused)
             except Exception as error:
-                # If _finish() failed because the database is locked, raise the original exception
-                # instead. run() retries after a lock error, which would hide the original.
+                # If _finish() failed because the database is locked, raise the exception from the
+                # loop above instead. run() retries after a lock error, so it would never report
+                # that exception.
                 if not _database.is_locked(error):
                     raise
             raise
@@ -534,7 +537,8 @@ class Relay:
         """Delete the rows in `done`, flag those in `refused`, and return how many rows changed.
 
         `done` has the `_identify()` pair of each row that was put, and `refused` has (reason, id)
-        pairs. Rows that another transaction has locked are skipped, unless all rows are locked.
+        pairs. Rows that another transaction has locked are skipped. If all the rows are locked,
+        wait for them instead.
         """
         ids = {row[0] for row in done} | {row[1] for row in refused}
         with self._database.transaction():
@@ -665,10 +669,10 @@ class Relay:
     def _lock_wait(self, extension: float) -> float:
         """Return how many seconds the next step may wait for a database lock.
 
-        The wait is normally short, so that run() can notice new rows and `stop`. It is `extension`
-        seconds longer, up to a limit, if other PostgreSQL transactions keep locking the table in
-        turn. Each timeout sends the relay to the back of the line for that lock, so with short
-        waits it might never get the lock.
+        The wait is normally short, so that run() can notice new rows and call `stop`. However, each
+        timeout sends the relay to the back of the line for the lock. If other PostgreSQL
+        transactions keep locking the table in turn, the relay might then never get the lock. In
+        that case, the wait is `extension` seconds longer, but by no more than _LOCK_WAIT_MAX_S.
         """
         if extension <= 0 or self._database.kind != "postgres":
             self._lockers.clear()

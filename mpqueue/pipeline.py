@@ -66,8 +66,9 @@ def _sink_headers(
 ) -> Mapping[str, str]:
     """Return the headers with which to forward an item to a broker, database or file.
 
-    Programs that read from such a sink detect duplicates by the `once-id` header alone. That header
-    is set to `item_id`, the item's original ID, in two cases:
+    Programs that read from such a sink detect duplicates by the `once-id` header alone, and do not
+    verify `once-check`. The `once-id` header is set to `item_id`, the item's original ID, in two
+    cases:
 
     - The application copied the header from a different item.
     - The header is missing and `moved` is true. `moved` means that the item is sent under a new ID,
@@ -189,8 +190,9 @@ def put(
         stored = codec.encrypt(plain)
     else:
         stored = plain = _native.body_of(body if queue._encode is None else queue._encode(body))
-    # Inside Inbox.once(), an output may contain data that is later rolled back. Allow only an exact
-    # copy of the item, which cannot depend on the transaction.
+    # `_ack_refused` is set inside Inbox.once(). There, an output may contain data from a
+    # transaction that is later rolled back. Allow only an exact copy of the item, which cannot
+    # depend on the transaction.
     if item._ack_refused and (stored != item.body or carried != _stored_headers(item)):
         raise ValueError(
             f"{queue.path}: cannot put an output of item {item.id} inside Inbox.once(), because a "

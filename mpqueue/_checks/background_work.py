@@ -53,8 +53,8 @@ _BOOKKEEPING = {
     *("len", "str", "int", "bytes", "loads", "decode", "Path", "partial"),
     *("monotonic", "perf_counter"),
 }
-# These calls are assumed not to process the item, but only if they use the task, future or thread
-# that runs the background work, as in `tasks.add(task)`.
+# These calls count as bookkeeping too, but only if they use the task, future or thread that runs
+# the background work, as in `tasks.add(task)`.
 _TRACKING = {
     *("append", "add", "add_done_callback", "start"),
     *("addCallback", "addCallbacks", "addErrback", "addBoth"),
@@ -87,7 +87,8 @@ def _starter_at(frame: FrameType, candidates: dict[int, list[str]]) -> str | Non
         return None
     if all(_is_starter(partial(source.look_up, frame), name) for name in names):
         return names[0]
-    # Looking up the names is slow, so accept this code from now on without checking it.
+    # At least one of the calls does not start background work, so the block is allowed. Looking up
+    # the names is slow, so do not check this block again.
     for line in [line for line, each in candidates.copy().items() if each is names]:
         candidates.pop(line, None)
     return None
@@ -213,7 +214,7 @@ def _handler_starters(code: CodeType, parameter: str) -> list[str]:
         for node in ast.walk(source.parse(code)):
             if not isinstance(node, ast.FunctionDef) or node.lineno != code.co_firstlineno:
                 continue
-            # The pool waits for a future that the handler returns.
+            # Allow a handler that returns a value. It may be a future, for which the pool waits.
             if not any(isinstance(each, ast.Return) and each.value for each in ast.walk(node)):
                 return _only_starters(ast.With([ast.withitem(ast.Name(parameter))], node.body))
     return []
@@ -239,7 +240,7 @@ def _find_blocks(tree: ast.Module, code: CodeType) -> dict[int, list[str]]:
     return {
         line: names
         for node in ast.walk(tree)
-        # A second context manager may wait for the work, as in `with item, executor:`.
+        # Skip `with item, executor:` and the like. The second manager may wait for the work.
         if isinstance(node, ast.With) and len(node.items) == 1
         # Which of these two lines enters the block depends on the version of Python.
         if (entries := lines & {node.lineno, node.items[0].context_expr.lineno})
@@ -260,8 +261,8 @@ def _only_starters(block: ast.With) -> list[str]:
     match block.body[-1:]:
         case [ast.Expr(ast.Call() as call)] if called_name(call) in _MAPS:
             starters.append(call)
-        # `return f(...)` leaves the item unprocessed too if `f` is a coroutine function. That is
-        # checked later, at run time.
+        # If `f` is a coroutine function, `return f(...)` also leaves the block before the work is
+        # done. The source code does not show what `f` is, so _is_starter() checks that later.
         case [ast.Return(ast.Call() as call)] if not starters:
             starters.append(call)
         case [ast.Return(ast.Name(result))] if not starters:

@@ -1,9 +1,11 @@
 """Decide whether the exception that ends a `with item:` block may have come from another item.
 
-The failure counts as a delivery attempt even if another item may have caused it. However, if that
-attempt was the item's last, the item is retried with no other item in flight before it can become a
-dead letter. This module also reports deliveries that ended without progress, for example through
-sys.exit() or an expired lease.
+A failed block counts as a delivery attempt, and an item becomes a dead letter after its last
+attempt. If another item may have caused the failure of that last attempt, the item is first retried
+with no other item in flight.
+
+This module also reports deliveries that ended without progress, for example through sys.exit() or
+an expired lease.
 """
 
 from __future__ import annotations
@@ -82,16 +84,18 @@ def is_shared(error: object, depth: int = 0) -> bool:
 def report_exit(path: object, error: object) -> None:
     """Warn once that an item was left unacked, if `error` comes from sys.exit(0).
 
-    If the item itself caused the exit, it will stop every later consumer too, with no other sign of
-    a problem. An exit that follows SIGINT or SIGTERM is not reported.
+    An item whose work ends in sys.exit(0) stays queued. If the item itself caused the exit, as a
+    sentinel does, it will also stop every later consumer, each time with the exit status 0. An exit
+    that follows SIGINT or SIGTERM is not reported.
     """
     if not isinstance(error, SystemExit) or error.code or "_mpqueue_reported" in vars(error):
         return
     if not (interrupts() or is_shutdown_since(None, 0)):
         vars(error)["_mpqueue_reported"] = True
         log.warn(
-            "%s: sys.exit() was called before an item was acked, so the item stays queued. If it "
-            "is a sentinel, it will also stop the next consumer; ack it before calling sys.exit()",
+            "%s: sys.exit() was called before an item was acked, so the item stays queued. If the "
+            "item is a sentinel that tells the consumer to exit, it will also stop the next "
+            "consumer. Ack such an item before calling sys.exit()",
             path,
         )
 
@@ -120,8 +124,8 @@ def report_lost_lease(path: str, seq: int) -> None:
 def report_reentry(path: str, seq: int) -> None:
     """Log that a `with item:` block was entered for an item that is already acked.
 
-    Raising an exception is not enough, because the block may run in an executor whose results the
-    application never reads.
+    Entering such a block also raises an exception. However, the block may run in an executor whose
+    results the application never reads, so the exception could go unnoticed.
     """
     log.warn(
         "%s: a `with item:` block was entered for item %d, but other code has acked the item, so "
@@ -135,8 +139,9 @@ def report_reentry(path: str, seq: int) -> None:
 def report_closed(path: str) -> None:
     """Log that an item was entered or acked, or its block ended, after its consumer was closed.
 
-    As with report_reentry(), a future may hide the exception. Nothing is logged after Ctrl-C or
-    SIGTERM, because a program that was asked to stop need not wait for its workers.
+    The operation also raises an exception, but the application may never see it if the code runs in
+    an executor. Nothing is logged after Ctrl-C or SIGTERM, because a program that was asked to stop
+    need not wait for its workers.
     """
     if not was_signaled():
         log.warn(

@@ -16,8 +16,12 @@ _GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 def check_block(depth: int = 0) -> bool:
     """Raise UnsettledItem if the block that the caller is entering would ack too early.
 
-    `depth` is the number of frames to skip, starting with the caller's. Return False if no block of
-    the calling function can be refused, so that the function need not be checked again.
+    If the block is allowed, also arrange to flush its files and check its database transactions
+    before the ack.
+
+    `depth` is the number of frames to skip, starting with the caller's. Return False if none of the
+    calling function's blocks needs these checks. The caller can then omit later calls for that
+    function.
     """
     frame = sys._getframe(1 + depth)
     if not _needs_check(frame.f_code):

@@ -43,8 +43,9 @@ def watch_resources(frame: FrameType) -> None:
     if (block := blocks.get(line := frame.f_lineno)) is None:
         return
     values = _possible_databases(frame, block) if block.has_databases else []
-    # `has_databases` is cached, so compute it from all the names, even in a concurrent program.
-    # The other threads or tasks may have ended by the next time that this block is entered.
+    # While other threads or tasks are running, only some of the names are checked. Compute
+    # `has_databases` from all the names anyway, because it is cached. The other threads or tasks
+    # may have ended by the next time that this block is entered.
     has_databases = any(map(late_commit.is_database, values))
     if (files := block.files) is None:
         files = _possible_files(frame, block)
@@ -59,9 +60,9 @@ def watch_resources(frame: FrameType) -> None:
         uncommitted.before_ack(frame, actions)
     if actions or has_databases:
         return
-    # Looking up the names is slow, so accept this block from now on without checking it. Do the
-    # same for the blocks around and inside it that use no other names, and for those that cannot be
-    # entering an item.
+    # This block uses no file or database. Looking up the names is slow, so do not check it again.
+    # Also stop checking the blocks around and inside it that use no other outputs or connections,
+    # and the function's `with` statements that cannot be entering an item.
     for first_line, each in blocks.copy().items():
         overlaps = first_line <= block.last_line and line <= each.last_line
         covered = each.outputs <= block.outputs and each.connections <= block.connections
@@ -80,7 +81,11 @@ def _possible_files(frame: FrameType, block: _Block) -> set[str]:
 
 
 def _possible_databases(frame: FrameType, block: _Block) -> list[object]:
-    """Return the values of the block's names that could have a transaction with the item's work."""
+    """Return the objects that the block executes SQL on or that its `with` statements name.
+
+    The enclosing and the nested `with` statements count too. Any of these objects could be a
+    connection whose transaction contains the work on the item.
+    """
     used = [late_commit.connection_of(source.look_up(frame, x)) for x in block.connections]
     return used + [source.look_up(frame, name) for name in dict.fromkeys(block.outer + block.inner)]
 
@@ -88,8 +93,9 @@ def _possible_databases(frame: FrameType, block: _Block) -> list[object]:
 def _entered_before_item(frame: FrameType, block: _Block) -> list[object]:
     """Return the values of the names that are entered before the item.
 
-    In a concurrent program, only these are checked. Another thread or task could have begun a
-    transaction of its own on any other connection.
+    In `with db, item:`, that is the value of `db`. The enclosing `with` statements count too. While
+    other threads or tasks are running, only these values are checked for uncommitted writes.
+    Another thread or task could have begun a transaction of its own on any other connection.
     """
     own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
     return [source.look_up(frame, name) for name in dict.fromkeys(block.outer + own)]

@@ -108,7 +108,10 @@ def _work_item(frames: Iterable[FrameType]) -> Any:
 
 
 def _in_asyncio_executor() -> bool:
-    """Return whether this thread belongs to asyncio's default executor (False under uvloop)."""
+    """Return whether this thread belongs to asyncio's default executor.
+
+    The test uses the thread's name, so it does not recognize the default executor of uvloop.
+    """
     return threading.current_thread().name.startswith("asyncio_")
 
 
@@ -321,8 +324,10 @@ def _trio_task(frames: list[FrameType]) -> Any:
 def _awaiting_task(future: Any, work: Any) -> Any:
     """Return the asyncio task that awaits an executor's future, or None.
 
-    The executor can start a call before the task awaits its future. If asyncio has submitted the
-    call, the first search for each future therefore waits up to _SUSPEND_SECONDS for the task.
+    An executor's thread can start a call before the submitting task has reached its `await`. If the
+    call appears to come from asyncio, this function therefore waits up to _SUSPEND_SECONDS for the
+    task. It waits only the first time that capture() examines each future.
+
     `work` is the ThreadPoolExecutor's record of the call, or None in an AnyIO thread.
     """
     deadline = 0 if hasattr(future, "_mpqueue_error") else monotonic() + _SUSPEND_SECONDS

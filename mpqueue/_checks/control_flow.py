@@ -38,7 +38,7 @@ class ControlFlow:
         return next(sends, nearest[-1])
 
     def handlers_of(self, offset: int) -> list[int]:
-        """Return the handlers that an exception at `offset` would reach, innermost first."""
+        """Return the exception handlers that an exception at `offset` reaches, innermost first."""
         for entry in self._entries:
             if entry.start <= offset < entry.end:
                 return [entry.target, *self.handlers_of(entry.target)]

@@ -5,8 +5,9 @@ threads keep running. A worker thread that logs its errors and continues would t
 backlog without processing it. A worker that needs no executor must still be able to drain the
 queue, so only an actual rejection prevents the ack.
 
-A caught exception leaves no trace, so this module wraps the executors' `submit()` methods. It does
-so only once Python is exiting.
+An executor rejects work by raising RuntimeError from `submit()`. If the application catches that
+error, mpqueue cannot see it later, so this module wraps the `submit()` methods to record it. The
+wrappers are installed only when Python starts to exit.
 """
 
 from __future__ import annotations
@@ -101,8 +102,9 @@ def refuse_rejected(before: int) -> None:
         return
     if getattr(_this_thread, "stopped", False):
         time.sleep(_PAUSE_S)  # Keep a loop that also catches SystemExit from spinning.
-    # Do not make a thread of a ThreadPoolExecutor sleep on its next call. Such a thread catches
-    # SystemExit too, but it cannot spin, because it has only a finite number of jobs left.
+    # Set `stopped`, so that this thread's next call sleeps. A thread of a ThreadPoolExecutor is
+    # exempt. It catches SystemExit too, but it cannot spin, because it has only a finite number of
+    # jobs left.
     pooled = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
     _this_thread.stopped = threading.current_thread() not in pooled
     log.warn_rarely(

@@ -1,4 +1,8 @@
-"""Detect a `with` block of an inbox that ignores which of its items are new."""
+"""Detect a `with` block of an inbox that ignores which of its items are new.
+
+`Inbox.once()` and `once_many()` tell the block which items have not been processed before. A block
+that ignores this result would process a redelivered item twice.
+"""
 
 from __future__ import annotations
 

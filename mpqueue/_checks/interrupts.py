@@ -1,7 +1,10 @@
 """Wrap Python signal handlers, so that their calls can be counted and deferred.
 
 A `with item:` block that catches KeyboardInterrupt or SystemExit ends normally although its work is
-unfinished. A caught exception leaves no trace, so this module counts the interruptions.
+unfinished. mpqueue cannot see an exception that the application has caught. This module therefore
+counts the signals that interrupt the program, so that the checks can compare the count before and
+after the work.
+
 SIGINT or SIGTERM counts as an interruption in two cases:
 
 - Its handler raises an exception.

@@ -1,9 +1,9 @@
 """Refuse to ack an item whose work is in a database transaction that commits later.
 
 Python leaves nested blocks from the inside out. In `with db, item:`, the item is therefore acked
-before the transaction commits, and a crash or a failed commit would lose the work. The same happens
-in `with item, db.transaction():` if a transaction is already open, because psycopg then creates
-only a savepoint, and in a loop that commits only after every few items.
+before the transaction commits, and a crash or a failed commit would lose the work. A loop that
+commits only after every few items has the same risk. So does `with item, db.transaction():` if a
+transaction is already open, because psycopg then creates only a savepoint.
 
 `block_resources` and `task_resources` find the connections that the work uses. The ack is refused
 if one of them has uncommitted writes when the work ends. SQLite and PostgreSQL are supported,
@@ -29,8 +29,10 @@ from mpqueue.exceptions import UnsettledItem
 
 EXECUTE_METHODS: frozenset[str] = frozenset({"cursor", "execute", "executemany"})
 _IN_TRANSACTION = 2  # This is PQTRANS_INTRANS in libpq.
-# A transaction ID alone does not prove a write. Row locks, sequences and temporary tables also need
-# one, and so does a write that was rolled back to a savepoint.
+# This query returns a row for each table that the current PostgreSQL transaction has written to,
+# except for temporary tables. Testing only for a transaction ID would not be enough. Row locks,
+# sequences and temporary tables also need an ID, and so does a write that was rolled back to a
+# savepoint.
 _WRITTEN_TABLES = """
     SELECT FROM pg_locks JOIN pg_class ON pg_class.oid = relation
     WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg_backend_pid()
@@ -94,7 +96,8 @@ def commit_check(values: Iterable[object]) -> Callable[[], None] | None:
     Return None if none of the values is a database connection or session.
     """
     databases = list({id(each): each for value in values for each in _databases_of(value)}.values())
-    # If the block fails, check() never runs, and must not keep a connection and its locks alive.
+    # Use weak references. If the block fails, check() stays registered although it never runs, and
+    # it must not keep a connection and its locks alive.
     watched = [(_weak_reference(each), _total_changes(each)) for each in databases]
 
     def check() -> None:
@@ -199,12 +202,14 @@ def _has_writes(database: Any, earlier_changes: int | None) -> bool:
                 return _writes_to_file(database)
     if not _is_instance(database, _POSTGRES) or database.closed:
         return False
-    # A query would disturb a pipeline.
+    # Skip a connection that has no open transaction. Also skip one in pipeline mode, because the
+    # query below would disturb the application's pipeline.
     info = database.info
     if info.transaction_status != _IN_TRANSACTION or getattr(info, "pipeline_status", 0):
         return False
     with database.cursor() as cursor:
-        # The application may have changed the type of the rows, so count them instead.
+        # Count the rows instead of fetching them, because the application may have set a row
+        # factory.
         cursor.execute(_WRITTEN_TABLES)
         return bool(cursor.rowcount > 0)
 
@@ -235,9 +240,10 @@ def _has_changed_rows(connection: Any, earlier_changes: int | None) -> bool:
 def _writes_to_file(connection: Any) -> bool:
     """Return whether the open transaction of a SQLite connection has written to a database file.
 
-    Changes in an open transaction do not prove that. With `autocommit=False`, they may have been
-    committed, because a commit begins the next transaction. They may also be changes to a temporary
-    or in-memory database, which a commit would not make durable.
+    It is not enough that the connection has changed rows and is in a transaction. With
+    `autocommit=False`, the changes may already be committed, because each commit begins the next
+    transaction. They may also be changes to a temporary or in-memory database, which a commit would
+    not make durable.
     """
     import sqlite3
 

@@ -13,9 +13,10 @@ from types import CodeType, FrameType, ModuleType
 
 from mpqueue._util import log
 
-# The source file may have changed since its import, and some versions of ast.parse() raise
-# SystemError if two threads call it at once. In a finalizer at exit, ast.walk() raises ImportError.
-# None of these problems should cause the item to fail.
+# The exceptions that can occur while the application's source code is read and analyzed. Callers
+# catch them and skip their check, because these errors must not make an item fail. For example, the
+# file may have changed since its import. Some versions of ast.parse() raise SystemError if two
+# threads call it at once, and ast.walk() raises ImportError in a finalizer at exit.
 UNREADABLE = SyntaxError, ValueError, RecursionError, SystemError, ImportError
 _VARIABLE_LOADS = frozenset({"LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_GLOBAL", "LOAD_NAME"})
 
@@ -47,10 +48,11 @@ def _lines_from_loader(code: CodeType) -> list[str]:
 
 
 def _matches(module: ast.Module, code: CodeType) -> bool:
-    """Return whether `module` has a node at each position where `code` reads a variable.
+    """Return whether `code` appears to have been compiled from the source code in `module`.
 
-    Comparing the bytecode would be too strict, because import hooks such as pytest's rewrite it.
-    They keep the positions of the original nodes.
+    The test is that `module` has a node at each position where `code` reads a variable. Comparing
+    the bytecode would be too strict, because import hooks such as pytest's rewrite the code. Such
+    hooks keep the positions of the original nodes.
     """
     names = "lineno", "end_lineno", "col_offset", "end_col_offset"
     spans = {tuple(getattr(node, name, None) for name in names) for node in ast.walk(module)}

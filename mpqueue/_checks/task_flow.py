@@ -8,9 +8,9 @@ Two events let a function reach task_done() although the item has not been proce
   GreenletExit of a killed greenlet. A `finally` clause then calls task_done(). Ctrl-C is also
   detected directly; see `mpqueue._checks.interrupts`.
 
-Neither event leaves a trace at run time. Each get() therefore records the current bytecode offset
-of its calling functions. task_done() searches their bytecode for a path from a recorded offset to
-the task_done() call.
+By the time that task_done() runs, it cannot observe either event. Each get() therefore records the
+current bytecode offset of its calling functions. task_done() searches their bytecode for a path
+from a recorded offset to the task_done() call.
 """
 
 from __future__ import annotations
@@ -104,9 +104,9 @@ class TaskFlow:
                 continue
             verdict = _judge(code, frozenset(gets), frame.f_lasti)
             if verdict is Verdict.YIELDS:
-                # Allow the yield if __exit__() has resumed the generator, as with
-                # `@contextmanager`. The caller's `with` block has then ended, so the value has been
-                # processed.
+                # A yield between get() and task_done() is normally refused. Allow it if __exit__()
+                # has resumed the generator, as with `@contextmanager`. The caller's `with` block
+                # has then ended, so the value has been processed.
                 if not any(f.f_code.co_name in _EXIT for f in frames[index + 1 : index + 2]):
                     raise UnsettledItem(
                         f"{code.co_qualname}() can yield between get() and the task_done() call at "

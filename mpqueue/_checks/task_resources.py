@@ -16,7 +16,8 @@ from typing import NamedTuple
 from mpqueue._checks import buffered_output, late_commit, source
 from mpqueue._checks.code_cache import code_cache
 
-# The id() of the frame that last called get() in this thread or task, and the check for it.
+# The id() of the frame that last called get() in this thread or task, and the function from
+# late_commit.commit_check() that checks the frame's connections.
 _commit_check: ContextVar[tuple[int, Callable[[], None] | None]] = ContextVar(
     "mpqueue_commit_check", default=(0, None)
 )
@@ -94,7 +95,10 @@ def _names_in(code: CodeType) -> _Names:
 
 
 def _loops_in(node: ast.AST) -> Iterator[ast.AST]:
-    """Yield the outermost loops in `node`, except one that does nothing but call task_done()."""
+    """Yield the outermost loops in `node`, except those whose body is a single expression.
+
+    This excludes a loop such as `for _ in batch: q.task_done()`, whose work was done before it.
+    """
     for child in ast.iter_child_nodes(node):
         if not isinstance(child, ast.For | ast.AsyncFor | ast.While):
             yield from _loops_in(child)

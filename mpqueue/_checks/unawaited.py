@@ -30,7 +30,8 @@ from mpqueue.exceptions import UnsettledItem
 # count_put() and a description of the call. The key is `(id(frame), id(frame.f_code))`. The frame
 # itself is not stored, because that would keep its variables alive.
 _discarded: dict[tuple[int, int], tuple[int, str]] = {}
-# A statement such as `pending.pop()` discards an existing coroutine on purpose.
+# Calls with these names do not count as a missing `await`, unless the coroutine itself has that
+# name. A statement such as `pending.pop()` discards an existing coroutine on purpose.
 _REMOVERS = {"pop", "popleft", "popitem", "heappop", "get", "get_nowait", "next"}
 
 

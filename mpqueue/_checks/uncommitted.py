@@ -75,8 +75,8 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     prune_at = _PRUNE_MIN
     block: object = None  # Identifies the job or `with item:` block that the task entered last.
     # The key of a put that was still unfinished when an item was acked, or 0. Until that put
-    # finishes, later acks are not refused, because the exception could discard the put and so lose
-    # the output of the item that is already acked.
+    # finishes or is abandoned, later acks are allowed despite unfinished puts. See
+    # record_unchecked_ack().
     unfinished_at_ack: object = 0
     steps: tuple[_Step, ...] = ()  # The steps that have not run yet, oldest first.
 
@@ -299,8 +299,8 @@ def before_ack(frame: FrameType, actions: Sequence[Callable[[], None]]) -> None:
     """
     puts = _own_puts()
     new = _Step(count_put(), actions, id(frame), frame.f_lasti)
-    # The step of a block that failed never runs. It is obsolete once the frame enters that block
-    # again or has returned.
+    # Remove obsolete steps. A step runs just before an ack, so the step of a block that failed
+    # never runs. It is obsolete once its frame has entered that block again or has returned.
     steps = [s for s in puts.steps if (s.frame_id, s.offset) != (new.frame_id, new.offset)]
     older, newest = steps[:-_SUSPENDED_STEPS_MAX], steps[-_SUSPENDED_STEPS_MAX:]
     # A frame that is not on the stack has usually returned. It can also be a suspended generator,
@@ -337,10 +337,11 @@ def _warn_if_exiting() -> None:
 def _refuse_discarded(caller: FrameType | None, name: str) -> None:
     """Raise TypeError if `caller` is calling the async put method `name` without `await`.
 
-    Refusing a later ack is not enough. A program that only produces items never acks, so it would
-    continue as if its item were in the queue. Only a call that is a statement of its own is
-    detected. The call is also recorded as an abandoned put, which prevents the ack even if the
-    TypeError is caught.
+    A put that is never awaited prevents the caller's next ack, but that is not enough. A program
+    that only produces items never acks, so it would continue as if its item were in the queue.
+
+    Only a call that is a statement of its own, such as `q.put(value)`, is detected. The call is
+    also recorded as an abandoned put, which prevents the ack even if the TypeError is caught.
     """
     if caller and unawaited.statement_name(caller.f_code, caller.f_lasti) == name:
         # Prevent an ack even if the error is caught.
@@ -439,9 +440,10 @@ def _failure_state(reference: Callable[[], Any], kind: type, ignored: set[type])
 def _keep(task: Any) -> None:
     """Keep a failed put's task alive until its exception is retrieved or about 10 seconds pass.
 
-    The time is limited because asyncio logs an unretrieved exception only when the task is freed.
-    If the application still refers to the task at the limit, the task is kept until the code that
-    started the put has moved on to another item.
+    While the task exists, _failure_state() can tell whether its exception was retrieved. The time
+    is limited because asyncio logs an unretrieved exception only when the task is freed. If the
+    application still refers to the task at the limit, the task is kept until the code that started
+    the put has moved on to another item.
     """
     task.get_loop().call_soon(_release_later, [task], 0.01)
 
@@ -494,9 +496,14 @@ def _in_running_child(key: Any) -> bool:
 
 
 def record_unchecked_ack() -> None:
-    """Record that an item was acked without checking for unfinished puts.
+    """Record that an item is being acked without a call of refuse_uncommitted().
 
-    If the caller has an unfinished put, stop refusing the caller's acks until that put finishes.
+    Normally, refuse_uncommitted() refuses an ack while a put for the item is unfinished. However,
+    `task_done(value)` skips that check if it cannot tell which item a put belongs to, as when the
+    calling thread has several items. If the caller has an unfinished put at such an ack, this
+    function suspends the check for the caller's later acks. The suspension ends when that put
+    finishes or is abandoned.
+
     For example, suppose that item 1 is acked while its output is in an uncommitted batch. Refusing
     the ack of item 2 would raise an exception that discards the batch, and the output of item 1
     would be lost.
@@ -516,14 +523,15 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     - `unawaited` raises UnsettledItem if the caller has discarded a coroutine without `await`.
     - `executors` raises SystemExit if an executor has rejected the caller's work.
 
-    While record_unchecked_ack() has suspended the checks, only that of `executors` runs.
+    While record_unchecked_ack() has suspended the checks, only the check in `executors` runs.
     """
     if puts_started() == before:
         return
     executors.refuse_rejected(before)
     if (puts := _own_puts()).checks_suspended():
         return
-    # While an inbox transaction is open, a step would take its writes for uncommitted work.
+    # Skip the steps if `exempt` is not empty, which means that an inbox transaction is open. A step
+    # would mistake the writes of that transaction for work that is committed only after the ack.
     while not exempt and puts.steps and puts.steps[-1].number > before:
         step, puts.steps = puts.steps[-1], puts.steps[:-1]
         for action in step.actions:

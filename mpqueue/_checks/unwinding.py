@@ -155,8 +155,8 @@ def _is_context_manager(frame: FrameType) -> bool:
 def _is_caller(frame: FrameType, error: BaseException, stack: Stack | None) -> bool:
     """Return whether `frame`, which is handling `error`, belongs to the caller.
 
-    The frame may belong to another task or thread, because all tasks and threads that wait for a
-    failed future receive the same exception object.
+    `frame` comes from the traceback of `error`. It may belong to another task or thread, because
+    all tasks and threads that wait for a failed future receive the same exception object.
     """
     if stack is None:
         return any(frame is each for each, _ in walk_stack(sys._getframe()))
@@ -190,7 +190,8 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
             if isinstance(source, greenlet) and source.ready():
                 killed = isinstance(source.value, sys.modules["gevent"].GreenletExit)
                 return True, interruption() if killed else _failure(source.exception)
-    # A callback can overwrite its argument, so also get the future from the callback's caller.
+    # A done callback receives the future as an argument, but can assign another value to that
+    # variable. Therefore also read the future from the frame that is running the callback.
     for frame in stack.frames:
         if frame.f_code.co_qualname in _CALLBACK_RUNNERS:
             passed: Any = [frame.f_locals.get("self")]

@@ -16,7 +16,8 @@ class WatchedCoroutine:
 
     __slots__ = ("__weakref__", "_coroutine", "_on_cancel")
 
-    # Libraries decide whether to await a value with inspect.iscoroutine(), which reads __class__.
+    # Pose as a coroutine. Libraries call inspect.iscoroutine(), which reads __class__, to decide
+    # whether to await a value.
     __class__ = CoroutineType  # type: ignore[assignment]
 
     def __init__(self, coroutine: Any, on_cancel: Callable[[], None]) -> None:

@@ -73,7 +73,8 @@ def reserve(
 def _nack_other_length(consumer: _native.Consumer[Any], size: int) -> None:
     """Nack the next item and raise ValueError, unless its body has `size` bytes.
 
-    The backoff and `max_attempts` then keep that item from blocking the ones after it.
+    reserve_array() cannot return an item of the wrong length, so that item would block all later
+    ones. The nack lets the queue delay it by the backoff, and dead-letter it at `max_attempts`.
     """
     if (item := consumer.reserve(0)) is None:
         return

@@ -83,17 +83,17 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
         source = os.path.realpath(queue.path)
         if is_dead_letter_queue(source) and queue.options.codec.endswith(_AES):
             log.warn(
-                "%s: this backup cannot be decrypted until it is restored to %s, because dead "
-                "letters are encrypted for their queue; for a self-contained copy, back up %s "
-                "instead",
+                "%s: this backup cannot be decrypted until it is restored to %s. It contains only "
+                "dead letters, and decrypting them requires their main queue. For a "
+                "self-contained copy, back up %s instead",
                 target,
                 source,
                 os.path.dirname(source),
             )
         stack.enter_context(_explaining_file_limit())
-        # Check for dead letters before taking the snapshot. In the opposite order, the queue's
-        # first dead letter could be added in between, and the warning below would wrongly report
-        # that the dead letters are missing.
+        # Read the count of dead letters before taking the snapshot. In the opposite order, the
+        # queue's first dead letter could be added in between, and the warning below would wrongly
+        # report that the dead letters are missing.
         had_dead_letters = queue._counter_stats().dead_items > 0
         snapshot, letters = _take_snapshots(queue, stack)
         if had_dead_letters and letters is None:
@@ -214,8 +214,8 @@ class _Snapshot:
     def lock_segments(self) -> bool:
         """Record where the last item ends, and lock the segment files that are not locked yet.
 
-        Later puts are not copied. The deduplication keys are read now too. Segments that the copy
-        does not need are unlocked again.
+        Items that are put after this call are not copied. This method also reads the deduplication
+        keys, and unlocks the segments that the copy does not need.
 
         Return False if the consumer deleted, reused or freed part of a segment before it was
         locked. In that case, no segment is unlocked, and the caller must start again with
@@ -263,8 +263,9 @@ class _Snapshot:
             return True
         if control.consumer["held_items"]:
             return not is_kept(control, generation)
-        # All items of this segment are acked. It is needed only if the queue uses deduplication,
-        # because the items' deduplication keys may not have been saved in the file `keys` yet.
+        # This segment is before the ack window and no item is held, so all of its items are acked.
+        # It is needed only if the queue uses deduplication, because the items' deduplication keys
+        # may not have been saved in the file `keys` yet.
         in_ring = generation >= control.values["oldest_generation"]
         return bool(in_ring and self._meta.options["key_window"])
 
@@ -442,12 +443,12 @@ class _Snapshot:
         return pack_meta_slot(values)
 
     def _required_items(self) -> int:
-        """Return the count of items ever put that the copy must account for, as stored or resolved.
+        """Return how many items the copy must account for, counting from the queue's first put.
 
-        When the copy is first opened, recovery reports any shortfall as lost items. The count
-        normally omits unflushed items, because their puts may have been unfinished when they were
-        copied. It includes them if the original has lost a segment or its last items, so that the
-        copy reports the loss too.
+        When the copy is first opened, recovery compares this number with the items that are stored
+        or resolved, and reports any shortfall as lost items. The number normally omits unflushed
+        items, because their puts may have been unfinished when they were copied. It includes them
+        if the original has lost a segment or its last items, so that the copy reports the loss too.
         """
         flushed: int = self._control.values["durable_items"]
         if flushed >= self._claimed or self._segments_missing or self._end_is_lost():
@@ -502,7 +503,8 @@ class _Snapshot:
 def _raise_file_limit(descriptor: int) -> None:
     """Double the soft limit on open files if the number `descriptor` exceeds half of that limit.
 
-    The limit is not restored, because other threads may have come to depend on it.
+    A backup keeps every segment open, so it can need many descriptors. The old limit is not
+    restored afterward, because other threads may have come to depend on it.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < min(2 * descriptor, hard):
@@ -595,8 +597,8 @@ def _staging_directory(target: Path) -> Iterator[Path]:
     except FileExistsError:
         if not _is_leftover(path):
             text = (
-                "the backup's temporary path exists and is not a partial backup that this user "
-                "owns; move it away"
+                "the backup needs this path for its temporary directory, but the path exists and "
+                "is not a partial backup that this user owns; move it away"
             )
             raise FileExistsError(errno.EEXIST, text, str(path)) from None
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)

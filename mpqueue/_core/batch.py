@@ -107,9 +107,10 @@ class Batch(Generic[T]):
             MpqueueError: Another thread has discarded items that this thread appended earlier.
         """
         self._check_process()
-        # Do not report an earlier loss while another thread is in a `with` block. The error could
-        # propagate to that block and discard its items. That would be a new loss, so each later
-        # block would fail in the same way.
+        # If another thread has discarded items that this thread appended, this call normally
+        # raises. Postpone that error while another thread is in a `with` block for the batch. The
+        # error could propagate to that block and discard its items. That would be a new loss, so
+        # each later block would fail in the same way.
         earlier = loss[0] if (loss := self._own_loss()) else None
         if earlier and all(block[2] is loss for block in self._blocks[:1]):
             raise MpqueueError(loss.pop())
@@ -264,7 +265,8 @@ class Batch(Generic[T]):
         try:
             del self._blocks[:1]
             if kind is None:
-                # The batch also looks empty during another thread's commit, which can still fail.
+                # Commit even if the batch looks empty. Another thread's commit may have taken the
+                # items and can still fail, and _commit() waits for it.
                 if self._entries or self._process == process_key():
                     self._commit(even_if_empty=False)
                 discard = False  # Another thread may have appended during the commit.

@@ -60,27 +60,29 @@ def report_events(
             "check whether your producers must put them again",
             path,
         )
-    # A backup never contains `dead/control`. If that file exists after a restore, the
-    # dead-letter queue is left over from the queue that was overwritten.
+    # A backup never contains the file `dead/control`. If it exists when a backup is first opened,
+    # the backup was copied over an existing queue whose dead-letter queue remains.
     replaced = events & _native.EVENT_RESTORED and os.path.exists(f"{path}/dead/control")
     if replaced and not queue._counter_stats().dead_items:
         log.warn(
-            "%s: the restored backup has no dead letters, so the existing ones were kept. Some "
-            "may also be in the restored queue, so check `mpqueue dead list` before you retry "
-            "or drop them",
+            "%s: the restored backup has no dead letters, so the existing ones were kept. They "
+            "belong to the queue that the backup replaced, and some of their items may also be "
+            "in the restored queue. Check `mpqueue dead list` before you retry or drop them",
             path,
         )
     if events & _native.EVENT_DEAD and is_dead_letter_queue(os.path.realpath(path)):
         log.warn(
-            "%s: dead letters past max_attempts stay in place and are not delivered again; "
-            "remove them with `mpqueue dead retry` or `mpqueue dead drop`",
+            "%s: this is a dead-letter queue, so its items that reach max_attempts cannot be "
+            "dead-lettered again. They stay in place and are no longer delivered. Remove them "
+            "with `mpqueue dead retry` or `mpqueue dead drop`",
             path,
         )
     elif events & _native.EVENT_DEAD:
         log.warn(
-            "%s: cannot write to the dead-letter queue %s/dead (%s); items past max_attempts "
-            "stay queued and undelivered while the move is retried; run `mpqueue doctor`, or "
-            "raise max_attempts and restart the consumer to deliver them again",
+            "%s: cannot write to the dead-letter queue %s/dead (%s). The consumer keeps trying "
+            "to move the items that have reached max_attempts there. Until it succeeds, they stay "
+            "queued and are not delivered. Run `mpqueue doctor` to find the cause. To deliver "
+            "them again instead, raise max_attempts and restart the consumer",
             path,
             path,
             dead_letter_error,

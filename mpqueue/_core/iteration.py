@@ -133,10 +133,11 @@ class LoopState(Generic[T]):
             self._acked = -1
             item._unreserve()
             raise UnsettledItem(
-                f"{self._path}: leases keep expiring and no item is being acked. A lease also runs "
-                "while its item waits for a task or thread. Take the next item only when a worker "
-                "is free, for example by acquiring a semaphore in the loop, or increase "
-                "lease_timeout. The items are still queued"
+                f"{self._path}: leases keep expiring and no item is being acked. A lease starts "
+                "when the loop receives the item, so it can expire while the item waits for a free "
+                "task or thread. Take the next item only when a worker is free, for example by "
+                "acquiring a semaphore in the loop, or increase lease_timeout. The items are still "
+                "queued"
             )
         self._retried.add(item.seq)
 
@@ -271,17 +272,19 @@ class _Drain(_Follow[T]):
                             self._path,
                             _DRAIN_FLUSH_S,
                         )
-                    # Flush here, because an interrupted put can leave an item that its producer
-                    # never flushes.
+                    # Under "sync" and "group", an item is delivered only after it is flushed. Flush
+                    # here, because an interrupted put can leave an item that its producer never
+                    # flushes.
                     self._consumer.queue.flush()
                     deadline, warned = None, True
             time.sleep(_DRAIN_POLL_S)
 
 
 def release_if_interrupted(item: Item[Any], error: type[BaseException]) -> None:
-    """Return an item to the queue if its decoding raised an error that the item did not cause.
+    """Return an item to the queue if its decoding was interrupted, for example by Ctrl-C.
 
-    `error` is the type of that exception. Only CodecError and MemoryError are blamed on the item.
+    `error` is the type of the exception that decoding raised. For CodecError and MemoryError, this
+    function does nothing, because the item itself is assumed to have caused them.
     """
     if not issubclass(error, CodecError | MemoryError):
         with suppress(MpqueueError):
@@ -294,9 +297,10 @@ def ack_on_read(item: Item[T]) -> Item[T]:
     If decoding raises, release_if_interrupted() handles the item and the error propagates. If the
     lease expires during decoding, raise StaleItem.
 
-    If the ack raises, the item is attached to the exception as its `item` attribute. MemoryError is
-    treated differently. If the ack took effect, the item is returned as usual. Otherwise, the item
-    goes back to the queue and the error propagates.
+    If the ack raises, the item is attached to the exception as its `item` attribute, because the
+    ack may have taken effect. MemoryError is treated differently. If the ack took effect before the
+    MemoryError, the item is returned as usual. Otherwise, the item goes back to the queue and the
+    MemoryError propagates.
     """
     try:
         _ = item.value

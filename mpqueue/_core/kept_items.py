@@ -1,8 +1,8 @@
 """Handle the items that task_done() must not ack, because their work failed or was interrupted.
 
-Code written for `queue.Queue` does not expect an item to be delivered again. A failed item is
-therefore dead-lettered, and one that Ctrl-C or an exit interrupted normally stays in flight until
-the consumer closes.
+Code written for `queue.Queue` does not expect an item to be delivered again. An item whose work
+failed is therefore dead-lettered. An item whose work was interrupted by Ctrl-C or an exit normally
+stays in flight until the consumer closes.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ _INTERRUPTED_ADVICE = (
 
 
 def release_all(items: list[Any]) -> None:
-    """Return to the queue the items that task_done() could not settle and no longer tracks."""
+    """Return the unsettled ones of `items` to the queue, after task_done() has failed.
+
+    task_done() has already stopped tracking these items, so no later call could ack them.
+    """
     for item in items:
         if not item.settled:
             item._unreserve()

@@ -351,7 +351,11 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     @contextmanager
     def _temporary_consumer(self) -> Iterator[Consumer[T]]:
-        """Yield this handle's consumer, or a temporary one that get() may take over and keep."""
+        """Yield this handle's consumer, or open a temporary one if the handle has none.
+
+        A temporary consumer is closed at the end of the block. However, if the first get() on this
+        handle is called during the block, get() takes over that consumer, which then stays open.
+        """
         process = process_key()
         with self._temporary_locks.setdefault(process, threading.RLock()):
             with self._role_lock():
@@ -403,8 +407,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def _depth_and_unfinished(self) -> tuple[int, int]:
         stats = self._stats()
-        # A closed handle returns the statistics that it saved before closing. If it was the
-        # consumer, ignore the missing task_done() calls, because they can no longer be made.
+        # A closed handle returns the statistics that it saved before closing. Unless another handle
+        # was the consumer at that time, report no unfinished items, because task_done() can no
+        # longer be called for them.
         stale = self.closed and not stats["consumer_is_other"]
         return stats["depth"], 0 if stale else stats["unfinished_items"]
 
@@ -705,8 +710,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         settings = {"codec": self._named, "raw": self._raw, "auto_ack": self._auto_ack}
-        # Omit the other options, because set_options() may have changed them since this handle was
-        # opened. `key_window` is fixed at creation.
+        # Of the queue's options, pass on only `key_window`, which is fixed at creation.
+        # set_options() may have changed the others since this handle was opened.
         settings["key_window"] = self._given.get("key_window")
         return reopen, (type(self), self.path, settings)
 

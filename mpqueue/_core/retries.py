@@ -71,8 +71,8 @@ def record_read(uuid: bytes | str, seq: int) -> object:
 def begin_work() -> int:
     """Record that this thread or task begins to work on an item, and return a new read ID.
 
-    An exception that is already being handled predates that work, so suggests_retry() must not take
-    it for a failure of the work.
+    If an exception is already being handled, it was raised before that work began. This function
+    tags it, so that suggests_retry() does not mistake it for a failure of the work.
     """
     _current.set(read_id := next(_read_ids))
     # Store the read ID on the exception. Saving the exception's id() instead would be unreliable
@@ -104,8 +104,9 @@ def suggests_retry(delayed: object) -> bool:
 def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, read_id: object) -> bool:
     """Return whether a put must raise because it has the same deduplication key as item `seq`.
 
-    Return True if the caller is processing item `seq` and suggests_retry() is true. Discarding such
-    a put would lose the job. If it is unclear whether the put is a retry, log a warning and return
+    Normally, a put with a duplicate key is discarded silently. If the put is meant to retry item
+    `seq`, that would lose the job. Therefore return True if the caller is processing item `seq` and
+    suggests_retry() is true. If it is unclear whether the put is a retry, log a warning and return
     False.
 
     `read_id` is the result of `record_read()` if item `seq` is in flight, and otherwise None.

@@ -60,7 +60,8 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
     with contextlib.closing(descriptors.Descriptor(directory_fd, directory)) as lock:
         # Serialize concurrent repairs. The queue's usual locks are on `meta`, which may not exist.
         lock.lock(wait=True)
-        # A queue that is being destroyed has no meta either, and must not be restored.
+        # Check `meta` again, because another repair may have restored it. A queue that is being
+        # destroyed also lacks `meta`, but must not be restored.
         if _meta_is_intact(directory) or (directory / "destroyed").exists():
             return
         segments = [directory / name for name in list_segments(directory).values()]
@@ -105,8 +106,9 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
 def warn_of_unknown_losses(directory: Path) -> bool:
     """Log a warning and return True if a repair cannot tell whether old segments were lost.
 
-    Only `cursor` and `control` distinguish a segment that was reclaimed from one that was lost.
-    Call this function before the repair rebuilds them.
+    A segment file can be missing because it was reclaimed after its items were acked, or because it
+    was lost. Only the files `cursor` and `control` distinguish the two cases. Call this function
+    before the repair rebuilds those files.
     """
     try:
         meta, _ = read_meta(directory)

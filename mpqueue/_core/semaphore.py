@@ -91,7 +91,8 @@ def ensure(name: str, directory: str) -> bool:
         meta = os.stat(os.path.join(directory, "meta"))
         _create(name, meta.st_mode & 0o666 | 0o600)
         _set_mode(name, meta)
-    # These calls cannot time out, so the exception came from the application's signal handler.
+    # TimeoutError is an OSError, so the next clause would catch it. The calls above cannot time
+    # out, so it must have come from the application's signal handler.
     except TimeoutError:
         raise
     except _FAILURES as error:  # The queue works without a semaphore.

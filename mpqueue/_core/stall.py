@@ -1,4 +1,8 @@
-"""Decide when a producer should stop waiting for space in a full queue."""
+"""Decide when a producer should stop waiting for space in a full queue.
+
+`mpqueue import` and the outbox relay use `Stall` to give up on a queue that makes no progress.
+`Queue.put()` does not use it.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +19,9 @@ if TYPE_CHECKING:
     from mpqueue._model.stats import Stats
 
 NO_CONSUMER_S = 10.0
-"""How long a put waits by default if no consumer can free space, as during a consumer restart."""
+"""How long `Stall` waits by default if no consumer can free space, for example if none runs."""
 NO_PROGRESS_S = 300.0
-"""How long to wait by default if a consumer has items but frees no space, as during a slow job."""
+"""How long `Stall` waits by default if a consumer frees no space, as during a slow job."""
 
 
 class Stall:

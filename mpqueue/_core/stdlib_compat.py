@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 T = TypeVar("T", default=bytes)
 
 _JOIN_POLL_SECONDS = 0.05
-# How long an apparently deadlocked put waits before it raises Full. The wait is long because
-# another task or thread might still free space.
+# How long a put that appears to deadlock an asyncio consumer waits before it raises Full, if items
+# are in flight. The wait is long because another task or thread might still ack one.
 DEADLOCK_SECONDS = 30.0
 PUT_WARN_SECONDS = 5.0
 PUT_WARNING = (
@@ -170,9 +170,10 @@ class StdlibMixin(Generic[T]):
         return self.stats()
 
     def _quick_stats(self) -> Stats:
-        """Return stats(), except that the floor and the age of the oldest item may be unset.
+        """Return stats(), but skip its slow steps, so that some values may be inexact.
 
-        The free space may be too high. Delayed items that cannot be read count as ready.
+        `floor` and the age of the oldest item may be unset, and the free space may be too high.
+        Delayed items that cannot be read count as ready.
         """
         return self.stats()
 
@@ -545,8 +546,8 @@ class StdlibMixin(Generic[T]):
             raise UnfinishedTasks(f"{problem}, but the process has no other thread. {remedy}")
         if seconds < SLOW_WARN_SECONDS:
             return
-        # If the threads that called get() have ended, raise only if ready items remain. Otherwise,
-        # those threads may have passed every item to other threads that are still working.
+        # If the threads that called get() have ended, raise only if ready items remain. If none
+        # remain, those threads may have passed every item to other threads that are still working.
         if workers_ended and unfinished and stats.ready_items:
             raise UnfinishedTasks(f"{problem}, but the worker threads have ended. {remedy}")
         if not self._warned_in_join and pending > stats.delayed_items:

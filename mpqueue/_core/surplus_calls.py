@@ -98,7 +98,8 @@ class SurplusCalls:
     ) -> None:
         """Raise ValueError if a foreign call is surplus, and otherwise record that it was accepted.
 
-        Once any foreign call has been accepted, later ones are rejected only after a failed get().
+        An accepted foreign call shows that the application passes items between threads. From then
+        on, a foreign call is rejected only if the calling thread's last get() raised.
 
         Args:
             thread: The calling thread.

@@ -1,8 +1,12 @@
 """Suspend the leases of the items from get() while acks are deferred.
 
-While an ack is deferred, any unacked item may already be finished. If leases expired then, finished
-items would be delivered again and again, and would use up their attempts. A redelivery could not
-replace a job that hangs either, because no deferred ack is applied until that job has ended.
+A task_done() call without an argument does not say which item is finished, so its ack is deferred
+until all items from get() are finished. Until then, any of those items may already be finished. If
+leases expired during that time, finished items would be delivered again and again, and would use up
+their attempts.
+
+Redelivering the item of a job that hangs would not help either, because no deferred ack is applied
+until the original job has ended.
 """
 
 from __future__ import annotations

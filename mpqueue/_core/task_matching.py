@@ -117,7 +117,7 @@ def _pair_by_thread(deliveries: list[Delivery], calls: list[Call]) -> list[tuple
 
 
 def explain(path: str, problem: str, unfinished: int, deferred: int) -> str:
-    """Return the message for a problem that missing task_done() calls may have caused."""
+    """Build a message from `problem`, the counts of unacked items and advice on task_done()."""
     remedy = (
         "Call task_done(value), which acks each item immediately, once for every get()"
         if deferred

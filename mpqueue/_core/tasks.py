@@ -460,7 +460,7 @@ class Tasks(FastTasks):
         task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
-        # If other items are unfinished, the call may refer to one of them.
+        # Check this only if there is one item. Otherwise, the call may be for an earlier item.
         if stack.frames and not found and self._count == 1:
             refuse_early_task_done(stack.frames[0])
         is_last = self._count - self.deferred == 1

@@ -13,8 +13,8 @@ from mpqueue.exceptions import MpqueueError
 def reopen(kind: type, path: str, settings: dict[str, Any]) -> object:
     """Open the queue at `path`, or return an `UnopenedQueue` if that fails.
 
-    A missing queue is not created. It may have been moved, or it may be on another machine, and its
-    consumer would never receive the items that were put in a new one.
+    If the queue is missing, it is not created. It may have been moved, or it may be on another
+    machine. Its consumer would then never receive the items that were put in a new queue at `path`.
     """
     try:
         return kind(path, create=False, **settings)
@@ -41,7 +41,8 @@ class UnopenedQueue:
     def _fail(self, *args: object, **kwargs: object) -> NoReturn:
         raise copy.copy(self._error)  # Raising one object repeatedly would extend its traceback.
 
-    # Classes that accept either a queue or a path treat this object as a path.
+    # A class that accepts either a queue or a path assumes that this object is a path, because it
+    # is not a Queue. `__fspath__` therefore raises the original error too.
     __enter__ = __exit__ = __len__ = __fspath__ = _fail
 
     def __getattr__(self, name: str) -> Any:

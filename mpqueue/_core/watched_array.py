@@ -1,5 +1,6 @@
 """Detect a `break` or `return` in `for row in batch.array`.
 
+If such a loop ends early, the batch's `with` block must not ack the rows that were not processed.
 The detection needs a subclass of ndarray, which some libraries reject. `ReservedArray.array`
 therefore returns the subclass only in the header of a `for` loop, and a plain array elsewhere.
 """

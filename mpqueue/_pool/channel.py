@@ -103,7 +103,7 @@ def _reopen_stdout() -> None:
     """Reinitialize Python's stdout after descriptor 1 has changed from a file to a pipe.
 
     The object would otherwise still consider itself seekable. It is modified in place, because a
-    log handler may already refer to it.
+    logging handler may already refer to it.
     """
     text = sys.__stdout__
     with contextlib.suppress(ValueError):  # stdout may be closed or detached.
@@ -161,7 +161,7 @@ class WorkerEnd:
     lifeline: Connection
     # The pipe that carries the worker's stdout to the supervisor, or None if it is not collected.
     stdout: Connection | None = None
-    delimiter: bytes = b""
+    delimiter: bytes = b""  # The random bytes that mark the end of each job's output in that pipe.
     failed: bool = False  # Whether a job of the current batch has failed.
     unusable: bool = False  # Whether the worker must skip all further jobs.
 

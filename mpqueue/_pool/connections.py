@@ -45,8 +45,10 @@ def was_unusable(error: BaseException) -> bool:
 def _first_database_error(error: BaseException | None, seen: set[int]) -> object:
     """Return the earliest database error in a chain of exceptions, or None.
 
-    Later errors are only consequences, as when rollback() fails after a disconnect. `seen`
-    collects the id() of each visited exception, because a chain can have a cycle.
+    Later errors are only consequences, as when rollback() fails after a disconnect. The result is
+    None if the chain contains a Django database error, because `mpqueue.django.cleanup` deals with
+    Django's connections. `seen` collects the id() of each visited exception, because a chain can
+    have a cycle.
     """
     first, kinds = None, tuple(map(_loaded, _ERRORS))
     while error is not None and id(error) not in seen:

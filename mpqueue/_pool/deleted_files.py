@@ -53,7 +53,7 @@ class DeletionCheck:
 def _is_log(descriptor: int) -> bool:
     """Return whether a logging handler owns the file. A failure to log does not fail a job."""
     for reference in list(vars(logging)["_handlerList"]):
-        with contextlib.suppress(Exception):  # The handler may have no open file.
+        with contextlib.suppress(Exception):  # The logging handler may have no open file.
             if reference().stream.fileno() == descriptor:
                 return True
     return False

@@ -88,7 +88,8 @@ class Deliveries:
         # dead-lettered again, so one that is rejected or runs out of attempts is left in the queue.
         self._in_place = is_dead_letter_queue(os.path.realpath(consumer.queue.path))
         self._undelivered = 0  # The number of items released because their output was lost.
-        # The number of dead letters that failed again. They stay in flight until close().
+        # If the queue being consumed is a dead-letter queue, the number of its items that were
+        # rejected or ran out of attempts in this run. They stay in flight until close().
         self.left_in_place = 0
 
     def close(self) -> None:

@@ -43,7 +43,8 @@ if TYPE_CHECKING:
 
 _CAUSE_MAX = 300
 _DETAILS_MAX = 50_000
-# The job that was running when a termination signal last arrived, if jobs have run subprocesses.
+# The job that was running when a termination signal last reached this worker. It is recorded only
+# if a job has used subprocesses, because the signal may have stopped one of them.
 _signaled_job: object = None
 
 
@@ -102,8 +103,9 @@ def _serve(
 ) -> None:
     """Load the application, and then run jobs until the supervisor says to quit.
 
-    If the initializer or the loading of the handler fails, report "start_failed" and return. After
-    that, an exception that is not a job's failure ends the process at once with status 1.
+    If the initializer or the loading of the handler fails, report "start_failed" and return. Once
+    the worker is ready, an exception that is not a job's failure ends the process at once with
+    status 1.
     """
     with contextlib.closing(_Loop()) as loop:
         retries.begin_work()  # A forked worker inherits any exception that was being handled.
@@ -195,7 +197,9 @@ def _run_jobs(
                 uncommitted.before_ack(sys._getframe(), [check])
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
-            if os.getpid() != pid:  # Only the worker may report the job and take the next one.
+            # If the handler forked and the child has returned here, end the child. Only the worker
+            # may report the job and take the next one.
+            if os.getpid() != pid:
                 sys.exit()
             # Drop the result now. If it is the last reference to an unclosed file, Python closes
             # the file here, and a write error fails this job.
@@ -432,8 +436,8 @@ def _disregard_termination() -> None:
     signal.set_wakeup_fd(-1)
     # Leave an ignored SIGHUP alone, so that nohup also protects the subprocesses of jobs.
     for number in (signal.SIGINT, signal.SIGTERM, *not_ignored(signal.SIGHUP)):
-        # Install a handler that does nothing. SIG_IGN would be inherited by the programs that jobs
-        # run, whereas exec() resets a handler to the default action.
+        # Install a signal handler instead of SIG_IGN. The programs that jobs run would inherit
+        # SIG_IGN, whereas exec() resets a signal handler to the default action.
         fork_signals.install(number, _ignore, in_child=signal.SIG_DFL)
 
 

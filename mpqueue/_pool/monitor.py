@@ -70,7 +70,7 @@ class OutputRelay:
         """
 
     def suspects(self) -> Sequence[Item[Any]]:
-        """Return the items whose output may have made the next command in a shell pipeline exit."""
+        """Return the items whose output the next command in a shell pipeline may have rejected."""
         return ()
 
     def abandon(self) -> Sequence[Item[Any]]:

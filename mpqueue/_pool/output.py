@@ -357,8 +357,9 @@ class OpenFiles:
 def _write_standard_stream(raw: io.FileIO, unbuffered: bool, data: Any) -> int:
     """Write to the file behind stdout or stderr. Flag any error for is_stream_error().
 
-    The flag is the only evidence that the stream is broken. An unbuffered or large write bypasses
-    the buffer, so a later flush has nothing to write and succeeds.
+    An unbuffered or large write bypasses the buffer. If such a write fails, a later flush has
+    nothing to write and succeeds. Only the flag on the exception then shows that the stream is
+    broken.
     """
     try:
         if not unbuffered and os.get_blocking(raw.fileno()):
@@ -470,7 +471,8 @@ def _layers(file: Any) -> list[Any]:
 def _disown(file: Any) -> None:
     """Make a compressed file, archive or shelf that a worker inherited refuse all writes.
 
-    If `file` wraps another file object, call this function for the wrapped object first.
+    If `file` wraps another file object, the caller must have passed the wrapped object to this
+    function first.
     """
     kind, name = type(file), type(_layers(file)[-1]).__name__
 

@@ -37,8 +37,9 @@ class WorkerPool(Generic[T]):
     settles the item:
 
     - Returning acks the item. Returned awaitables and futures, and asyncio tasks that the job
-      started, must succeed first. A returned exception is raised, unless it is inside a dict.
-      Returning a lazy iterator or a running thread, greenlet or process dead-letters the item.
+      started, must succeed first. Returning an exception has the same effect as raising it. An
+      exception inside a returned dict is ignored, unless it is a `Retry` or `Reject`. Returning a
+      lazy iterator or a running thread, greenlet or process dead-letters the item.
     - Raising an exception is a failed attempt. The job is retried after the backoff, or is
       dead-lettered with its traceback if it has no attempts left.
     - A crash of the worker or a timeout is also a failed attempt. The worker is replaced.
@@ -50,13 +51,14 @@ class WorkerPool(Generic[T]):
     Args:
         queue: An open queue. Its codec decodes the items in the workers.
         handler: A function or `async def` function that takes an item's value, or its name in the
-            form "module:function". A name is imported only in the workers. Each worker runs one job
-            at a time, and `current_job()` describes that job.
+            form "module:function". If a name is given, only the workers import the module. Each
+            worker runs one job at a time, and `current_job()` describes that job.
         processes: The number of workers. The default is the number of usable CPUs.
         timeout: The seconds after which a job's worker and its subprocesses are killed, or None for
             no limit. The queue's `lease_timeout` does not apply to jobs.
-        max_attempts: The number of attempts after which a job is dead-lettered. A lower
-            `max_attempts` of the queue takes precedence. The default is the queue's, or 5.
+        max_attempts: The number of attempts after which a job is dead-lettered. If the queue's
+            `max_attempts` is lower, that value applies. The default is the queue's `max_attempts`,
+            or 5 if the queue has none.
         backoff: The seconds before successive retries. The last value repeats. The default is the
             queue's `backoff` option.
         grace: The seconds that running jobs get to finish in a shutdown, or None for no limit. Jobs
@@ -148,8 +150,9 @@ class WorkerPool(Generic[T]):
         """Start the workers and run jobs until the pool is stopped or a sealed queue is drained.
 
         In the main thread, SIGTERM, SIGINT and SIGHUP start a shutdown, and a second signal kills
-        the running jobs. After the shutdown, the application's handler for the signal is called. If
-        there is none, SIGINT raises KeyboardInterrupt, and the other signals raise SystemExit.
+        the running jobs. After the shutdown, the signal handler that the application had installed
+        for that signal is called. If there is none, SIGINT raises KeyboardInterrupt, and the other
+        signals raise SystemExit.
 
         If this process is killed, the workers die with it, and the interrupted run of each job may
         count as an attempt. In a daemon thread, the pool shuts down when the program exits, as if
@@ -164,9 +167,9 @@ class WorkerPool(Generic[T]):
             The counts of this run.
 
         Raises:
-            WorkerStartError: The handler cannot be loaded, or the initializer failed, in one of the
-                first workers. A replacement worker is retried with a backoff instead, until the
-                pool has had no worker for about a minute.
+            WorkerStartError: One of the first workers could not run the initializer or load the
+                handler. If a replacement worker fails in that way, the pool keeps starting new ones
+                with a backoff, and raises this error once it has had no worker for about a minute.
             KeyMismatch: An item needs a newer encryption key. The item stays queued.
             ConsumerBusy: The queue still had another consumer after `wait` seconds.
             MpqueueError: The queue failed, for example because the disk is full. Unfinished jobs

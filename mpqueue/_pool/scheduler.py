@@ -247,8 +247,9 @@ class Scheduler(Supervisor):
                     worker.channel.refuse_put(report.position)
             elif report.kind == "finished":
                 self._finish_batch(worker)
-            # Ignore a "signaled" report unless the supervisor has also received a shutdown signal.
-            # The job may have sent the signal itself, and would then do so on every redelivery.
+            # A "signaled" report says that a termination signal reached the worker during a job.
+            # Act on it only if the supervisor has also received a shutdown signal. Otherwise, the
+            # job may have sent the signal itself, and would do so again on every redelivery.
             elif report.kind != "signaled" or self.shutdown.signal:
                 self._ack(worker, report.position)
                 (item,) = worker.take(report.position + 1)
@@ -376,10 +377,12 @@ class Scheduler(Supervisor):
         """Handle a worker that failed to start: let `slot` start another one, or stop the pool.
 
         If no worker in the slot has ever become ready, the application is probably misconfigured,
-        so the pool stops. A `killed` worker is replaced instead, until KILLED_STARTS have failed.
+        so the pool stops. The exception is a `killed` worker, which is replaced until the slot has
+        had KILLED_STARTS failures in a row.
 
-        Otherwise, the cause is probably temporary, such as a database outage, so the start is
-        retried after a delay. The pool stops only in these cases:
+        If an earlier worker in the slot did become ready, the cause is probably temporary, such as
+        a database outage, so the start is retried after a delay. The pool then stops only in these
+        cases:
 
         - It is expected to exit when the queue is empty, and no items are left.
         - The queue is no longer at its path.

@@ -71,8 +71,9 @@ def forget_ended() -> None:
 def were_used() -> bool:
     """Return whether this process has a subprocess, or has waited for one since forget_ended().
 
-    Ended subprocesses count because Python runs signal handlers late. A signal can therefore end a
-    subprocess, and the job can wait for it, before this process handles the same signal.
+    The worker's signal handler calls this to find out whether the signal may also have stopped a
+    subprocess. Ended subprocesses count because Python runs signal handlers late. The signal can
+    therefore end a subprocess, and the job can wait for it, before the signal handler runs.
     """
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)

@@ -29,9 +29,10 @@ _processes: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def _forget_workers() -> None:
-    """Keep a forked child of the supervisor, such as a gunicorn worker, from joining the workers.
+    """Keep a forked child of the supervisor from waiting for the pool's workers when it exits.
 
-    After a plain os.fork(), `multiprocessing` still lists them as children and joins them at exit.
+    After a plain os.fork(), such as gunicorn uses, `multiprocessing` in the child still lists the
+    pool's workers as its own children, and would call join() on them at exit.
     """
     multiprocessing.process._children.difference_update(_processes)  # type: ignore[attr-defined]
 

@@ -76,8 +76,8 @@ def needs_name(fd: int) -> bool:
 def reserve_standard_streams() -> None:
     """Open /dev/null on any of descriptors 0 to 2 that is closed.
 
-    Call this before opening a file or a connection. Otherwise it could get the number of a
-    standard stream and receive the application's output.
+    Call this function before opening a file or a connection. Otherwise, the new descriptor could
+    get the number of a standard stream and receive the application's output.
     """
     for stream in range(3):
         try:
@@ -165,8 +165,9 @@ def open_like(path: str, model: str) -> Descriptor:
 class Descriptor:
     """Owns a descriptor that stays open between calls, and closes it when it is collected.
 
-    A process that daemonizes closes every descriptor and reuses the numbers, so the number is
-    verified before each use and before it is closed.
+    Other code in the process can close the descriptor and reuse its number for another file, as a
+    process that daemonizes does. This class therefore verifies that the number still refers to the
+    same open file before each use and before it closes the descriptor.
     """
 
     def __init__(self, fd: int, path: str | os.PathLike[str]) -> None:

@@ -123,13 +123,17 @@ def signal_session(session: int, number: int) -> None:
 def pass_on_niceness(session: int) -> bool:
     """Give a child's session this process's nice value. Return False if the call must be repeated.
 
-    With autogroups (see sched(7)), the kernel divides the CPU among sessions regardless of the nice
-    values of their processes, so nice(1) would have no effect on jobs. The kernel accepts only one
-    unprivileged change every RENICE_INTERVAL_S seconds.
+    Each job runs in its own session. With autogroups (see sched(7)), the kernel divides the CPU
+    among sessions regardless of the nice values of their processes, so nice(1) would have no effect
+    on jobs.
+
+    The kernel accepts only one unprivileged change every RENICE_INTERVAL_S seconds. If it refuses
+    this change for that reason, the result is False. Other errors are ignored.
     """
     try:
         niceness = os.getpriority(os.PRIO_PROCESS, 0)
-        # If /proc belongs to another PID namespace, the path refers to an unrelated process.
+        # Check that /proc belongs to this PID namespace. If it does not, /proc/SESSION describes an
+        # unrelated process.
         if niceness and os.readlink("/proc/self") == str(os.getpid()):
             Path(f"/proc/{session}/autogroup").write_bytes(b"%d" % niceness)
     except OSError as error:
@@ -143,9 +147,10 @@ def reap_orphans(sessions: Set[int]) -> set[int]:
     Return the sessions in which a child was found, whether or not it had exited. The caller must
     check those again later.
 
-    Process 1 of a container inherits the subprocesses that jobs leave behind. Their zombies would
-    eventually use up the container's process IDs. The session leaders and all other children are
-    left alone, because other code needs their exit statuses.
+    If this process is process 1 of a container or a subreaper, it inherits the subprocesses that
+    jobs leave behind. Their zombies would eventually use up the available process IDs. The session
+    leaders and the children outside `sessions` are not reaped, because other code needs their exit
+    statuses.
     """
     if not (sessions and _inherits_orphans()):
         return set()

@@ -1,8 +1,8 @@
 """Report problems through the `mpqueue` logger or the `warnings` module.
 
 `logging` is slow to import, so it is loaded for the first warning. The logger has no NullHandler,
-because a log record is the only report of some losses. Python therefore prints warnings to stderr
-if the application has not configured logging.
+so Python prints its warnings to stderr if the application has not configured logging. That is
+deliberate, because some losses of data are reported only in the log.
 """
 
 import sys
@@ -13,7 +13,7 @@ _warned_at: dict[tuple[str, str], float] = {}
 
 
 def warn(message: str, *args: object) -> None:
-    """Log a warning. The caller must hold no queue lock, because a log handler may put items."""
+    """Log a warning. Hold no queue lock during this call: a logging handler may put items."""
     import logging
 
     logging.getLogger("mpqueue").warning(message, *args)

@@ -3,8 +3,8 @@
 The reaper is a helper process that reads from a pipe whose write end only the consumer holds. An
 unexpected end of file means that the consumer has died.
 
-Each worker or command leads its own session. Unlike a process group, the session also contains
-programs such as timeout(1), which start a group of their own.
+Each worker or command leads its own session, and the reaper kills the whole session. Killing only
+the process group would miss programs such as timeout(1), which start a group of their own.
 """
 
 from __future__ import annotations
@@ -120,8 +120,9 @@ class ProcessReaper:
         The reaper blocks that signal once it has started, so the signal normally stays pending.
 
         By default, systemd stops a service by sending SIGTERM to all of its processes. A command
-        can catch that signal and exit with status 0 although its work is unfinished. The reaper's
-        SIGTERM is the only evidence that such an exit status cannot be trusted.
+        can catch that signal and exit with status 0 although its work is unfinished. If the reaper
+        has received SIGTERM, the command has probably received it too, so the caller must not trust
+        that status.
         """
         killed = self._process.poll() == -signal.SIGTERM
         return killed or linux.is_pending(self._process.pid, signal.SIGTERM)
@@ -149,7 +150,10 @@ _reapers: weakref.WeakSet[ProcessReaper] = weakref.WeakSet()
 
 
 def _close_pipes() -> None:
-    """Close a forked child's copies of the pipes, which would hide the death of the consumer."""
+    """Close a forked child's copies of the pipes to the reapers.
+
+    A reaper detects the consumer's death by an end of file, which an open copy would prevent.
+    """
     for reaper in _reapers:
         reaper._pipe.close()
 

@@ -16,8 +16,8 @@ For example, timeout(1) sends its signal twice: to its child and to the whole pr
 def keep_exit_statuses() -> bool:
     """Reset SIGCHLD to its default if it is ignored, and return whether it was ignored.
 
-    A process inherits an ignored SIGCHLD from its parent. The kernel then discards the exit status
-    of each child, and `subprocess` reports failed commands as successful.
+    If a parent ignores SIGCHLD, the programs that it starts inherit that setting. The kernel then
+    discards the exit status of each child, and `subprocess` reports failed commands as successful.
     """
     ignored = signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN
     if ignored:
@@ -28,7 +28,8 @@ def keep_exit_statuses() -> bool:
 def not_ignored(*numbers: int) -> list[int]:
     """Return those of the given signals that this process does not currently ignore.
 
-    Installing a handler for an ignored signal would break nohup and shell background jobs.
+    nohup ignores SIGHUP to protect a program, and a shell can ignore SIGINT for a background job.
+    Installing a signal handler for such a signal would remove that protection.
     """
     return [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
 

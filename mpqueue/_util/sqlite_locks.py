@@ -1,8 +1,8 @@
 """Wait for SQLite's locks, and find out whether a connection holds the write lock.
 
-Waiting is done by polling. SQLite's busy handler backs off to one attempt every 100 ms, so it
-almost always misses the gap between the consecutive transactions of another connection. It also
-delays Python's signal handlers.
+This module polls for a lock instead of using SQLite's busy handler. The busy handler backs off to
+one attempt every 100 ms, so it almost always misses the gap between the consecutive transactions of
+another connection. It also delays Python's signal handlers.
 """
 
 from __future__ import annotations
@@ -76,8 +76,9 @@ def has_write_lock(connection: sqlite3.Connection, schema: str) -> bool:
 
     def check() -> bool:
         if _blocks_backup(connection, schema):
-            # Another connection's lock also blocks a backup, but only if this one holds no lock. A
-            # checkpoint fails with SQLITE_LOCKED if this connection holds any lock.
+            # A backup is blocked in two cases: this connection has a write transaction, or it holds
+            # no lock and another connection has locked the database. A checkpoint tells the cases
+            # apart, because it fails with SQLITE_LOCKED if this connection holds any lock.
             quoted = schema.replace('"', '""')
             sqlite3.Cursor(connection).execute(f'PRAGMA "{quoted}".wal_checkpoint').fetchall()
         return False

@@ -1,6 +1,8 @@
 """Optional files in a queue's directory that keep a restarted program from repeating work.
 
-Losing such a file can cause duplicates but no loss, so save() does not flush it or raise errors.
+If such a file is lost, the program may repeat work, but it loses no item. save() therefore does not
+flush the file or raise errors.
+
 The format is a JSON list, compressed with zlib. The zlib checksum detects a torn write. Any bytes
 after the compressed data are ignored.
 """

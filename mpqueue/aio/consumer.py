@@ -553,8 +553,10 @@ def _close(consumer: Consumer[Any], shutdown: threading.Event) -> None:
 def _try_timeout(timeout: float | None) -> float:
     """Return the timeout for each synchronous reserve that a call with this `timeout` makes.
 
-    With a timeout of 0, a reserve first dead-letters every item that has no attempts left, which
-    can block the loop for seconds. If its timeout has expired, it leaves that work to later calls.
+    A synchronous reserve must not wait, because it runs on the event loop. With a timeout of 0,
+    however, it first dead-letters every item that has no attempts left, which can block the loop
+    for seconds. Unless `timeout` is 0, the result is therefore one nanosecond. That timeout expires
+    at once, so the reserve leaves the remaining dead-lettering to later calls.
     """
     return 0 if timeout == 0 else 1e-9
 

@@ -125,7 +125,7 @@ class PutCoordinator:
                 self.first.ready.set_result(None)
 
     async def wait_for_writes(self) -> None:
-        """Wait until the puts now in line have written, or one must wait for space or a lock."""
+        """Wait until the puts now in line have written, or one of them needs space or a lock."""
         # Join the line like a put that has a timeout of 0 and is too large to overtake another.
         turn = Turn(self.loop.time(), items=sys.maxsize, size=sys.maxsize, keyed=False, caller=0)
         self.join(turn)
@@ -197,7 +197,8 @@ class PutCoordinator:
 
         A put inside `with item:`, where `item` belongs to this queue, considers only the earlier
         puts from the same block. Waiting for the task's other puts could deadlock, because they may
-        need the space that acking `item` will free.
+        need the space that acking `item` will free. Likewise, a put outside such a block ignores
+        the task's earlier puts from blocks that are still running.
         """
         own = self._by_caller[turn.caller]
         if (oldest := next(iter(own))).block == turn.block:
@@ -217,8 +218,8 @@ class PutCoordinator:
         has lasted DEADLOCK_SECONDS with no item entering or leaving the queue. Each of them gets
         Full through `turn.ready`. If one of them is first in line, this method also raises Full.
 
-        There is no deadlock if a block's put has a timeout, because that put will end by itself.
-        Nor is there one if no item is ready but a delayed item is due soon.
+        A put that has a timeout will end by itself, so it does not make its block count as waiting.
+        The puts also keep waiting if no item is ready but a delayed item is due soon.
         """
         queue, handle, now = self._queue, self._consuming_handle(), self.loop.time()
         running, consumer = handle._running_blocks(), handle._own_consumer()

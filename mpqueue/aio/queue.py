@@ -312,8 +312,8 @@ class AsyncQueue(Generic[T]):
             try:
                 await turn.ready
             except Full:
-                # This put failed while it was waiting behind another put. The error did not come
-                # from the C core, so add it to `Stats.full` here.
+                # This put failed while it was waiting behind another put. The C core never saw it
+                # and so has not counted it in `Stats.full`. Count it here.
                 self.queue._count_full()
                 raise
             if (claimed := try_now()) is not None:

@@ -54,11 +54,12 @@ class Base:
     # The __init__() of a built-in codec saves its normalized arguments in these two attributes.
     _arguments: tuple[Any, ...] = ()
     _init_keywords: Mapping[str, Any] = {}
-    # An application's __init__() may take other arguments, so __new__() saves those here.
+    # An application's subclass may define an __init__() with other arguments. __new__() saves those
+    # here, so that the codec can be pickled.
     _init_call: tuple[tuple[Any, ...], dict[str, Any]] | None = None
 
     def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
-        """Create a codec. If __init__() is the application's own, save the arguments to pickle."""
+        """Create a codec. If the application defines __init__(), save its arguments for pickle."""
         self = super().__new__(cls)
         if cls.__new__ is not Base.__new__:
             # A subclass's __new__() made this call, and may not have passed on its arguments.

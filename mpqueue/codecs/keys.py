@@ -120,8 +120,9 @@ class KeyRing(_Unpicklable):
 
         `key_state` lists the queue's keys. A different key with the same ID counts as lacking.
 
-        Return False if the queue has not recorded `id`. Also return False if that key is older than
-        all of this object's keys, because the user has then presumably removed it on purpose.
+        Return False if the queue has not recorded `id`. Also return False if the queue recorded key
+        `id` before all of this object's keys, because the user has then presumably removed it on
+        purpose.
         """
         uuid, _, recorded, _ = key_state
         check = dict(itertools.dropwhile(lambda key: key[0] not in self._keys, recorded)).get(id)
@@ -204,10 +205,10 @@ class KeyRing(_Unpicklable):
 class ProducerKey:
     """Chooses the key for a queue's new items, so that a retired key is not used.
 
-    A key is retired by removing it from the key file. A process that can read that file keeps its
-    key while the key is in the file. Any other process, such as one that has dropped privileges,
-    switches to the queue's newest key after a rotation. That key is safe to use, because a consumer
-    must have it to open the queue (K3).
+    A key is retired by removing it from the key file. A process that can read that file keeps
+    encrypting with the same key for as long as the file contains it. A process that has no key
+    file, or can no longer read it, switches to the queue's newest key after a rotation. That key is
+    safe to use, because a consumer must have it to open the queue (K3).
     """
 
     def __init__(self, ring: KeyRing, queue: object = None) -> None:

@@ -287,8 +287,8 @@ def _instant(value: datetime | time) -> object:
     """Return a key by which to compare a datetime or time with its decoded form.
 
     If `value` has a UTC offset, the key is `value` with its time zone replaced by that fixed
-    offset. Otherwise, `==` would find the same instant in two zones unequal during the hour that
-    repeats when daylight saving time ends.
+    offset. Without that replacement, `==` would find the same instant in two zones unequal during
+    the hour that repeats when daylight saving time ends.
 
     If `value` has no offset, the key is the pair (`value`, `value.tzinfo`), because `==` would
     ignore the `tzinfo`. The key ignores `fold`, which encoding loses. A put of `datetime.now()`

@@ -1,7 +1,8 @@
 """Look up codecs by name and select the codec for a queue.
 
-R1  The name recorded in a queue is untrusted, so it can select only a codec in `_SAFE`, none of
-    which executes code while decoding. The caller must request any other codec explicitly.
+R1  The codec name that a queue records is untrusted. It can therefore select only a codec in
+    `_SAFE`, with or without "+zstd". These codecs execute no code while decoding. The caller must
+    request any other codec explicitly.
 """
 
 from __future__ import annotations

@@ -61,8 +61,11 @@ def run_task(alias: str, queue_name: str, pool_started: float, message: Any) -> 
 
     `alias` is the backend's key in the TASKS setting, `pool_started` is the Unix time at which the
     pool started, and `message` is the item's value. Raise Reject if the item does not describe a
-    task. Raise NeedsRestart if a recent item, put after the pool started, names a task that this
-    worker lacks or has with other parameters. An exception from the task propagates to the pool.
+    task. An exception from the task propagates to the pool.
+
+    The item may name a task that this worker lacks, or whose parameters do not match the item's
+    arguments. If the item was put after the pool started and is less than _DEPLOY_SECONDS old,
+    raise NeedsRestart. Otherwise, raise LookupError or TypeError.
     """
     result = _result(alias, queue_name, pool_started, message)
     db.reset_queries()
@@ -138,8 +141,8 @@ def _call(result: TaskResult) -> None:
     task_started.send_robust(sender, task_result=result)
     context = [TaskContext(task_result=result)] if result.task.takes_context else []
     try:
-        # Call the function directly. Task.call() would cancel the asyncio tasks that an `async def`
-        # task leaves running.
+        # Call the function directly. If an `async def` task leaves asyncio tasks running,
+        # Task.call() would cancel them, whereas completion.finish() waits for them.
         value = result.task.func(*context, *result.args, **result.kwargs)
         value = completion.finish(value, async_to_sync(_await), shared_loop=False)
         cleanup.require_committed()

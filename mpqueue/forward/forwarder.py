@@ -642,9 +642,10 @@ class Forwarder:
         if is_dead_letter_queue(path := os.path.realpath(self._queue.path)):
             arguments = f"{shlex.quote(os.path.dirname(path))} d{item.seq}"
             raise SinkRefused(
-                f"item {item.seq} was rejected and is already a dead letter, so it and the later "
-                f"items stay in {path}. Make the sink accept the item, or remove it with `mpqueue "
-                f"dead drop {arguments}` or `mpqueue dead retry {arguments}`, and then run again"
+                f"item {item.seq} was rejected, and cannot be dead-lettered because {path} is "
+                "itself a dead-letter queue. This item and the later ones stay queued. Make the "
+                f"sink accept the item, or remove it with `mpqueue dead drop {arguments}` or "
+                f"`mpqueue dead retry {arguments}`"
             )
         if feed.sequencer.reject(item, self._refusal):
             self.dead += 1

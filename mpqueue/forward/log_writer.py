@@ -34,6 +34,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shlex
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -779,10 +780,11 @@ class LogWriter(Forwarder):
         try:
             super()._reject(feed, reconciler, item)
         except SinkRefused:  # run() would mistake this error for a restored queue.
+            path = os.path.realpath(self._queue.path)
             raise CodecError(
-                f"item {item.seq} cannot be decoded and is already a dead letter, so it and the "
-                f"later items stay in {self._queue.path}. Remove it with `mpqueue dead drop PATH "
-                f"d{item.seq}`, and then run again"
+                f"item {item.seq} cannot be decoded, and cannot be dead-lettered because {path} is "
+                "itself a dead-letter queue. This item and the later ones stay queued. Remove the "
+                f"item with `mpqueue dead drop {shlex.quote(os.path.dirname(path))} d{item.seq}`"
             ) from None
         outcome = "was dead-lettered" if self.dead > dead else "stays queued"
         self._warn(f"item {item.id} cannot be decoded and {outcome}")

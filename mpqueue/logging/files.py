@@ -28,8 +28,9 @@ _TIMED = logging.handlers.TimedRotatingFileHandler
 # (sizes, until). Rollovers are skipped while the file's size is in the range `sizes` and the time
 # is before `until`.
 _POSTPONED = "mpqueue_postponed"
-# The name of an attribute that is set on a handler with a stream. Its value has the device and
-# inode of the stream's file, and the result of needs_name() when that file was first seen.
+# The name of an attribute that is set on a handler with a stream. Its value is a pair: the device
+# and inode of the stream's file, and whether records are lost if that file has no name. The second
+# part is the result of descriptors.needs_name() when the file was first seen.
 _KNOWN_FILE = "mpqueue_known_file"
 
 
@@ -37,8 +38,8 @@ def roll_over(handler: Any, call: partial[Any]) -> Any:
     """Run `call`, which is a handler's doRollover(), so that it is safe to retry after a failure.
 
     Each rollover can delete a backup, even if it fails. After a failure, this function tries to
-    give the backups their previous names. The rollover is retried only if that restores all of
-    them. Otherwise, the handler appends to its file until the next rollover is due.
+    give the backups their previous names. If that restores all of them, the handler may retry the
+    rollover at once. Otherwise, it appends to its file until the next rollover is due.
 
     The failure is always re-raised. Return None without running `call` while a rollover is
     postponed, or if a standard RotatingFileHandler would rotate an empty file.

@@ -1,9 +1,10 @@
-"""A listener thread that passes queued records to handlers and acks them once they are written.
+"""A thread that passes queued log records to logging handlers and acks them once written.
 
 Each record is dispatched once, and stays in flight until every handler that accepted it has flushed
 it. A handler that fails collects its records in its own backlog (see `output`), which this module
 retries. An outage therefore does not count toward the queue's `max_attempts`. A listener that stops
-saves the progress of its unacked records, so that the next one skips the finished handlers.
+saves the progress of its unacked records, so that the next listener skips the handlers that have
+already written them.
 
 A handler has an *outage* if it cannot write any record. A record is *unwritable* if it makes an
 otherwise working handler fail.
@@ -198,15 +199,16 @@ class QueueListener(logging.handlers.QueueListener):
         # that record, and the queue's `items_dropped` at that time.
         self._outages: dict[tuple[int, float], list[Any]] = {}
         self._counted: list[mpqueue.Item] = []  # The records dispatched since the last commit.
-        # A record is dead-lettered after this many crashes. The limit is one more than
+        # A record is dead-lettered after this many crashes. The limit is one more than the queue's
         # `max_attempts`, because another record of the same batch may have caused the first crash.
         # If the queue has no `max_attempts`, there is no limit, because the process may have been
         # killed for reasons unrelated to the record.
         self._max_crashes = (queue.options.max_attempts or math.inf) + 1
         self._reported_backlog = False
         self._overflowing: list[Output] = []  # The failed handlers that blocked a working one.
-        # A baseline for `items_dropped`. A higher count shows that producers are dropping records.
-        # The baseline is updated when the handlers in `_overflowing` recover.
+        # An earlier value of the queue's `items_dropped`, which serves as a baseline. If the
+        # current count is higher, producers are dropping records. The baseline is updated when the
+        # handlers in `_overflowing` recover.
         self._dropped = queue._counter_stats().items_dropped
         methods = [getattr(each, "__func__", None) for each in (self.handle, self.prepare)]
         self._is_customized = methods != _STANDARD_METHODS
@@ -300,8 +302,9 @@ class QueueListener(logging.handlers.QueueListener):
                 self._limit_backlogs(busy, stopping)
             self._commit()
             if stopping and not len(self._unsettled) < BACKLOG_RECORDS <= count:
-                # Stop now, unless the number of unacked records has just fallen below
-                # BACKLOG_RECORDS. That limit had paused reading, so records may remain to be read.
+                # Reading pauses while BACKLOG_RECORDS records are unacked. If the number has just
+                # fallen below that limit, records may remain to be read, so the condition above
+                # lets the loop continue. In all other cases, stop now.
                 return
             # A handler can be slow to fail, so give new records as much time as the retries took.
             now = time.monotonic()
@@ -513,8 +516,8 @@ class QueueListener(logging.handlers.QueueListener):
                     raise error
                 output.failures += 1
                 exhausted = stopping or output.failures + 1 >= self._max_attempts
-                # A record without an item is one of the listener's own error messages. Give it up
-                # at once, which makes _settle() print it to stderr.
+                # A record without an item is one of the listener's own error messages. Give up on
+                # it at once, which makes _settle() print it to stderr.
                 if write.delivery.item is None:
                     output.finish(output.backlog.popleft(), error)
                 elif _is_caused_by_record(error, output, write.record):

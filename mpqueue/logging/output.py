@@ -76,8 +76,8 @@ class Write:
         self.filtered = False  # The handler's filters have already been applied to `record`.
         # This call is a retry. The first try may have been made by a previous listener.
         self.repeated = False
-        # True if this call has succeeded, or if the listener will retry it directly should it fail.
-        # A retry of the calling handler therefore need not repeat it.
+        # True if this call has succeeded, or if the listener itself will retry it after a failure.
+        # In both cases, a retry of the calling handler need not repeat this call.
         self.tracked = False
         # If this call fails, the listener retries the calling handler instead of this one.
         self.inline = False
@@ -151,8 +151,10 @@ class Output:
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
         self._is_file = isinstance(handler, logging.FileHandler)
         self._is_logger = isinstance(handler, logging.Logger)
-        # A deleted file can be replaced only if the handler knows its path. A symbolic link such as
-        # /dev/stdout may still lead to the deleted file.
+        # If a FileHandler's file is deleted, _write() reopens its path. That is impossible for a
+        # handler that has only a stream, and may not help if the path is a symbolic link such as
+        # /dev/stdout, which can still lead to the deleted file. For those handlers, _write() checks
+        # the stream after each write, and fails if the file was deleted.
         self._checks_stream = hasattr(handler, "stream") and (
             not self._is_file or os.path.islink(getattr(handler, "baseFilename", ""))
         )
@@ -196,10 +198,10 @@ class Output:
         """Flush the handler. If that fails, queue its records for a retry and return False."""
         writes = self.unflushed
         if writes:
-            # The handler's flush() may itself log a message to the queue. To prevent a loop,
-            # QueueHandler drops that message if the record being written (`cause`) was itself
-            # logged by a handler. To keep the message, choose a `cause` that the application
-            # logged, if there is one.
+            # The handler's flush() may log a message to the queue. To prevent a loop, QueueHandler
+            # drops that message if the record being written was itself logged by a handler. During
+            # a flush, `cause` counts as the record being written. Prefer a record that the
+            # application logged, so that QueueHandler keeps the message.
             cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
             if not self._run(self._flush, cause):
                 return self._fail(writes)

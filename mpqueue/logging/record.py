@@ -60,7 +60,8 @@ class _ExactFields(_Fields, forbid_unknown_fields=True):
 _STANDARD = tuple(name for name in _Fields.__struct_fields__ if not name.startswith("extra"))
 _NUMBERS = ("levelno", "created", "msecs", "relativeCreated")
 _IDS = ("lineno", "process", "thread")
-# Bypass the application's record factory, because the attributes that it adds are not standard.
+# The names of a record's standard attributes. The sample record bypasses the application's record
+# factory, because the attributes that the factory adds are not standard.
 _KNOWN = frozenset({*vars(logging.LogRecord("", 0, "", 0, "", None, None)), *_STANDARD, "asctime"})
 
 _plain = logging.Formatter()
@@ -81,7 +82,8 @@ def _substitute(value: Any) -> object:
 _encoder = json.JSONEncoder(separators=(",", ":"), default=_substitute, allow_nan=False)
 _encode_fields = msgspec.json.Encoder().encode
 _decode_fields = msgspec.json.Decoder(_ExactFields).decode
-# Make msgspec resolve the annotations now. It could not do so in a finalizer that logs at exit.
+# Make msgspec resolve the annotations of _Fields now. If the first record were logged by a
+# finalizer at exit, msgspec could no longer resolve them.
 msgspec.json.Decoder(_Fields)
 
 

@@ -17,8 +17,9 @@ from mpqueue.logging.output import (
 from mpqueue.logging.wrappers import Wrapped, copies, install_hooks, lock, loggers, owns, wrap
 
 # To free the handlers that the application has discarded, refresh() must unwrap handlers and wrap
-# them again, which is slow. It does so only once in N / _REWRAPS_PER_REFRESH calls, where N is the
-# number of handlers. For example, 640 handlers are rewrapped on every tenth call.
+# them again, which is slow. With N handlers, it does so only once in N / _REWRAPS_PER_REFRESH of
+# the calls that find changed handlers. For example, 640 handlers are rewrapped on every tenth such
+# call.
 _REWRAPS_PER_REFRESH = 64
 
 

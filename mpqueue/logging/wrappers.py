@@ -258,8 +258,8 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
             sources = (x for x in caller.unflushed if getattr(x.record, "created", 0) == created)
             parent = next(sources, parent)
             same = created == getattr(parent.record, "created", None)
-        # The listener is testing whether the calling handler works again. Do not pass its test
-        # message on.
+        # An untracked write is a test message, with which the listener checks whether the calling
+        # handler works again. Do not pass that message on.
         elif not parent.tracked:
             return True
         elif output is None:

@@ -147,8 +147,9 @@ class Acks:
             index = first + (slot - first) % count
             if value >> 32 == index & _TAG and value & _TAG:
                 self._words[index] = value & _TAG
-        # An ack writes the changed word of the bitmap to the consumer record first, and
-        # then to the bitmap. The consumer may have died in between, so apply that copy too.
+        # An ack changes one word of the bitmap. The consumer writes the new word to the consumer
+        # record first, and then to the bitmap. It may have died in between, so also apply the word
+        # from the consumer record.
         last = control.consumer["word_value"]
         index = first + ((last >> 32) - first) % (1 << 32)
         if index < first + count:

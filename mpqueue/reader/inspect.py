@@ -314,8 +314,8 @@ class Inspection:
         Items below `from_seq` are left out. So are the items that the scan has already yielded,
         whose ID hashes are in `seen`.
 
-        Items that were put during the scan are yielded too if they precede a moved item. Otherwise,
-        a caller that later resumes after the moved item would never see them.
+        Items that were put during the scan are yielded too if they precede a moved item. If they
+        were left out, a caller that later resumes after the moved item would never see them.
 
         The moved items are collected in a buffer before any is yielded. If the search for them had
         to wait for a slow caller, it would never catch up with the consumer.
@@ -360,8 +360,8 @@ class Inspection:
                 # A pass misses an item only if the consumer moves the item to the end of the queue
                 # and then deletes its old segment before the pass reads it. Stop if no item was
                 # moved, or if none of the segments of the previous pass can have been deleted. That
-                # pass began at segment `generation`, which stays until the ack window has moved
-                # beyond it.
+                # pass began at segment `generation`, and the consumer cannot delete that segment or
+                # a later one until the ack window has moved beyond it.
                 if (
                     later.counters.get("moved_items", 0) == before.counters.get("moved_items", 0)
                     or layout.position_parts(later.acks.window_position)[0] <= generation

@@ -28,9 +28,10 @@ W7  A segment is reclaimed only after the window start has passed it. So if the 
     the first readable frame are lost.
 W8  The search after an invalid header never skips the position of the window start, because a
     frame or padding written by recovery starts there.
-W9  If the control file is not current, the scan applies the rules of scan_frames.c in the same
-    order, so both count the same items as torn. A segment is discarded unless it contains a valid
-    item or a gap, or starts with a published frame.
+W9  If the control file is not current, the scan applies the same rules as recovery (scan_frames.c),
+    in the same order, so that both count the same items as torn. A segment then counts as used only
+    if it contains a valid item or a gap, or starts with a published frame. Other segments are
+    discarded.
 W10 Below the window start, only held items are unresolved and a missing segment is not a loss. If
     the scan finds fewer held items than the consumer counted, the others are reported as lost.
 W11 The scan skips frames only at the caller's request, and reports them with a placeholder. A skip
@@ -81,8 +82,8 @@ class Scan:
         self._skip_below = 0
         self.put_deadline = 0.0  # The monotonic time until which to wait for puts in progress.
         # A range of lost items can include sequence numbers that a rebuild skipped, which never
-        # belonged to an item. This is how many of those _shorten() has yet to remove, or None until
-        # they have been counted.
+        # belonged to an item. This is the count of such numbers that _shorten() has yet to remove
+        # from the ranges. It is None until they have been counted.
         self._unissued: int | None = None
         self._current: SegmentScan | None = None
         self.segments: list[SegmentFile] = []  # The segments scanned so far, already closed.

@@ -138,8 +138,8 @@ class SegmentScan:
         window_at = self._window_at or limit
         while offset + 48 <= limit:
             if offset >= window_at:
-                # The window start is known to be the start of a frame. If the scan has jumped past
-                # it, go back to it.
+                # A frame is known to begin at the window start (W8). If the scan has jumped past
+                # that offset, go back to it.
                 if offset > window_at:
                     yield from self._missing(self._source.acks.window_start, hole, window_at)
                     offset = hole = window_at
@@ -393,7 +393,7 @@ class SegmentScan:
         return xxh64(body, seed & layout.MASK64) == header.body_hash
 
     def _finish_batch(self, batch: list[Frame]) -> list[Frame]:
-        """Return the frames of one atomic put, with no frame of kind ITEM if the put is incomplete.
+        """Return the frames of one atomic put. If the put is incomplete, none has the kind ITEM.
 
         The first frame is published last, so it normally determines the state of the batch. After a
         reboot, any frame of an unflushed batch may be missing, so all of them are checked.

@@ -1,8 +1,8 @@
 """Compute the results of `Queue.stats()` and `Queue.members()` without opening a handle.
 
 Monitoring must not modify the queue. Opening a handle takes a member slot, and may create the
-semaphore or a new control file. Those would then belong to the user who runs the monitoring. This
-module needs only read permission.
+semaphore or a new control file. The semaphore or file would then belong to the user who runs the
+monitoring. This module needs only read permission.
 
 The values are not one atomic snapshot. Consumer counters are read before producer counters, so the
 depth may be overestimated but not underestimated.

@@ -301,8 +301,8 @@ def _check_files(inspection: Inspection) -> Iterator[Finding]:
         if not (inspection.path / "control").exists():
             text = "does not exist yet, which is normal for a backup; the next open creates it"
         yield Finding("note", "control", -1, -1, text)
-    # A backup that has neither a cursor file nor segments was copied incompletely. Do not report
-    # this for other queues, which lack those files if their creation was interrupted.
+    # A backup that has neither a cursor file nor segments was copied incompletely. Report this only
+    # for a backup, because another queue can lack those files if its creation was interrupted.
     if meta.previous_uuids and not (
         (inspection.path / "cursor").exists() or list_segments(inspection.path)
     ):
@@ -359,8 +359,8 @@ def _check_bounds(inspection: Inspection, scan: Scan) -> Iterator[Finding]:
         if control.tail["next_seq"] > high_water_mark:
             text = (
                 f"the high-water mark ({high_water_mark}), which must bound all sequence numbers, "
-                f"is below the next one ({control.tail['next_seq']}); numbers could be reused "
-                "after a power cut"
+                f"is below the next sequence number ({control.tail['next_seq']}); sequence numbers "
+                "could be reused after a power cut"
             )
             yield Finding("error", "meta", -1, control.tail["next_seq"], text)
     if inspection.acks.window_start > scan.next_seq:

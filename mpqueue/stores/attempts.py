@@ -3,8 +3,8 @@
 The attempt count is stored before the application receives the item. An attempt is "attributed" if
 the item itself is to blame for the attempt's failure. That is normally the case when the item is
 nacked or its lease expires. If an item is alone in flight on its last attempt, the attempt is
-stored as attributed in advance. If the consumer then crashes, no other item can be the cause, and
-there would be no chance to record that afterward.
+stored as attributed in advance. The reason is that a crash during that attempt cannot be caused by
+another item, but the crashed consumer could no longer record that.
 
 If the consumer crashes during any other attempt, the attempt stays unattributed (see ready.py). An
 item that reaches `max_attempts` with an unattributed attempt is called a suspect (see

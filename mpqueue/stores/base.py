@@ -103,8 +103,9 @@ class CorruptionGuard:
         if isinstance(error, OSError) and error.errno:
             return
         code = reported_errno(error)
-        # RocksDB can wrap any failed system call in a status that otherwise means corruption. Only
-        # a missing file or an invalid argument can really result from corrupt data.
+        # RocksDB can report any failed system call with a status that otherwise means corruption.
+        # Of the errno values, only ENOENT and EINVAL can really result from corrupt data, so the
+        # others are raised as OSError.
         if code in (None, errno.ENOENT, errno.EINVAL) and self._is_corruption(error):
             raise corrupt_store(self._path, error) from error
         if code is not None:

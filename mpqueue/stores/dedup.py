@@ -10,8 +10,9 @@ I2  A key is indexed as soon as its put has a sequence number. A concurrent put 
     waits for that commit, and retries if the commit wrote nothing.
 I3  A new key evicts the oldest key from a full index. If the new key's commit writes nothing, the
     evicted key is restored, provided that it had been committed.
-I4  When an item becomes a dead letter, the same commit deletes its key. The key leaves the index
-    even earlier, so code that sees the dead letter can immediately put an item with that key.
+I4  When an item becomes a dead letter, the same commit deletes its key. The key is removed from the
+    index before that commit, so code that sees the dead letter can immediately put an item with
+    that key.
 """
 
 from __future__ import annotations

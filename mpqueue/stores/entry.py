@@ -49,7 +49,7 @@ NEXT_DEAD = META + b"\5"
 """The store key for the next dead letter's sequence number, which prevents reuse of a number."""
 
 RETRY_TURN = META + b"\6"
-"""The store key that saves when the items that keep failing get their next turn.
+"""The store key that determines when the items that keep failing are next retried.
 
 Its value is a sequence number. After a restart, the consumer delivers the unread items below that
 number before it retries the failing ones. See ready.py.
@@ -167,8 +167,9 @@ def is_intact(value: object) -> bool:
     if first >= 1 << 63:
         return bool(first == xxh64(memoryview(value)[8:]) | 1 << 63)
     # The value appears to have format 1, but could be of format 2 with a corrupt checksum. The
-    # range check on `epoch` detects that: in format 2, those bytes hold the enqueue time in
-    # nanoseconds, which is too large for an epoch, or they are zeroed.
+    # range check on `epoch` detects that case. In format 2, those bytes hold the enqueue time in
+    # nanoseconds, which is too large for an epoch. If corruption has zeroed them, the check fails
+    # too.
     return bool(0 < epoch < _EPOCH_LIMIT and _HEAD.size + length <= len(value))
 
 

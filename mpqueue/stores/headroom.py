@@ -152,8 +152,8 @@ class Headroom:
             return reusable() >= max(0, target - self._size) + released + size + _SMALL_PUT
 
         short = self._size < target and _adds_items(store, ops)
-        # Try twice to reserve the space, because the call to fits_in_files() can compact the
-        # database and so free disk space.
+        # Grow the headroom file to `target` before adding items. Try twice, because the call to
+        # fits_in_files() can compact the database and so free disk space.
         if short and not (self._resize(target) or fits_in_files(0) or self._resize(target)):
             raise disk_full(os.path.dirname(self._path))
         step = _STEP

@@ -72,8 +72,9 @@ class InFlight(Generic[T]):
         self._reported_closed = False
         self._returned = ReadyItems(queue._retry_turn)
         # An earlier consumer may have left items that failed at least twice, or that were released
-        # with a delay (their count is 0). Read all of these items before retrying any of them, so
-        # that they are sorted first. They then have the same order as in `mpqueue.Queue`.
+        # with a delay (their count is 0). An item gets its place among the retries only when it is
+        # read, so read all of these items before retrying any of them. They are then retried in the
+        # same order as in `mpqueue.Queue`.
         retries = (seq for seq, count in queue._counts.items() if count != 1)
         self._returned.let_others_go_first(max(retries, default=0) + 1)
         # The seq and put time of the oldest item that is neither delayed nor a retry, as cached by
@@ -85,17 +86,17 @@ class InFlight(Generic[T]):
         # The next sequence number when this consumer was opened. Items from this number on never
         # overtake the retries that an earlier consumer left.
         self._end_at_open = queue._written
-        # How many more releases with a delay may occur before another group of unread items is
-        # moved ahead of the items that keep being released.
+        # The number of releases with a delay that remain in the current round of retries. When the
+        # round ends, more unread items go before the retries; see _count_postponement().
         self._round_left = 0
         self._in_flight: dict[int, Delivery] = {}
         # The deliveries whose lease has expired. Each can still be acked until its item is
         # redelivered or moved, or rewind() is called. native/retry/lease.c has the same rule.
         self._expired: dict[int, Delivery] = {}
-        # A duplicate put returns the seq of the put that stored the key, but a moved item has a new
-        # seq. Once a moved item has been delivered, `_moved_to` maps its old seq to the new one,
-        # and `_moved_from` does the reverse. The values of `_moved_to` are sets, because several
-        # items can have the same key after a redrive.
+        # A deduplication key refers to the seq of its item's original put, but a moved item has a
+        # new seq. Once a moved item has been delivered, `_moved_to` maps its old seq to the new
+        # one, and `_moved_from` does the reverse. The values of `_moved_to` are sets, because
+        # several items can have the same key after a redrive.
         self._moved_to: dict[int, set[int]] = {}
         self._moved_from: dict[int, int] = {}
         self._expiries: dict[int, int] = {}  # How often each item's lease has expired.
@@ -198,9 +199,9 @@ class InFlight(Generic[T]):
     def _expire(self, seq: int, delivery: Delivery) -> None:
         """Schedule a redelivery after a lease has expired. The caller holds the lock.
 
-        If only this lease has expired, the item is ready at once after its first attempt, or if
-        extend_lease(0) ended the lease. Otherwise it waits for the backoff, so that a job that
-        hangs does not soon occupy every worker.
+        If only this lease has expired, the item normally waits for the backoff, so that a job that
+        hangs does not soon occupy every worker. It is ready at once if this was its first attempt,
+        or if extend_lease(0) ended the lease.
 
         If several leases expire together, the item waits for `expiry_backoff()`. One slow item may
         have caused all the expiries, so an item with no attempts left is retried alone before it
@@ -221,8 +222,8 @@ class InFlight(Generic[T]):
         # Without `lease_timeout`, extend_lease(0) is a nack.
         self.queue._counters["expired_leases" if self.queue.lease_timeout else "nacked_items"] += 1
         self._expired[seq] = delivery
-        # Skip this if the application ended the lease on purpose with extend_lease(0), which clears
-        # `received`.
+        # Count the expiry and schedule its warning, unless the application ended the lease on
+        # purpose with extend_lease(0), which clears `received`.
         if delivery.received:
             delivery.expired, self._unreported_seq = True, seq
             self._expiries[seq] = self._expiries.get(seq, 0) + 1
@@ -412,7 +413,8 @@ class InFlight(Generic[T]):
     def _lease(self, seq: int, delivery: Delivery, seconds: float) -> None:
         delivery.due = time.monotonic() + as_seconds(seconds)
         heapq.heappush(self._leases, (delivery.due, seq))
-        # Drop the entries of settled items, which would otherwise stay for the whole lease.
+        # Rebuild the heap without the entries of settled items, which would otherwise stay in it
+        # until their leases expire.
         if len(self._leases) > 2 * len(self._in_flight) + _OBSOLETE_LEASES:
             current = {(each.due, key) for key, each in self._in_flight.items()}
             self._leases = sorted(current.intersection(self._leases))
@@ -461,9 +463,9 @@ class InFlight(Generic[T]):
 
         The item stays in flight, so the caller must return it to the queue.
 
-        Pass false for `cause_known` if another item may have caused the failure. That matters only
-        on the item's last attempt. Unless the item was alone in flight, it is then not blamed, and
-        is retried alone instead of being dead-lettered.
+        Pass false for `cause_known` if another item may have caused the failure. The argument
+        matters only if the item has no attempts left. If such an item was alone in flight, it is
+        blamed anyway. Otherwise, it is retried alone instead of being dead-lettered.
 
         If the item has failed repeatedly, this method also calls `_let_others_go_first()`. It does
         not change the item's own place in the delivery order; `_rank_retry()` does that.

@@ -11,12 +11,12 @@ I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times. For 
     that an item crashes the consumer after 15 seconds. Its first retry runs alone for only 10
     seconds, so it may escape blame. Its second retry runs alone for up to 20 seconds, and is
     blamed.
-I3  The time limit does not apply to other items that were in flight during a crash. They wait until
-    the suspect is settled or isolation ends (I6). If one of them ran alongside the suspect and the
-    consumer crashed again, the cause would still be unknown.
+I3  Other items that were in flight during a crash wait beyond the time limit, until the suspect is
+    settled or isolation ends (I6). If one of them ran alongside the suspect and the consumer
+    crashed again, the cause would still be unknown.
 I4  Suspects and other items take turns. Other items therefore do not have to wait until every
     suspect has been retried. A suspect stays ready while it waits for its turn. Other items get no
-    turn if the `backoff` option requires strict order.
+    turn if the `backoff` option is empty or ends with 0, which requires strict order.
 I5  A suspect waits up to LIMIT_S for the items in flight, and delivery pauses meanwhile. An item
     that is still in flight after that is a "long job". No suspect can be alone until the long job
     ends, so later suspects do not pause delivery to wait for it.

@@ -309,9 +309,9 @@ class StoreItem(Generic[T]):
             self._refusals += 1
             with self._role._lock:
                 self._role._check(ConsumerGone)
-            # Raise StaleItem, except for an item of a batch that was redelivered after its lease
-            # expired. Raising for that item would end the application's loop over the batch. See
-            # item_enter() in native/python/item/item.c.
+            # This delivery has ended, so raise StaleItem, unless the item came from reserve_many()
+            # and was redelivered after its lease expired. Raising for such an item would end the
+            # application's loop over the batch. See item_enter() in native/python/item/item.c.
             if self._single or not self._lost:
                 self._role._raise_stale(self)
             self._refusals = 0
@@ -363,8 +363,8 @@ class StoreItem(Generic[T]):
             if self._entries != entries:  # Another thread began a `with` block for this item.
                 self._report_reentry()
         elif kind is None:
-            # A nack, release, requeue or dead_letter call did not complete. Redeliver the item
-            # without writing to the store.
+            # A nack, release, requeue or dead_letter call did not complete. The block must not ack
+            # the item, so schedule its redelivery without writing to the store.
             committing = self._delivery is not None and self._delivery.committing
             if committing:  # That call is still running in another thread.
                 return

@@ -144,7 +144,8 @@ class LmdbStore:
             return None
         if not os.path.getsize(os.path.join(self.path, "data.mdb")):
             return None
-        # With locking, even a read-only environment writes to lock.mdb.
+        # Pass lock=False, because even a read-only environment would otherwise write to lock.mdb,
+        # and this check must not change the directory.
         with self._lmdb.open(self.path, readonly=True, lock=False) as env, env.begin() as reader:
             _refuse_truncated(os.path.join(self.path, "data.mdb"), env)
             # This also refuses an application that keeps all its data in named sub-databases,

@@ -602,8 +602,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             failure.__cause__ = error
             return failure if isinstance(error, Exception) else error
         if durable:
-            # Linux reports a write error only once, so this commit may have succeeded although it
-            # depends on data that another commit has failed to write.
+            # If another commit has failed, report this one as failed too. Linux reports a write
+            # error only once, so this commit may appear to succeed although it depends on data that
+            # the other commit did not write.
             if self._poison:
                 return FlushFailed(*self._poison[0].args)
             with self._state_lock:

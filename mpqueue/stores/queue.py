@@ -178,7 +178,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         except UnicodeDecodeError as error:
             raise corrupt_store(self.store, "the codec's name is not valid UTF-8") from error
         if found is None and stored not in ("", "bytes"):
-            # If the recorded codec cannot be loaded, the check below reports the mismatch.
+            # Some codecs, such as "unsafe-pickle", must be requested explicitly. For those, `found`
+            # stays None, and the check below reports the mismatch.
             with contextlib.suppress(OptionsMismatch):
                 found = registry.recorded(stored, self.path)
         name = "bytes" if found is None else found.name

@@ -73,9 +73,8 @@ class ReadyItems:
         # The value of `_next_retry_rank` when the current drain() began. Items with this rank or a
         # higher one became ready for a retry during that call, so drain() skips them.
         self._pass_end = 0
-        # The current drain() delivers the unread items below this sequence number, then the items
-        # that keep failing, and then the other unread items. If it is 0, the failing items go last
-        # (I4).
+        # The current drain() delivers the unread items below this sequence number, then the failing
+        # items, and then the other unread items. If it is 0, the failing items go last (I4).
         self._pass_turn = 0
         self._next_pass_turn = inherited_turn
         self.shared_turn = inherited_turn
@@ -206,10 +205,10 @@ class ReadyItems:
             self._next_pass_turn = read_seq + OTHERS_PER_FAILURE
 
     def end_pass(self) -> None:
-        """Finish a call of drain(), and make failing items not overdue if its last item failed.
+        """Finish a call of drain().
 
-        The failing items then go last in the next drain(), and the count of the items that have
-        overtaken them restarts at 0 (I4).
+        If the last item that it delivered has failed, the failing items go last in the next
+        drain(), and the count of the items that have overtaken them restarts at 0 (I4).
         """
         if self._pass_failed:
             self._next_pass_turn = self.shared_turn = 0

@@ -40,7 +40,8 @@ from mpqueue.stores.settle import SettleMixin
 T = TypeVar("T", default=bytes)
 
 _ISOLATION_POLL_S = 0.1
-# A call may dead-letter items for this long after its timeout has expired. A few such items then
+# While a reserve searches for a ready item, it dead-letters the items that have no attempts left.
+# It may continue for this many seconds after its timeout has expired, so that a few such items
 # cannot hide a ready item from a call that has a short timeout.
 _OVERTIME_S = 0.25
 # purge() deletes this many items per commit, so that each commit fits on a nearly full disk.
@@ -307,8 +308,9 @@ class Role(SettleMixin[T], Generic[T]):
         `count` and `due_ns` are as for `_is_demoted()`. The caller holds the lock.
 
         For an item with two or more attempts, `turn` is saved in the store. If an earlier consumer
-        has saved such a value, that value replaces `turn`. Otherwise, each restart would choose a
-        higher one, and frequent restarts could keep the item waiting forever.
+        has already saved such a value, that value is used instead of `turn`. Without this rule,
+        each restart would choose a higher value, and frequent restarts could keep the item waiting
+        forever.
         """
         if count >= 2 and self._inherited_turn:
             turn = self._inherited_turn
@@ -696,8 +698,8 @@ class Role(SettleMixin[T], Generic[T]):
             self._returned.end_pass()
             ops = attempts.writes(queue, self._unstored) + self._turn_writes()
             self._closing = True
-        # Ignore errors in this commit. At worst, an item is charged one attempt too many or is
-        # retried without its delay.
+        # Store the changed attempt counts and due times, and ignore any error. At worst, an item is
+        # charged one attempt too many or is retried without its delay.
         try:
             with suppress(Exception):
                 if ops := ops + self._due_time_writes():

@@ -216,8 +216,8 @@ class SettleMixin(InFlight[T], Generic[T]):
             if ops:  # A poisoned queue still accepts nacks, but cannot make them durable.
                 queue._commit_or_raise(ops, None if delay and not queue._poison else False)
         except BaseException as error:
-            # On a full store, the nack fails only if the caller passed a delay. Otherwise it
-            # succeeds, and the backoff delay is kept only in memory.
+            # On a full store, the nack fails only if the caller passed a nonzero delay. Otherwise
+            # it succeeds, and the backoff delay is kept only in memory.
             if not isinstance(error, NoSpace) or (explicit and delay):
                 self._abort_commit([item.seq])
                 raise
@@ -305,8 +305,12 @@ class SettleMixin(InFlight[T], Generic[T]):
         """Count a release, and return whether the application seems to release items endlessly.
 
         This method counts the releases of one tracked item at a time. Once that item has been
-        released RELEASE_LOOP times, the result is true for the release of any item. When the
-        tracked item is no longer ready or in flight, counting starts again with another item.
+        released RELEASE_LOOP times, the result is true for the release of any item.
+
+        Counting starts again with the item `seq` if the tracked item is no longer ready or in
+        flight. Before the count reaches RELEASE_LOOP, it also starts again if the application seems
+        to have stopped releasing the tracked item. That is assumed once the other releases since
+        that item's last one are as many as the items in `_in_flight` and `_returned`.
         """
         with self._lock:
             watched, count, others = self._released

@@ -117,7 +117,8 @@ def _refuse_foreign(path: str) -> None:
     if not (kind := file_type(path)):
         return
     problem = "not an SQLite database"
-    # Reject a file of one byte, which SQLite would treat as empty and overwrite.
+    # Do not open a file of one byte with SQLite, which would treat it as empty and overwrite it.
+    # The code below rejects such a file.
     if kind == stat.S_IFREG and os.path.getsize(path) != 1:
         try:
             with contextlib.closing(sqlite3.connect(path)) as connection:

@@ -163,16 +163,17 @@ class Witness:
             self._record = _Record(
                 uuid, commits, puts, self._totals[2], depth + growth, dead_depth + dead_growth
             )
-            # Also write the file when items are removed. Otherwise its depth would still include
-            # acked items, which could later be reported as lost.
+            # Also write the file when items are removed. Otherwise the depth in the file would
+            # still include acked items, which could later be reported as lost.
             if durable or growth + dead_growth < 0:
                 self._write(self._record)
 
     def close(self) -> None:
         """Close the file."""
         with self._lock:
-            # The user may restore a backup over a closed store, which lowers its number of commits.
-            # Record 0 commits, so that such a restore causes a warning only if it discards items.
+            # The user may restore a backup over a closed store, which lowers the database's number
+            # of commits. Write 0 commits to the witness file, so that such a restore causes a
+            # warning only if it discards items.
             if self._record:
                 self._write(self._record._replace(commits=0))
             if self._file:

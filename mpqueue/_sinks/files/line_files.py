@@ -241,13 +241,13 @@ def has_corrupt_successor(path: str) -> bool:
 
 
 def has_empty_successor(path: str, since_ns: int) -> bool:
-    """Return whether the output file seems to have been emptied since the time `since_ns`.
+    """Return whether the output file seems to have been emptied, and not rotated, since `since_ns`.
 
-    Either of these signs is enough:
+    Return True in either of these cases:
 
-    - `path` is empty and was restored from a backup.
-    - The first file that was rotated after `since_ns` is empty. This does not count if the missing
-      lines may be in an earlier rotated file that is unreadable or was deleted.
+    - `path` is empty, and its timestamps suggest that it was restored from a backup since then.
+    - The first file that was rotated since then is blank. This case does not apply if the output
+      file's lines could be in an older rotated file that is unreadable or may have been deleted.
     """
     current = descriptors.stat_first(path)
     if current and not current.st_size and is_backdated(current, since_ns):

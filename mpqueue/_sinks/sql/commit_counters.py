@@ -20,9 +20,9 @@ I4  The file of copies is named after the `Database.address()` at which the tabl
 I5  A row's primary key includes the counter's time, so it changes with each commit. While a
     snapshot is open, as during pg_dump, PostgreSQL visits every row version that has had the
     requested key. A constant key would make each transaction slower than the previous one.
-I6  An inbox that cannot create or fully use the table stops using both the rows and the copies. Its
-    commits therefore neither look like a loss to other inboxes nor hide one from them. The same
-    applies while the inbox cannot read the file of copies.
+I6  If an inbox cannot create or fully use the counter table, it stops using both the rows and the
+    copies. Its commits then cannot make other inboxes report a false loss or miss a real one. An
+    inbox also advances no counter while it cannot read the file of copies.
 I7  A backup of the queue includes the copies. The restored queue checks the counters that it has
     inherited, but advances only its own, because the original queue may still be in use.
 I8  A backup of the queue can have a newer copy than the queue itself, if the queue was rolled back
@@ -67,8 +67,8 @@ from mpqueue.reader.files import read_meta
 _SUFFIX = "_commit_counters"
 _PRIVILEGES = ("SELECT", "INSERT", "UPDATE", "DELETE")
 
-# The owner of each counter that a transaction is using, by counter ID. Other processes need not be
-# excluded, because a queue has only one consumer.
+# Maps the ID of each counter in use to an object that identifies the transaction using it (I3). The
+# dict covers only this process, which is enough because a queue has only one consumer.
 _owners: dict[str, object] = {}
 # The IDs of the counters whose latest value could not be copied to the file in the queue directory.
 # A counter without an up-to-date copy normally continues in a new table row (I8). These counters
@@ -89,9 +89,10 @@ class _OutOfDate(Exception):
 
 class _Counter(NamedTuple):
     items: int = 0
-    # The start of the last transaction, in microseconds. It increases even if the clock is set
-    # back. A row and its copy are compared by this time, because two databases that have diverged
-    # can reach the same value of `items` through different commits.
+    # The time at which the counter's last transaction started, as Unix time in microseconds. It
+    # increases with each transaction, even if the clock is set back. A row and its copy are
+    # compared by this time, because two databases that have diverged can reach the same value of
+    # `items` through different commits.
     time: int = 0
     # A counter can have several rows (I8). This random suffix follows the counter ID in the `id`
     # column, and tells them apart.
@@ -174,9 +175,10 @@ class CommitCounters:
         address.
         """
         with self._disabling_if_refused():
-            # Each counter ID starts with the name of its file, so use the existing rows to find the
-            # files even if the database has moved (I4). There are several files only if the first
-            # connections reached the database through different addresses.
+            # Each counter ID starts with the name of its file of copies. The existing rows
+            # therefore lead to the files even if the database's address has changed (I4). There are
+            # several files only if the first inboxes reached the database through different
+            # addresses.
             if names := {counter_id.partition("/")[0] for counter_id in self._read_rows(key)}:
                 return sorted(names)
         address = os.fsencode(f"{key} {self._database.address()} {self._inbox_table}")
@@ -406,8 +408,8 @@ class CommitCounters:
             rows = self._read_rows()
         if error := self._find_loss(copies, rows):
             raise error
-        # No commit was lost, so `last` was merely out of date, as after a crash before the copy was
-        # written (I1). Continue from the row.
+        # No commit was lost, so `last` was merely out of date. That happens if a process crashes
+        # after a commit but before it writes the copy (I1). Continue from the row's value.
         row = rows.get(counter_id, {}).get(last.branch, _Counter())
         if row.time == last.time:
             raise _Unusable("the database ignored an update")
@@ -505,8 +507,8 @@ class CommitCounters:
             f"the database of the inbox table {self._inbox_table} was rolled back or replaced: it "
             f"lacks the commits of at least {count(items, 'item')} processed {period} "
             f"{_format(end)}, and acked items are not redelivered. Connect to a database that has "
-            f"these commits, or accept the loss by deleting {files}, and then put the lost items "
-            "again"
+            f"these commits. Alternatively, accept the loss by deleting {files}, and then put the "
+            "lost items again"
         )
 
 

@@ -6,9 +6,10 @@ closes the connection or changes its behavior. The adapters are in `sqlite` and 
 I1  `transaction()` commits only the transaction that it began. It verifies this with a savepoint,
     which a commit or rollback inside the block would remove.
 I2  Rows are read as tuples, regardless of the connection's row factory or cursor factory.
-I3  In PostgreSQL, a transaction that contains only mpqueue's statements runs at READ COMMITTED, so
-    it neither suffers nor causes a serialization failure. A transaction that contains the
-    application's statements runs at the application's isolation level.
+I3  In PostgreSQL, a transaction that contains only mpqueue's statements runs at READ COMMITTED. It
+    then cannot fail with a serialization error, or make another transaction fail with one. A
+    transaction that contains the application's statements runs at the application's isolation
+    level.
 """
 
 from __future__ import annotations
@@ -115,7 +116,7 @@ class Database(Protocol):
         """Execute a statement once for each sequence of arguments."""
 
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
-        """Return the rows of a query without leaving a new transaction open."""
+        """Return the rows of a query. If the query begins a transaction, end that transaction."""
 
     def table(self, name: str, max_length: int = OWN_NAME_MAX) -> str:
         """Return the quoted table name. Raise ValueError if it is not a simple identifier."""

@@ -192,14 +192,16 @@ class Postgres:
         connection = self._connection
         idle = connection.info.transaction_status == self._psycopg.pq.TransactionStatus.IDLE
         try:
-            # A pipeline can appear idle while the application's implicit transaction is open.
+            # Do not begin a transaction in pipeline mode. The connection can then appear idle while
+            # the application's implicit transaction is open.
             if begin and idle and not connection.info.pipeline_status:
                 self._begin()
             with self._cursor() as cursor:
                 return cursor.execute(_formatted(sql), arguments, prepare=False).fetchall()
         finally:
             if idle:
-                # A rollback would make psycopg discard the application's prepared statements.
+                # End the query's transaction with a commit, because a rollback would make psycopg
+                # discard the application's prepared statements.
                 with contextlib.suppress(self._psycopg.Error):
                     connection.commit()
 
@@ -228,8 +230,10 @@ class Postgres:
             with self.transaction():
                 # Take a lock, because concurrent CREATE ... IF NOT EXISTS statements can fail.
                 self.run("SELECT pg_advisory_xact_lock(hashtext(?))", ["mpqueue " + table])
-                # Check again, because CREATE INDEX blocks writers even if the index exists. Opening
-                # pg_class refreshes the cache that to_regclass() uses, at any isolation level.
+                # Another session may have created the table while this one waited for the lock.
+                # Check again, because CREATE INDEX blocks writers even if the index exists. The
+                # query reads pg_class in order to refresh the cache that to_regclass() uses, which
+                # works at any isolation level.
                 missing = "SELECT to_regclass(?) IS NULL FROM pg_class LIMIT 1"
                 if self.read(missing, [self.table(table)])[0][0]:
                     for statement in statements:
@@ -248,8 +252,8 @@ class Postgres:
 
         A pooler's session outlives the relay and serves other clients, so it must not keep a lock.
         """
-        # Detect a connection pooler, which gives its clients a process ID that differs from the
-        # server's.
+        # Detect a connection pooler. The backend process ID that a pooler reports to a new client
+        # differs from the real one, which pg_backend_pid() returns.
         pid = self.read("SELECT pg_backend_pid()")[0][0]
         self._pooled = pid != self._connection.info.backend_pid
         name = [self.table(table)]

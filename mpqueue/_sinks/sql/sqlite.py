@@ -70,8 +70,9 @@ def _is_uncommitted(
         uri = f"{Path(file).as_uri()}?mode=ro"
         with contextlib.closing(sqlite3.connect(uri, timeout=0, uri=True)) as other:
             [(committed,)] = other.execute(query, arguments)
-            # If the row is not committed, require a write transaction too. The relay may have
-            # deleted the row, and a read-only transaction could still see it in an old snapshot.
+            # A new connection also misses a row that was committed and then deleted by the relay.
+            # If `connection` is in a read-only transaction, it could still see that row in an old
+            # snapshot. So the row counts as uncommitted only if `connection` has written.
             if committed == row_id or not has_written(connection):
                 return False
         [(visible,)] = sqlite3.Cursor(connection).execute(query, arguments)
@@ -99,7 +100,7 @@ class Sqlite:
             self._opened = os.path.realpath(file), os.stat(file)
 
     def _require_same_file(self) -> None:
-        """Raise an error if new connections would no longer open this connection's file.
+        """Raise an error if this connection's database file was replaced, moved or deleted.
 
         SQLite checks this only before a write, and never in WAL mode.
         """
@@ -131,9 +132,10 @@ class Sqlite:
                 self.run("COMMIT")  # The open transaction has not written anything.
             statement = "BEGIN IMMEDIATE"
             if self._attachments() if self._relay_lock else self._unsafe_attachments():
-                # BEGIN IMMEDIATE would lock every database. A relay would then wait for databases
-                # that it does not use, and require_atomic() could not tell which were written. This
-                # pragma locks only the main one, and changes no data.
+                # BEGIN IMMEDIATE would also lock the attached databases. A relay would then wait
+                # for databases that it does not use, and require_atomic() could not tell which ones
+                # the transaction has written. This pragma locks only the main database, and changes
+                # no data.
                 self.run("BEGIN")
                 statement = "PRAGMA main.incremental_vacuum(1)"
             sqlite_locks.retry(

@@ -53,8 +53,9 @@ def statements(database: Database, outbox: str, table: str) -> list[str]:
     query = "SELECT name, sql FROM main.sqlite_master WHERE type = 'trigger'"
     installed = {text(name): text(sql) for name, sql in database.read(query)}
     if all(installed.get(name, "").endswith(sql) for name, sql in triggers.items()):
-        # The mirror is current, so do not copy the table again. The triggers must still be
-        # recreated, because SQLite fires the newest trigger first.
+        # The mirror is current, so do not copy the table again. Recreate the triggers anyway.
+        # SQLite fires the newest trigger first, and these must fire before any that the application
+        # has added since.
         setup = [f'DROP TRIGGER main."{name}"' for name in triggers]
     else:
         # Also remove what watch() installed under an earlier name of the table.
@@ -129,7 +130,7 @@ class _Mirror:
         for pairs in self._cascades:
             parents = [parent for parent, _ in pairs]
             indexes.append((", ".join(parents), parents))
-        # Omit NULL keys from the indexes. If there were many, ANALYZE would rate the index as
+        # Omit NULL keys from the indexes. If an index had many NULL keys, ANALYZE would rate it as
         # useless, and every write would scan the mirror.
         found += [
             f'CREATE INDEX main."{self.prefix}_mirror_{number}" ON {self._name} ({key}) '
@@ -191,7 +192,8 @@ class _Mirror:
         # This is false if another trigger or a foreign key action has changed the row again. The
         # trigger of that second write has then already copied the row.
         current = f"{exists} {live_new} AND {self._equal(table, 'NEW')})"
-        # This selects the row to update in place, unless another row has taken its key.
+        # This selects the mirror row that an UPDATE changes in place. It selects nothing if the
+        # update changed the key and another row now has the old key.
         source = f"{at_old} AND {current} AND ({same_key} OR NOT {exists} {live_old}))"
         # This selects a row that REPLACE has overwritten. `stale` would miss that row if the new
         # row were equal to it.
@@ -208,7 +210,8 @@ class _Mirror:
             sql = f"DELETE FROM {mirror} WHERE ({' OR '.join(keys + conflicts)}) AND {condition}"
             if not conflicts:
                 return [sql]
-            # Evaluate the indexes for a copy of NEW, because NEW lacks the columns' type affinity.
+            # Copy NEW into the candidate table, and evaluate the index expressions on that copy.
+            # NEW itself lacks the columns' type affinity, so it could give other results.
             names = [*map(identifier, self._columns), *filter(None, [self._rowid])]
             return [
                 f"INSERT INTO {self._candidate} ({', '.join(names)}) "
@@ -278,12 +281,15 @@ class _Mirror:
         # current name of the table, which may have been renamed. watch() creates this trigger after
         # its other triggers on the table, so none of those counts as a newer trigger.
         own = f"FROM sqlite_master WHERE type = 'trigger' AND name = '{self.prefix}_delete'"
-        # A newer AFTER trigger fires first, and can skip the outbox's without undoing the write.
+        # An AFTER trigger that is newer than the outbox's fires before it. With RAISE(FAIL) or
+        # RAISE(IGNORE), it could skip the outbox's trigger without undoing the write. The second
+        # guard therefore looks for such triggers.
         code = "upper(sql)"
         for space in " \t\n\r":
             code = f"replace({code}, char({ord(space)}), '')"
         skips = (f"{code} GLOB '*RAISE[(]{action}*'" for action in ("FAIL", "IGNORE"))
-        # The keyword AFTER precedes an event or a comment, unlike a name such as retry_after.
+        # Match AFTER only before an event or a comment, so that a name such as retry_after is not
+        # mistaken for the keyword.
         after = (f"{code} GLOB '*AFTER{word}*'" for word in _AFTER_FOLLOWERS)
         abort = (
             f"SELECT RAISE(ABORT, 'mpqueue: the schema of {table} has changed, so the outbox would "

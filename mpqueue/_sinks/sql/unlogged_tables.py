@@ -6,7 +6,7 @@ is written together with a logged one is assumed to hold scratch data. Temporary
 The transaction's locks show which tables it has written, even through views, triggers or functions.
 Reading pg_locks briefly blocks other sessions, so it is read only if the session's statistics show
 an insert or update in an unlogged table. The statistics can include earlier transactions, so they
-are read before and after the block.
+are read before and after the once() block, and compared.
 
 A table can be created or made unlogged at any time, so the unlogged tables are listed again before
 each commit. That requires a scan of pg_class. If pg_class is large, pg_locks is cheaper to read, so

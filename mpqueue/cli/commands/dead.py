@@ -213,7 +213,11 @@ def _print_all(letter: DeadLetter) -> None:
 
 
 def _open(args: argparse.Namespace) -> mpqueue.Queue[bytes]:
-    """Open the queue. An encrypted queue needs a key file only if --reason is given."""
+    """Open the queue.
+
+    An encrypted queue needs a key file only if --reason is given, because the stored reasons must
+    then be decrypted.
+    """
     if args.key_file is None and args.reason is None:
         return queues.open_raw(args.path)
     return key_file.open_queue(args.path, args.key_file)

@@ -41,8 +41,8 @@ class _Writer:
     """Writes encoded items, but holds back the last few bytes until finish() is called.
 
     An interrupted export then ends in the middle of an item, so its reader can tell that it is
-    incomplete. A complete export can still be truncated between two items later, and
-    `export_format` describes how the reader detects that.
+    incomplete. This does not help if another program, such as `head`, later cuts a complete export
+    between two items. `export_format` describes how the reader detects that case.
     """
 
     def __init__(self, out: BinaryIO) -> None:

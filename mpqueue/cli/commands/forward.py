@@ -171,8 +171,8 @@ def _check(forwarder: Forwarder, sink: Sink, queue: mpqueue.Queue, allow_weak: b
         unverified.append(f"whether every replica has the newest items, because {forwarder._lag}")
     if forwarder._restored:
         unverified.append(
-            "whether the original queue found a loss after the backup, so the first "
-            "run needs --trust-backup or --acked resend"
+            "whether the original queue's forwarder found a loss after the backup was made; the "
+            "first run of this restored queue needs --trust-backup or --acked resend"
         )
     if allow_weak:
         unverified.append(
@@ -239,7 +239,8 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
 def _notifying(notifier: Notifier) -> Iterator[None]:
     """Ping systemd's watchdog from a background thread while the block runs.
 
-    The block connects to the sink, which can outlast the watchdog if several hosts each time out.
+    The block connects to the sink. If several hosts each time out, that can take longer than the
+    watchdog allows between pings.
     """
     done = threading.Event()
 

@@ -261,8 +261,8 @@ class _ItemWriter:
     def write(self, items: list[mpqueue.Item]) -> bool:
         """Write and ack the items, and return whether the command can continue.
 
-        Writing can stop at an item. The unacked items then return to the queue without counting an
-        attempt, and the outcome depends on the cause:
+        If one item stops the writing, all unacked items return to the queue without counting an
+        attempt. The outcome then depends on the cause:
 
         - If the item is undecodable and --undecodable is "stop", return False.
         - If the item contains the format's separator, needs a missing encryption key or cannot be
@@ -377,8 +377,8 @@ class _ItemWriter:
                         written.append(item)
                     raise
             written.append(item)
-            # Ack at once, because the reader may need this item's space for a put before it reads
-            # the next item.
+            # Ack at once. If the reader puts into this same queue, it may need this item's space
+            # before it can read the next item.
             if piped:
                 try:
                     item.ack()

@@ -86,7 +86,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--partial",
         action="store_true",
-        help="accept a JSON Lines export that lacks its last lines, as after head or grep",
+        help="accept a JSON Lines export that lacks its last lines, for example because head or "
+        "grep removed them",
     )
     parser.add_argument(
         "--allow-plaintext",
@@ -143,8 +144,8 @@ def run(args: argparse.Namespace) -> int:
                 if piped and args.key_file is None and not args.allow_plaintext:
                     pipe_format.refuse_decrypted(sys.stdin.fileno())
                 importer.put(entries)
-                # Report the progress as a number of items. If the input is a regular file, skip
-                # this, because the code that reads the file already reports its progress.
+                # Report the progress as a number of items. A regular file on stdin needs no report
+                # here, because `stdin_pipe.chunks` reports how much of it has been read.
                 if piped or foreign is not None:
                     progress.report("Importing", importer.done)
                 # The next read removes these entries from the pipe, and the `mpqueue get` that
@@ -202,9 +203,10 @@ class _Importer:
       because unrelated items may share a key.
     - An item without an ID is skipped if the queue has seen its deduplication key.
 
-    An item from a command that removes items, such as `get`, may be the last copy. It is skipped
-    only if the copy from the earlier import is also still in this queue. Otherwise, that copy may
-    have been moved to another queue, and lost when that queue was restored from a backup.
+    A command such as `get` removes the items that it writes, so the input may hold the last copy of
+    an item. Such an item is skipped only if the copy from the earlier import is still in this
+    queue. A copy that has left this queue may no longer exist. For example, it may have moved to
+    another queue, which was then restored from a backup.
     """
 
     def __init__(
@@ -302,8 +304,8 @@ class _Importer:
         try:
             self._put_all(entries[first:])
         except (KeyboardInterrupt, exit_codes.Terminated):
-            # A signal that arrives during a put raises after the item is stored. Count that item,
-            # because the resumed import would otherwise put it again.
+            # If a signal arrives during a put, its exception can be raised after the item has been
+            # stored. Count that item, because the resumed import would otherwise put it again.
             if queues.put_count(self._queue, self._put) > self._put:
                 entry = entries[first + self.done - before]
                 self._queue.flush()

@@ -125,10 +125,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 class _Log(LogFile):
-    """A log that is flushed after each batch under the durability policies `sync` and `group`.
+    """A log file that is flushed after each batch if the queue's policy is `sync` or `group`.
 
-    If the queue is changed to one of those policies while logd runs, flushing begins with the next
-    batch.
+    If the queue's durability policy is changed to one of those while logd runs, flushing begins
+    with the next batch.
     """
 
     def __init__(self, path: str, queue: mpqueue.Queue[Any], **options: Any) -> None:

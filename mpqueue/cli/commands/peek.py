@@ -34,14 +34,15 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Print up to `args.count` unacked items, omitting corrupt ones.
 
-    Return exit code 5 if an item is corrupt, 8 if one cannot be decrypted, or 1 if there are none.
+    Return exit code 5 if an item is corrupt, or else 8 if one cannot be decrypted, or else 1 if
+    there is no item to show.
     """
     shown = 0
     code = exit_codes.OK
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
-        # The field `peeked` tells `import` that `attempts` does not include a delivery for this
-        # line, unlike in the output of `get`.
+        # `import` subtracts 1 from `attempts` in the lines of `get`, which counts its own delivery.
+        # `peek` delivers nothing, so the field `peeked` tells `import` not to subtract.
         fields = key_file.encoding_fields(view, decryptor) | {"peeked": True}
         encode = framing.encoder("jsonl", framing.locator(view.meta))
         for stored in islice(view.items(args.start), args.count):

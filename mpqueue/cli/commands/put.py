@@ -98,8 +98,9 @@ class _BatchWriter:
         self._codec = queue.options.codec
         self._block: bool = args.on_full == "block" or args.timeout is not None
         self._timeout = args.timeout
-        # Let a batch wait only if that is the same as waiting for each item. A timeout would cover
-        # the whole batch, and --print-seq must print the accepted items before the wait.
+        # Whether one put_many() call may wait for space for a whole batch. With --timeout it may
+        # not, because the timeout must apply to each item. With --print-seq it may not either,
+        # because the accepted items must be printed before the wait.
         self._block_batch = self._block and args.timeout is None and not args.print_seq
         self._drop = args.on_full == "drop"
         self._delay = args.delay
@@ -253,8 +254,10 @@ def run(args: argparse.Namespace) -> int:
                 )
             stdin = sys.stdin.fileno() if args.file is None else None
             for entries in framing.decodable(batches, queue.options.codec, stdin):
+                # If --print-seq failed during the previous batch, raise that error now. The items
+                # of that batch have left the input pipe, so the next run will not put them again.
                 if entries and writer.print_error:
-                    raise writer.print_error  # The stored items have now left the input pipe.
+                    raise writer.print_error
                 if _stdin_comes_from(own):
                     raise exit_codes.UsageError(f"the next item {pipe_format.OWN_ITEM}")
                 if stdin is not None and args.key_file is None:
@@ -333,7 +336,7 @@ def _headers(texts: Sequence[str]) -> dict[str, str]:
 def _require_deduplication(path: str) -> None:
     """Raise UsageError if the queue does not exist and would be created without a `key_window`.
 
-    Such a queue rejects deduplication keys, and the option cannot be added later.
+    A queue without `key_window` rejects deduplication keys, and that option cannot be added later.
     """
     if not has_queue(path) and not arguments.environment_options().get("key_window"):
         raise exit_codes.UsageError(

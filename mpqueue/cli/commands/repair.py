@@ -34,7 +34,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Repair a queue that no other process has open. Return exit code 5 if items may be lost."""
+    """Repair a queue that no other process has open.
+
+    Return exit code 5 if this repair found that items were lost or may have been lost.
+    """
     with progress_bar.busy("Checking items"):
         repaired = mpqueue.repair(args.path, dry_run=args.dry_run)
     report = vars(repaired)

@@ -78,7 +78,8 @@ class Entry(NamedTuple):
     body_codec: str | None = None
     """The codec that encoded `body`, if known.
 
-    Unlike `codec`, this field does not prevent putting the item into a queue of plain bytes.
+    A queue with the codec "bytes" accepts the item whatever this field says, whereas it refuses an
+    item whose `codec` field names another codec.
     """
     id: str = ""
     """The text of the item ID that is packed in `metadata.origin`."""
@@ -281,8 +282,8 @@ def _read_split(
             yield [b"".join(pending), *parts[:-1]]
             pending, size = [parts[-1]], len(parts[-1])
         elif form == "null":
-            # Yield an empty batch, so that the caller can refuse decrypted input before the next
-            # read removes it from the pipe.
+            # No item is complete yet. Yield an empty batch anyway, so that the caller can refuse
+            # decrypted input before the next read removes it from the pipe.
             yield []
         # Reject binary input at the first NUL byte. Otherwise the search for a newline could read
         # the whole input, and an `mpqueue get` that writes to the pipe would ack items that are
@@ -299,8 +300,8 @@ def _read_split(
 def read_whole(descriptor: int, max_size: int, encrypted: bool) -> bytes:
     """Return the whole input, or only its first `max_size` + 1 bytes if it is too large.
 
-    `encrypted` says whether the destination queue is encrypted. If it is not, raise UsageError if
-    the input is a pipe that carries decrypted items.
+    `encrypted` says whether the destination queue is encrypted. Raise UsageError if that queue is
+    unencrypted and the input is a pipe that carries decrypted items.
     """
     body = bytearray()
     for chunk in stdin_pipe.chunks(descriptor, "file"):

@@ -84,8 +84,9 @@ def attribute_errors_to(name: str) -> Iterator[None]:
         raise OSError(error.errno, error.strerror, name) from error
 
 
-# Whether a link count of 0 means that the file on stdout has been deleted. An anonymous temporary
-# file always has a link count of 0.
+# Whether stdout is a regular file that its readers can reach only by name. If so, a link count of 0
+# means that the file has been deleted and the output is lost. The flag is false for an anonymous
+# temporary file, which has a link count of 0 but can be read through a descriptor.
 _stdout_needs_name = False
 _stdout_name_synced = False
 
@@ -133,8 +134,9 @@ def sync_stdout() -> None:
 def append_to_stdout(chunks: Iterable[bytes], *, sync: bool = False) -> None:
     """Write `chunks` to the regular file on stdout. If that fails, remove what was written.
 
-    With `sync`, the write also fails if it cannot be made durable. The file is not truncated if
-    another process has written to it in the meantime.
+    If `sync` is true, also make the output durable, and treat a failure to do so as a failed write.
+    If another process has written to the file in the meantime, nothing is removed after a failure,
+    and a warning is printed instead.
     """
     descriptor, done = sys.stdout.fileno(), 0
     start = os.fstat(descriptor).st_size
@@ -184,7 +186,8 @@ def would_extend_partial_item(form: str) -> bool:
 def stdout_is_writable() -> bool:
     """Return whether stdout is open for writing.
 
-    The result is False if stdout was closed at startup, because it is then reopened read-only.
+    The result is False if stdout was closed at startup, because `mpqueue.__main__` then replaces it
+    with a read-only descriptor.
     """
     return fcntl.fcntl(1, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY
 

@@ -14,6 +14,9 @@ Locks at other offsets carry further announcements:
   job's output with the right separator.
 - `get` announces its queue and codec, and whether its output omits an item's headers.
 - A command that decrypts items announces that its output must not be stored as plaintext.
+- `export` announces that the pipe carries an export and, with `--frame u32`, the queue's codec.
+- `exec` and `work` announce that they cannot ack until the pipe is read; see announce_stall().
+- `put` and `import` announce that a job's output is invalid; see announce_rejection().
 """
 
 from __future__ import annotations

@@ -75,7 +75,8 @@ class WriteLock:
         self._held = True
         if ends_inside_item(self._descriptor):
             problem = "another command stopped while it was writing an item to the pipe on stdout"
-            # The reader of a named pipe is unknown until it has read, because it may start later.
+            # The reader of a named pipe may start later, and `put` and `import` announce themselves
+            # only when they start. While data is unread, the reader may thus be one of them.
             unknown = not _is_anonymous(self._descriptor) and linux.unread_bytes(self._descriptor)
             if separator is None or unknown or pipe_format.reader_format(self._descriptor):
                 raise UsageError(

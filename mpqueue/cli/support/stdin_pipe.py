@@ -152,7 +152,8 @@ def chunks(
             kept = data[end:]
         truncated = jobs or from_get or pipe_sharing.ends_inside_item(descriptor)
         if ending and 0 < incomplete() == capacity and not truncated:
-            # A writer that was killed while it waited for this process has filled the whole pipe.
+            # A writer blocks when the pipe is full. An unterminated item that exactly fills the
+            # pipe therefore suggests that its writer was killed while it was blocked.
             remove(kept)
             raise UsageError(
                 f"the last item has no separator and exactly fills the pipe ({capacity:,} bytes), "

@@ -210,9 +210,10 @@ class StdoutRelay(OutputRelay):
         self._form = pipe_format.reader_format(self._reader.descriptor)
         if self._form is not None or not has_read:
             return
-        # A reader that has exited, such as `head`, can no longer be identified. It counts as an
-        # ordinary program unless it could be a `put` that removed an item without storing it.
-        # `put` does that only if the pipe is full.
+        # A reader that has exited, such as `head`, can no longer be identified. Treat it as an
+        # ordinary program, unless the output may have filled the pipe. In that case, the reader
+        # could have been `put`, which removes an incomplete item from a full pipe before storing
+        # it.
         if not (stdout_pipe.reader_gone() and self._reader.may_fill(self._written)):
             self._form = _ORDINARY
 

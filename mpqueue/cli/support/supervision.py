@@ -62,8 +62,9 @@ def add_options(parser: argparse.ArgumentParser, *, on_timeout: str, grace: str 
 def break_unwritable_stdout() -> None:
     """Replace stdout with a broken pipe if it was closed or is not open for writing.
 
-    A job that prints would otherwise fail, or lose its output. With a pipe, the supervisor collects
-    the output, fails to deliver it, and stops without counting an attempt against the item.
+    A job that prints would otherwise fail, or lose its output. If stdout is a pipe, the supervisor
+    collects the job's output instead. It then fails to write that output to the broken pipe, and
+    stops without counting an attempt against the item.
     """
     if not output.stdout_is_writable():
         break_pipe(STDOUT)

@@ -233,7 +233,7 @@ def test_a_check_of_a_restored_queue_reports_the_records_of_the_original(
     assert main(["forward", copy, broker.url, "--check"]) == 0
     text = capfd.readouterr().err
     assert f"last item sent is {q.stats().epoch}:1; 0 items queued" in text
-    assert "unknown: whether the original queue found a loss" in text
+    assert "unknown: whether the original queue's forwarder found a loss" in text
     assert main(["forward", copy, broker.url, "--once"]) == 7
     assert main(["forward", copy, broker.url, "--check", "--name=other"]) == 7
     assert "without --check" in capfd.readouterr().err

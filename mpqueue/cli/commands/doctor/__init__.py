@@ -330,7 +330,7 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
     now = read_stats(view)
     if now is not None:
         age, waiting = now.oldest_ready_age_seconds, now.ready_items > 0
-    else:  # The statistics are unavailable after a reboot, so find the first item that is due.
+    else:  # A queue that awaits recovery has no statistics, so find the first item that is due.
         at = time.time()
         due = (each for each in view._items() if (each.due_at or 0) <= at)
         first = next(due, None) if counts.ready else None

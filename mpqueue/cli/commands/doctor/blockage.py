@@ -35,9 +35,9 @@ from mpqueue.reader.stats import (
 )
 
 _STALL_S = 2.0  # A process is reported as stalled if it blocks others for this many seconds.
-# Delivery pauses while an item is retried alone. If the pause ends at least this many seconds from
-# now, `doctor` treats it as unlimited and does not advise waiting. `mpqueue forward` causes such
-# pauses.
+# Delivery pauses while an item is retried alone, and the control file says when that pause ends. If
+# the end is at least this many seconds away, `doctor` treats the pause as unlimited and does not
+# advise waiting. `mpqueue forward` causes such unlimited pauses.
 _FOREVER_S = 1e9
 _SEGMENTS_MAX = layout.RING // 2
 

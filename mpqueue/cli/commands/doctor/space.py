@@ -56,7 +56,8 @@ def for_segment(segment_size: int, frame_bytes: int, empty: bool) -> Need:
     """Return the disk space for the smallest new segment that can hold `frame_bytes`.
 
     `empty` is true if the queue has no items, which allows a smaller segment. Two inodes are
-    counted, because the file has two names while it is created.
+    counted, because the file has two names while it is created, and tmpfs counts each name as an
+    inode.
     """
     fitting = layout.page_aligned(layout.SEGMENT_FIRST + frame_bytes)
     return Need(max(fitting, sizing.smallest_segment(segment_size, empty)), 2)

@@ -1,7 +1,7 @@
 """Recognize a command that expects its item as an argument, although `exec` passes it on stdin.
 
-Such a command often succeeds without doing any work, as `rm -f {}` does. The runner uses the result
-only for a command that has not read its stdin.
+Such a command often succeeds without doing any work, as `rm -f {}` does. A placeholder alone is not
+an error. The runner stops only if the command also succeeds without reading its stdin.
 """
 
 from __future__ import annotations
@@ -35,10 +35,16 @@ _OTHER_USES = re.compile(
 
 
 def expects_argument(command: list[str]) -> bool:
-    """Return whether a command line or its script has a placeholder: {}, $1 or sys.argv[1].
+    """Return whether a command has a placeholder for an argument.
 
-    Return False if the command uses the item's ID, key or headers, because it may then be ignoring
-    the body on purpose.
+    If the command runs a script file without arguments, only that file is searched. The placeholder
+    is $1, $@ or $* in a shell script, and sys.argv[1] or its equivalent in another script.
+
+    For any other command, only the command line is searched. The placeholder is {} in any word, or
+    $1, $@ or $* in the last word. In `sh -c SCRIPT NAME`, SCRIPT is searched for the latter too.
+
+    Return False if the searched text mentions the variable for the item's ID, key or headers,
+    because the command may then be ignoring the body on purpose.
     """
     if source := _read_script(command):
         if _METADATA.search(source):

@@ -165,7 +165,8 @@ class Command(Child):
     def finish(self) -> int:
         """Reap the process and return its exit status, or the negated number of a fatal signal.
 
-        The rest of its session is killed only after a timeout, a cancellation or a fatal signal.
+        If the process timed out, was canceled or died from a signal, first kill the other processes
+        in its session. Otherwise, leave them running.
         """
         status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
         if self.timed_out or self.canceled or (status and status.si_code != os.CLD_EXITED):

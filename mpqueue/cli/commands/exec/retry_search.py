@@ -14,7 +14,7 @@ import random
 from mpqueue._pool.deliveries import Items
 
 _SEARCH_AFTER = 3  # A batch is split after this many refusals if any budget is left.
-_REFILL_AFTER = 20  # After this many refusals, the whole budget is restored.
+_REFILL_AFTER = 20  # The whole budget is restored when one batch has had this many refusals.
 
 
 class RetrySearch:

@@ -294,7 +294,8 @@ class Runner(Supervisor):
         if self._format == "raw" or binary:
             return list(bodies.values())
         if self._format in ("text", "lines"):
-            # The shell's `read` fails at a line without a newline, so a loop would skip that line.
+            # Add a missing final newline. The shell's `read` fails at a line without one, so a
+            # `while read` loop would skip that line.
             return [each if each[-1:] == b"\n" else bytes(each) + b"\n" for each in bodies.values()]
         codec = str(self.queue.options.codec)
         fields = key_file.codec_field(codec)
@@ -350,7 +351,8 @@ class Runner(Supervisor):
         # script continues after a command fails.
         if code == 0 and command.put_refused:
             code, cause = 1, "its put into the full queue was refused"
-        # A script with `trap 'cleanup; exit' TERM` exits with status 0 when it is interrupted.
+        # Status 0 does not prove success if SIGTERM may have reached the command. A script with
+        # `trap 'cleanup; exit' TERM` exits with status 0 when it is interrupted.
         if code == 0 and self.shutdown.requested and self._reaper.was_terminated():
             command.canceled = True
             self._relay.report(
