@@ -7,11 +7,11 @@ invalid URL, because any part of it could be a misplaced secret.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from urllib.parse import SplitResult, unquote, urlsplit
 
-from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import SinkError
 
 _QUOTE = (
     "special characters in the URL's password must be percent-encoded; for example, write "
@@ -85,16 +85,6 @@ def servers(url: str) -> list[SplitResult]:
         if not valid:
             raise ValueError("a port in the URL is invalid; use a number from 1 to 65535")
     return found
-
-
-def combine(failures: Sequence[SinkError], summary: str) -> SinkError:
-    """Return the error to raise when every server of a URL has failed.
-
-    That is the first SinkRefused, such as a wrong password, if there is one. Otherwise it is a
-    SinkUnavailable whose message is `summary` followed by the servers' errors.
-    """
-    refusal = next((each for each in failures if isinstance(each, SinkRefused)), None)
-    return refusal or SinkUnavailable(f"{summary} ({'; '.join(sorted(set(map(str, failures))))})")
 
 
 def is_ambiguous(url: str) -> bool:

@@ -10,15 +10,16 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 from nats import errors
 from nats.aio.client import Client as BaseClient
 
 from mpqueue._util import linux
+from mpqueue.forward.listed import combine
 from mpqueue.forward.nats.errors import FORBIDDEN, NO_GREETING, sink_error
 from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
-from mpqueue.forward.url import combine, redacted, servers
+from mpqueue.forward.url import redacted, servers
 from mpqueue.forward.watchdog import discard_on_close
 
 _PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Any account may ask any server for its id this way.
@@ -38,6 +39,7 @@ class Client(BaseClient):
 
     _announced_limit = 0
     _secondary: Client | None = None
+    attempted: Any = None  # The server of the latest connection attempt.
     skips_bodies = False  # Whether to read through a secondary connection. See `nats.reads`.
 
     @property
@@ -82,7 +84,7 @@ class Client(BaseClient):
         with contextlib.suppress(SinkError, errors.Error, OSError):
             for _ in range(_SECONDARY_ATTEMPTS):
                 self._secondary = other = Client()
-                await connect(other, [url.geturl()], timeout_s, ignore, **login)
+                await connect(other, [url.geturl()], timeout_s, ignore, logged_in=False, **login)
                 if other._server_info["server_id"] == self._server_info["server_id"]:
                     return True
                 await other.drop(timeout_s)
@@ -113,6 +115,10 @@ class Client(BaseClient):
             if (user := server.uri.username) is not None:
                 password = server.uri.password
                 server.url_credentials = unquote(user), password and unquote(password)
+
+    async def _connect_to_server(self, s: Any) -> None:
+        self.attempted = s
+        await super()._connect_to_server(s)
 
     async def _process_connect_init(self) -> None:
         await super()._process_connect_init()
@@ -164,31 +170,46 @@ def parse_url(url: str) -> tuple[str, list[str]]:
     return name, addresses
 
 
+def address_of(url: str) -> str:
+    """Return the host and port in the URL of one server."""
+    return urlsplit(url).netloc.rpartition("@")[2]
+
+
 async def connect(
     client: Any,
     urls: list[str],
     timeout_s: float,
     on_error: Callable[[Exception], Awaitable[None]],
+    logged_in: bool = False,
     **options: Any,
-) -> None:
+) -> dict[str, SinkError]:
     """Log in to the first listed or advertised server that accepts the login.
 
-    `on_error` receives the errors after the login.
+    Return the errors of the servers that were tried before it, by address.
+
+    `on_error` receives the errors after the login. For `logged_in`, see `listed.combine()`.
     """
-    failures: list[SinkError] = []
+    failures: dict[str, SinkError] = {}
     known: set[str] = set()
+    attempts = 0
 
     async def note_error(error: Exception) -> None:
+        nonlocal attempts
         if not client.options["allow_reconnect"]:
             await on_error(error)
             return
         _abort(client)
-        silent = isinstance(error, TimeoutError)
-        failures.append(SinkUnavailable(NO_GREETING) if silent else sink_error(error))
+        attempts += 1
+        server, silent = client.attempted, isinstance(error, TimeoutError)
+        failure = SinkUnavailable(NO_GREETING) if silent else sink_error(error)
+        if isinstance(failure, SinkRefused):
+            failures[address_of(server.uri.geturl())] = failure
+        elif not server.discovered:  # An advertised address may never be reachable from here.
+            failures.setdefault(address_of(server.uri.geturl()), failure)
         # The client discards a server after two failures, but adds it again whenever another server
         # advertises it. It would therefore never give up on a cluster that rejects the login.
         known.update(url.netloc for url in client.servers)
-        if len(failures) >= 2 * len(known):
+        if attempts >= 2 * len(known):
             raise errors.NoServersError
 
     try:
@@ -202,10 +223,11 @@ async def connect(
             **options,
         )
     except errors.NoServersError:
-        raise combine(failures, "no NATS server can be reached") from None
+        raise combine(failures, "no NATS server can be reached", logged_in) from None
     # allow_reconnect was set only so that the client would try every server. Turn it off now,
     # because a client that reconnects would continue a batch after losing some of its messages.
     client.options["allow_reconnect"] = False
+    return failures
 
 
 def _abort(client: Any) -> None:

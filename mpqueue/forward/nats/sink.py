@@ -80,7 +80,7 @@ class NatsSubject(BaseSink):
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         self.name, urls = parse_url(url)
-        self._topology = Topology(urls, options.timeout_s)
+        self._topology = Topology(urls, options.timeout_s, self.name, options.on_warning)
         self._options = options
         self.write_timeout = options.timeout_s
         self._background = LoopThread()
@@ -269,6 +269,7 @@ class NatsSubject(BaseSink):
         check_numbers(self._stream, self._state)
         self._clustered = config.num_replicas > 1 or self._running.is_remote(found.cluster)
         cluster, self.unverified = found.cluster if self._clustered else None, evidence.UNVERIFIED
+        self.unverified += self._topology.report()
         if cluster:
             digest = hash_settings(self._created, retention.storage_settings(settings))
             self._rollout.observe(digest, cluster.leader, cluster.replicas or (), asked_at)

@@ -21,9 +21,10 @@ from nats import errors
 from nats.js import api
 from nats.js import errors as js_errors
 
-from mpqueue.forward.nats.errors import check_leader
-from mpqueue.forward.nats.servers import Client, connect
-from mpqueue.forward.sink import SinkError, SinkRefused
+from mpqueue.forward.listed import Reporter
+from mpqueue.forward.nats.errors import NO_GREETING, check_leader, sink_error
+from mpqueue.forward.nats.servers import Client, address_of, connect
+from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
 
 # A server that takes longer than this to answer counts as slow. A new connection does not wait for
 # a slow server unless no other one answers.
@@ -36,8 +37,14 @@ _OnError = Callable[[Exception], Awaitable[None]]
 class Topology:
     """Compares each server in a URL with the connected one, and retries those that are down."""
 
-    def __init__(self, urls: list[str], timeout_s: float) -> None:
+    def __init__(
+        self, urls: list[str], timeout_s: float, name: str, warn: Callable[[str], object]
+    ) -> None:
         self._urls, self._timeout_s = urls, timeout_s
+        self._reporter = Reporter(",".join(urls), name, warn)
+        self._logged_in = False
+        # The error from the latest attempt to compare each URL on this connection, if that failed.
+        self._failures: dict[str, SinkError] = {}
         self._related: set[str] = set()  # The ids of the servers known to be in one deployment.
         self._slow: set[str] = set()
         self._probes: dict[str, asyncio.Task[None]] = {}
@@ -53,21 +60,25 @@ class Topology:
         unreachable server takes the whole timeout.
         """
         self._client, self._subject, self._probes, self._conflict = client, subject, {}, ""
+        self._failures = {}
         urls, live = random.sample(self._urls, len(self._urls)), set[str]()
         if len(urls) > 1:
             prompt = [url for url in urls if url not in self._slow]
             live = await self._responsive(prompt) or await self._responsive(list(self._slow))
         urls.sort(key=lambda url: url not in live)
         began = time.monotonic()
-        await connect(client, urls, self._timeout_s, on_error, name=subject, **options)
+        options["name"] = subject
+        await connect(client, urls, self._timeout_s, on_error, self._logged_in, **options)
+        self._logged_in = True
         # Wait longer on a slow link. A comparison needs several times the round trips of a login.
         self._wait_s = max(_PROMPT_S, min(8 * (time.monotonic() - began), self._timeout_s))
         if (connected := client.connected_url) is None:
             raise errors.ConnectionClosedError
-        self._own, self._place = dict(client._server_info), _place(connected.geturl())
+        self._own, self._place = dict(client._server_info), address_of(connected.geturl())
         if self._own["server_id"] not in self._related:
             self._related = {self._own["server_id"]}
-        self._due = {url: 0.0 for url in urls if len(urls) > 1 and _place(url) != self._place}
+        self._due = {url: 0.0 for url in urls if len(urls) > 1 and address_of(url) != self._place}
+        self._failures = {url: each for url, each in self._failures.items() if url in self._due}
         self._awaited, self._slow = live, self._slow & self._due.keys()
         await self.check()
 
@@ -89,14 +100,29 @@ class Topology:
                 "could be split between them; list only one server, or the servers of one cluster"
             )
 
+    def report(self) -> tuple[str, ...]:
+        """Describe the servers that have not been compared, and warn if one rejects the login."""
+        describe, failures = self._reporter.describe, self._failures
+        return tuple(
+            describe("belongs to the same cluster", address_of(url), failures.get(url))
+            for url in self._urls
+            if url in self._due or url in failures
+        )
+
     async def _responsive(self, urls: list[str]) -> set[str]:
         """Return the servers that send their greeting promptly."""
 
         async def greets(url: str) -> bool:
-            began, info = time.monotonic(), await _greeting(url, _PROMPT_S)
-            if not info and time.monotonic() - began >= _PROMPT_S / 2:
-                self._slow.add(url)
-            return bool(info)
+            began = time.monotonic()
+            try:
+                await _greeting(url, _PROMPT_S)
+            except SinkUnavailable as error:
+                if time.monotonic() - began >= _PROMPT_S / 2:
+                    self._slow.add(url)
+                else:
+                    self._failures[url] = error
+                return False
+            return True
 
         return set(compress(urls, await asyncio.gather(*map(greets, urls))))
 
@@ -104,8 +130,10 @@ class Topology:
         began = time.monotonic()
         timer = asyncio.get_running_loop().call_later(_PROMPT_S, self._slow.add, url)
         try:
-            with contextlib.suppress(SinkError, errors.Error, OSError):
-                await self._compare(url)
+            await self._compare(url)
+            self._failures.pop(url, None)
+        except (SinkError, errors.Error, OSError) as error:
+            self._failures[url] = error if isinstance(error, SinkError) else sink_error(error)
         finally:
             timer.cancel()
         if url not in self._due or time.monotonic() - began < _PROMPT_S:
@@ -117,40 +145,47 @@ class Topology:
         """Check that the server at `url` has the same cluster and stream as the connected server.
 
         Record a mismatch in `_conflict`. Remove `url` from `_due` unless the check must be redone.
+        Raise an error if the server is unreachable or rejects the login.
         """
-        if not (info := await _greeting(url, self._timeout_s)):
-            return
+        info = await _greeting(url, self._timeout_s)
+        refusal: SinkError | None = None
         key = "cluster" if self._own.get("cluster") else "server_id"
         if info.get(key) != self._own[key]:
             self._conflict = (
-                f"{self._place} is {_role(self._own)}, and {_place(url)} is {_role(info)}"
+                f"{self._place} is {_role(self._own)}, and {address_of(url)} is {_role(info)}"
             )
         elif info["server_id"] not in self._related:
             # One tls:// URL makes the client use TLS for every listed server.
             secure = "tls:" + url.partition(":")[2] if self._client._tls_required else url
             before, other = await self._stream_on(self._client), Client()
             try:
-                await connect(other, [secure], self._timeout_s, _ignore)
+                # If the server rejects the login, the client tries the servers that it advertises.
+                failures = await connect(other, [secure], self._timeout_s, _ignore)
+                if isinstance(failure := failures.get(address_of(url)), SinkRefused):
+                    refusal = failure
                 found = await self._stream_on(other)
             except SinkRefused:  # The server rejects the login, so it cannot receive any items.
                 del self._due[url]
-                return
+                raise
             finally:
                 await other.drop(self._timeout_s)
             if found == before is None:
                 self._awaited.add(url)  # Compare again after the sink has created the stream.
                 return
             if found == before:
-                self._related.add(info["server_id"])
+                if not refusal:  # Otherwise, the next connection must try the login again.
+                    self._related.add(info["server_id"])
             elif before == await self._stream_on(self._client):
                 self._conflict = (
-                    f"{self._place} and {_place(url)} are in different clusters named "
+                    f"{self._place} and {address_of(url)} are in different clusters named "
                     f"{info[key]}, which do not share a stream for the subject {self._subject}"
                 )
             else:  # The stream was created or replaced during the comparison.
                 self._awaited.add(url)
                 return
         del self._due[url]
+        if refusal:
+            raise refusal
 
     async def _stream_on(self, client: Any) -> object:
         """Return a value that identifies the subject's stream, or None if there is no stream."""
@@ -167,23 +202,27 @@ class Topology:
 
 
 async def _greeting(url: str, timeout_s: float) -> Any:
-    """Return the server's INFO message, or a false value if it does not arrive in time."""
+    """Return the server's INFO message. Raise SinkUnavailable if it does not arrive in time."""
     parts = urlsplit(url)
-    with contextlib.suppress(OSError, ValueError):
+    try:
         async with asyncio.timeout(timeout_s):
             reader, writer = await asyncio.open_connection(parts.hostname, parts.port)
             with contextlib.closing(writer):
                 # The server sends its INFO line in plaintext, before it requires a login.
                 line = await reader.readline()
-                return line.startswith(b"INFO {") and json.loads(line[5:])
+        if line.startswith(b"INFO {") and (info := json.loads(line[5:])):
+            return info
+    except TimeoutError:
+        raise SinkUnavailable(NO_GREETING) from None
+    except OSError as error:
+        raise sink_error(error) from None
+    except ValueError:
+        pass
+    raise SinkUnavailable("the server sent no NATS greeting; check the URL's port")
 
 
 async def _ignore(error: Exception) -> None:
     pass
-
-
-def _place(url: str) -> str:
-    return urlsplit(url).netloc.rpartition("@")[2]
 
 
 def _role(info: Any) -> str:

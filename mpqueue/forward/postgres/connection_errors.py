@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 
+from mpqueue.forward.listed import combine
+from mpqueue.forward.redaction import Redactor
 from mpqueue.forward.sink import LoginFailed, SinkError, SinkRefused, SinkUnavailable
 
 _REFUSALS = (
@@ -23,6 +26,10 @@ _NO_GREETING = (
     "expected authentication",
 )
 _READ_ONLY = ("session is read-only", "server is in hot standby mode", "make a writable connection")
+_NO_PRIMARY = (
+    "no host in the URL accepts writes; promote a standby, or add the primary to the URL's list of "
+    "hosts"
+)
 # Maps a pattern in the text of a TLS error to its remedy. The first match applies.
 _TLS_REMEDIES = {
     "server does not support SSL": "set ssl = on for the server, or change the URL's sslmode",
@@ -66,15 +73,33 @@ def to_sink_error(error: Exception, hidden: str) -> SinkError:
                 remedy += ", and set sslmode=require if pg_hba.conf permits only TLS (hostssl)"
         return kind(f"{text}; {remedy}")
     if any(words in text for words in _READ_ONLY):
-        text = (
-            "no host in the URL accepts writes; promote a standby, or add the primary to "
-            f"the URL's list of hosts ({text})"
-        )
+        text = f"{_NO_PRIMARY} ({text})"
     elif remedy:
         text += f"; {remedy}"
     elif any(words in text for words in _NO_GREETING):
         text += "; check that the server is running and that the URL has a PostgreSQL port"
     return SinkUnavailable(text)
+
+
+def host_error(error: Exception, hidden: str) -> SinkError:
+    """Return the sink error for one of several hosts, with a message that can be quoted."""
+    failure = to_sink_error(error, hidden)
+    # Only `error` has the password if libpq read it from the environment or from a file.
+    failure.__cause__ = error
+    Redactor(set()).scrub(failure)
+    return failure
+
+
+def combine_hosts(errors: Mapping[str, Exception], hidden: str, logged_in: bool) -> SinkError:
+    """Return the sink error for a failed search for the primary. See `listed.combine()`."""
+    # A read-only host is not the primary, so it is no reason to retry another host's refusal.
+    failures = {
+        address: host_error(error, hidden)
+        for address, error in errors.items()
+        if not any(words in str(error) for words in _READ_ONLY)
+    }
+    summary = _NO_PRIMARY if len(failures) < len(errors) else "no host in the URL can be reached"
+    return combine(failures, summary, logged_in)
 
 
 def one_line(error: Exception) -> str:

@@ -15,17 +15,19 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing, suppress
 from itertools import pairwise
 from typing import Any, NamedTuple
 
 import psycopg
 from psycopg import waiting
-from psycopg.conninfo import make_conninfo
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from mpqueue._util.plural import count
 from mpqueue.forward.background import Peers
+from mpqueue.forward.listed import Reporter
+from mpqueue.forward.postgres.connection_errors import combine_hosts, host_error
 from mpqueue.forward.sink import ASYNC_FAILOVER, SinkChanged, SinkUnavailable
 from mpqueue.forward.watchdog import Watchdog
 
@@ -169,6 +171,12 @@ def _address(host: dict[str, str]) -> str:
     return f"{host.get('host') or host.get('hostaddr')}:{host.get('port') or 5432}"
 
 
+def _label(host: dict[str, str]) -> str:
+    """Return a host's address for messages. Hosts with one name can differ in `hostaddr`."""
+    has_both = host.get("host") and host.get("hostaddr")
+    return f"{_address(host)} at {host['hostaddr']}" if has_both else _address(host)
+
+
 def _check_one_cluster(servers: Iterable[Server]) -> None:
     for one, other in pairwise(servers):
         if one.cluster != other.cluster:
@@ -183,8 +191,12 @@ def _check_one_cluster(servers: Iterable[Server]) -> None:
 class Hosts:
     """The servers that a URL or its defaults list. A single server is never probed."""
 
-    def __init__(self, url: str, timeout_s: float) -> None:
+    def __init__(
+        self, url: str, timeout_s: float, name: str = "", warn: Callable[[str], object] = str
+    ) -> None:
         self._url, self._timeout_s = url, timeout_s
+        self._reporter = Reporter(url, name, warn)
+        self._hidden = str(conninfo_to_dict(url).get("options", ""))  # These may be secret.
         given = _effective_options(url)
         keys = given.keys() & {"host", "hostaddr", "port"}
         lists = {key: str(given[key]).split(",") for key in keys}
@@ -199,7 +211,7 @@ class Hosts:
         self._peers = Peers(self._probe, timeout_s)
         # The reusable session and its monotonic expiry time for each index in `_hosts`.
         self._kept: dict[int, tuple[Any, float]] = {}
-        self._closed = self._connecting = False
+        self._closed = self._connecting = self._logged_in = False
         self._application: str | None = None
         self._lock = threading.Lock()  # An overdue probe can finish at any time.
         self.unverified: list[str] = []  # Describes the hosts that the last check did not reach.
@@ -208,7 +220,7 @@ class Hosts:
         """Return a new session to the first server that accepts writes. The caller must close it.
 
         The servers are probed concurrently, so that a dead host is not tried before the primary.
-        If no probe finds a primary, the client searches with `wanted` as target_session_attrs.
+        If no probe finds a primary, each host is tried with `wanted` as target_session_attrs.
         """
         self._application, self._closed, self._connecting = application, False, True
         found = self._peers.ask(range(len(self._hosts)))
@@ -218,10 +230,22 @@ class Hosts:
             _check_one_cluster(reached.values())
             writable = (number for number, server in reached.items() if not server.read_only)
             if (first := next((each for each in writable if each in self._kept), None)) is not None:
+                self._logged_in = True
                 return self._kept.pop(first)[0]
-        return connect(
-            self._url, self._timeout_s, application_name=application, target_session_attrs=wanted
-        )
+        settings = {"application_name": application, "target_session_attrs": wanted}
+        if not self._hosts:
+            return connect(self._url, self._timeout_s, **settings)
+        # The client could try the hosts itself, but it would merge their errors into one message.
+        failures: dict[str, Exception] = {}
+        for host in self._hosts:
+            try:
+                session = connect(self._url, self._timeout_s, **host, **settings)
+            except psycopg.OperationalError as error:
+                failures[_label(host)] = error
+            else:
+                self._logged_in = True
+                return session
+        raise combine_hosts(failures, self._hidden, self._logged_in)
 
     def check_only_primary(self, own: Server) -> None:
         """Raise if another listed server accepts writes or belongs to another cluster."""
@@ -235,10 +259,11 @@ class Hosts:
         self.unverified = []
         for number in others:
             if not isinstance(other := found.get(number), Server):
-                self.unverified.append(
-                    f"whether {_address(self._hosts[number])} also accepts writes, because it "
-                    "did not answer"
-                )
+                address, error = _label(self._hosts[number]), None
+                if other is not None:
+                    error = host_error(other, self._hidden)
+                phrase = self._reporter.describe("also accepts writes", address, error)
+                self.unverified.append(phrase)
             elif not other.read_only and other.started != own.started:
                 raise SinkChanged(
                     f"both {own.address} and {other.address} accept writes, so rows may be written "

@@ -199,6 +199,17 @@ def check_triggers(session: Any, allow_weak: bool) -> bool:
     return found
 
 
+def check_language(session: Any) -> None:
+    """Raise SinkRefused unless this user can run the PL/pgSQL block from `verification()`."""
+    usable = "lanname = 'plpgsql' AND has_language_privilege(oid, 'USAGE')"
+    if not session.execute(f"SELECT FROM pg_language WHERE {usable}").rowcount:
+        raise SinkRefused(
+            "this user cannot use PL/pgSQL, which is needed to verify writes to a table that has "
+            "partitions or triggers; GRANT USAGE ON LANGUAGE plpgsql to the user (after CREATE "
+            "EXTENSION plpgsql if the language was dropped), or pass --allow-weak"
+        )
+
+
 def verification(
     queue: UUID, batch: Sequence[Record], stored: set[Offset], has_triggers: bool
 ) -> bytes:

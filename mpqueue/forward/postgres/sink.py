@@ -225,7 +225,7 @@ class PostgresTables(BaseSink):
             )
         self._options = options
         self.write_timeout = options.timeout_s
-        self._hosts = Hosts(url, options.timeout_s)
+        self._hosts = Hosts(url, options.timeout_s, self.name, options.on_warning)
         self._session: Any = None
         self._watchdog: Watchdog
         self._queue, self._source_name = uuid.UUID(int=0), ""
@@ -425,7 +425,7 @@ class PostgresTables(BaseSink):
         if (choice := self._acked(Doubt.STORAGE, extent, self._limit_resend)) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
-                "partitions. Rows that readers have not processed may therefore have been lost. "
+                "partitions. As a result, rows that readers have not processed may have been lost. "
                 "This error also occurs if another table named mpq_message now comes first in "
                 "search_path, or if a hash or default partition was removed. If the column payload "
                 "or headers was dropped and added again, first delete the rows whose values in "
@@ -484,6 +484,8 @@ class PostgresTables(BaseSink):
             self._plain = bool(
                 self._session.execute(b"SELECT 1 WHERE " + requirements.PLAIN).rowcount
             )
+            if not self._plain and not self._options.allow_weak:
+                requirements.check_language(self._session)
             self._has_triggers = not self._plain and requirements.check_triggers(
                 self._session, self._options.allow_weak
             )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import random
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import combinations
 from typing import Any, NamedTuple
@@ -25,8 +25,9 @@ from redis.retry import Retry
 from redis.sentinel import Sentinel
 
 from mpqueue.forward.background import Peers
+from mpqueue.forward.listed import Reporter, combine
 from mpqueue.forward.sink import LoginFailed, SinkChanged, SinkError, SinkRefused, SinkUnavailable
-from mpqueue.forward.url import combine, concealing, is_ambiguous, redacted, servers
+from mpqueue.forward.url import concealing, is_ambiguous, redacted, servers
 from mpqueue.forward.watchdog import discard_on_close
 
 Address = tuple[str, int]
@@ -115,7 +116,7 @@ class _Shard(NamedTuple):
 class Primary:
     """The server, Sentinel group or cluster that a URL refers to."""
 
-    def __init__(self, url: str, timeout_s: float) -> None:
+    def __init__(self, url: str, timeout_s: float, warn: Callable[[str], object] = str) -> None:
         """Validate the URL without connecting, and raise ValueError if it is invalid."""
         listed = servers(url)
         parts = listed[0]
@@ -200,7 +201,8 @@ class Primary:
         self._groups = Peers(self._list_group, self.timeout_s)
         self._nodes = Peers(self._ask_node, self.timeout_s)
         self._importers = Peers(self._has_imported, self.timeout_s)
-        self.unverified: list[str] = []  # Describes the sentinels or nodes that did not answer.
+        self._reporter = Reporter(url, self.name, warn)
+        self.unverified: list[str] = []  # Describes the sentinels or nodes that gave no report.
 
     def connect(self, key: str) -> Any:
         """Return a client with a single connection to the current primary for `key`."""
@@ -363,12 +365,13 @@ class Primary:
         results = self._sentinels.ask(
             self._listed, lambda result: isinstance(result, _View) and name in result.names
         )
-        self.unverified = [
-            f"which server the sentinel {host}:{port} considers the primary, because the sentinel "
-            "did not answer"
-            for host, port in self._listed
-            if not isinstance(results.get((host, port)), _View)
-        ]
+        failures = {
+            _show(at): _sentinel_error(_show(at), result, self.reached)
+            for at, result in results.items()
+            if isinstance(result, Exception)
+        }
+        silent = [at for at in self._listed if not isinstance(results.get(at), _View)]
+        self._report("names the same primary as the other sentinels", silent, failures)
         views = [result for result in results.values() if isinstance(result, _View)]
         if any(view.is_up for view in views):
             self._check_one_group(
@@ -388,17 +391,31 @@ class Primary:
                 f"the sentinels report that the primary of {name!r} is down, and have not yet "
                 "promoted a replica"
             )
-        if views:
-            raise SinkRefused(
-                f"the sentinels do not monitor a master named {name!r}; use one of the names that "
-                f"they monitor: {', '.join(sorted(names)) or '(none)'}"
-            )
-        failures = [
-            _sentinel_error(f"{host}:{port}", result, self.reached)
-            for (host, port), result in results.items()
-            if isinstance(result, Exception)
-        ]
-        raise combine(failures, "no sentinel can be reached")
+        unknown = SinkRefused(
+            f"the sentinels do not monitor a master named {name!r}; use one of the names that "
+            f"they monitor: {', '.join(sorted(names)) or '(none)'}"
+        )
+        answered = {_show(at): unknown for at, each in results.items() if isinstance(each, _View)}
+        with concealing(self._url):
+            raise combine(answered | failures, "no sentinel can be reached", self.reached)
+
+    def _report(self, question: str, servers: list[Address], failed: dict[str, SinkError]) -> None:
+        """Set `unverified` for the `servers` that gave no report. `failed` has their errors."""
+        describe = self._reporter.describe
+        self.unverified = [describe(question, at, failed.get(at)) for at in map(_show, servers)]
+
+    def _node_errors(
+        self, results: dict[tuple[Address, int], _Shard | Exception]
+    ) -> dict[str, SinkError]:
+        """Return the error of each cluster node whose request has failed."""
+        return {
+            # The client raises IndexError if no slot is assigned.
+            _show(at): SinkUnavailable(_CLUSTER_DOWN)
+            if isinstance(error, IndexError)
+            else sink_error(error, self.reached)
+            for (at, _), error in results.items()
+            if isinstance(error, Exception)
+        }
 
     def _ask_node(self, request: tuple[Address, int]) -> _Shard:
         address, slot = request
@@ -437,10 +454,8 @@ class Primary:
                     "the items could be split between them; list only the nodes of one cluster"
                 )
         self._unchecked = [each for each in self._unchecked if each[0] not in answers]
-        self.unverified = [
-            f"whether {_show(at)} belongs to the same cluster, because it did not list its slots"
-            for at, _ in self._unchecked
-        ]
+        silent = [at for at, _ in self._unchecked]
+        self._report("belongs to the same cluster", silent, self._node_errors(results))
         return [each for _, each in listed]
 
     def _ask_cluster(self, key: str) -> Address:
@@ -452,7 +467,7 @@ class Primary:
         self._unchecked = [(each, slot) for each in dict.fromkeys(self._listed)]
         others = [(each, slot) for each in self._shard.nodes if each not in self._listed]
         random.shuffle(others)
-        failures: list[SinkError] = []
+        failures: dict[str, SinkError] = {}
         chosen = self._unchecked
         while chosen or others:
             chosen, others = chosen + others[:_OTHERS_ASKED], others[_OTHERS_ASKED:]
@@ -466,13 +481,11 @@ class Primary:
                 self.replicas = self._shard.replicas
                 return self._shard.primary
             for error in results:
-                if isinstance(error, IndexError):  # The client raises it if no slot is assigned.
-                    failures.append(SinkUnavailable(_CLUSTER_DOWN))
-                elif isinstance(error, FAILURES):
-                    failures.append(sink_error(error, self.reached))
-                elif isinstance(error, Exception):
+                if isinstance(error, Exception) and not isinstance(error, (IndexError, *FAILURES)):
                     raise error
-        raise combine(failures, "no cluster node reported which primary stores the stream")
+            failures |= self._node_errors(answers)
+        summary = "no cluster node reported which primary stores the stream"
+        raise combine(failures, summary, self.reached)
 
 
 def _show(address: Address) -> str:

@@ -86,7 +86,7 @@ class RedisStream(BaseSink):
     unverified: list[str] = []
 
     def __init__(self, url: str, options: SinkOptions) -> None:
-        self._primary = Primary(url, options.timeout_s)
+        self._primary = Primary(url, options.timeout_s, options.on_warning)
         self.name, self.address = self._primary.name, self._primary.address
         self._options = options
         self.write_timeout = self._primary.timeout_s

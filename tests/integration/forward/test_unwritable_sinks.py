@@ -62,6 +62,37 @@ def test_a_missing_privilege_fails_the_check(
     assert main(["forward", q.path, url, "--check"]) == 7
 
 
+def test_plpgsql_is_required_only_if_writes_use_it(
+    schema: Schema, forward_once: ForwardOnce, capfd: pytest.CaptureFixture[str]
+) -> None:
+    q, url, client = schema
+    user = f"of_{q.uuid}"
+    client.execute(
+        "ALTER TABLE mpq_message RENAME TO plain; "
+        "CREATE TABLE mpq_message (LIKE plain) PARTITION BY RANGE (seq); "
+        f"CREATE TABLE part PARTITION OF mpq_message DEFAULT; CREATE USER {user}; "
+        f"GRANT USAGE ON SCHEMA {user} TO {user}; "
+        f"GRANT ALL ON mpq_source, mpq_message, plain TO {user}"
+    )
+    url = url.replace("user=tester", f"user={user}")
+    check = ["forward", q.path, url, "--check"]
+    client.execute("REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
+    try:
+        assert main(check) == 7
+        assert "GRANT USAGE ON LANGUAGE plpgsql" in capfd.readouterr().err
+        assert main([*check, "--allow-weak"]) == 0
+        client.execute(f"GRANT USAGE ON LANGUAGE plpgsql TO {user}")
+        assert main(check) == 0
+        client.execute(
+            f"REVOKE USAGE ON LANGUAGE plpgsql FROM {user}; "
+            "DROP TABLE mpq_message; ALTER TABLE plain RENAME TO mpq_message"
+        )
+        q.put(b"1")
+        assert "1 sent" in forward_once(url)
+    finally:
+        client.execute("GRANT USAGE ON LANGUAGE plpgsql TO PUBLIC")
+
+
 def test_a_user_who_cannot_lock_the_table_fails_the_check(
     schema: Schema, capfd: pytest.CaptureFixture[str]
 ) -> None:
