@@ -311,8 +311,9 @@ def test_a_command_that_works_with_errexit_is_accepted(command: str) -> None:
 
 def status_in_bash(command: str, directory: Path, *, send: int, step: int) -> int:
     """Return the exit status of `command`, given those of the programs `send` and `step`."""
-    for name, status in ("send", send), ("step", step):
-        (directory / name).write_text(f"#!/bin/sh\nexit {status}\n")
+    # `send` reads its input, or the previous program of a pipeline could be killed by SIGPIPE.
+    for name, script in ("send", f"cat >/dev/null; exit {send}"), ("step", f"exit {step}"):
+        (directory / name).write_text(f"#!/bin/sh\n{script}\n")
         (directory / name).chmod(0o700)
     shell = ["bash", "-e", "-o", "pipefail", "-O", "inherit_errexit", "-c", command]
     env = {"PATH": f"{directory}:{os.environ['PATH']}"}
