@@ -14,7 +14,6 @@ import _imp
 import os
 import sys
 from importlib import import_module
-from types import ModuleType
 
 # Python runs this file before __main__.py can install its signal handlers. Names are imported on
 # first use (PEP 562) so that Ctrl-C does not print a traceback while the CLI is starting.
@@ -71,7 +70,7 @@ if sys.version_info >= (3, 15) and sys.get_lazy_imports() == "all":
     _keep_imports_eager()
 
 
-def _submodule(name: str) -> ModuleType:
+def _submodule(name: str) -> object:
     """Return a module of this package, and import it only if that has not happened yet.
 
     Finalizers run at exit after Python has emptied `sys.modules`, so even a repeated import fails

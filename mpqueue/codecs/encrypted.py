@@ -152,6 +152,9 @@ class Aes(Base, Generic[T]):
         Args:
             value: Ignored.
 
+        Returns:
+            Nothing, because the call always fails.
+
         Raises:
             TypeError: This method always raises it. Use the codec that `bind` returns instead.
         """
@@ -162,6 +165,9 @@ class Aes(Base, Generic[T]):
 
         Args:
             body: Ignored.
+
+        Returns:
+            Nothing, because the call always fails.
 
         Raises:
             TypeError: This method always raises it. Use the codec that `bind` returns instead.
