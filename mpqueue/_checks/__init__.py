@@ -11,7 +11,7 @@ following modules detects one sign of incomplete work:
 - `buffered_output`: The output of the work is still in the buffer of a file.
 - `uncommitted`: A put that the work started is unfinished.
 - `unawaited`: The work was a call of a coroutine function without `await`.
-- `executors`: An executor has rejected the work because Python is exiting.
+- `executors`: An executor has rejected the work because the program is stopping.
 
 `blame` decides whether a failure counts against an item. The remaining modules inspect frames,
 bytecode and asyncio tasks for these checks. The C extension calls the checks from

@@ -1,13 +1,12 @@
-"""Refuse to ack an item whose work an executor rejected because Python is exiting.
+"""Refuse to ack an item whose work an executor rejected because the program is stopping.
 
-When the main thread ends, `concurrent.futures` executors start to reject new work, but the other
-threads keep running. A worker thread that logs its errors and continues would then ack the whole
-backlog without processing it. A worker that needs no executor must still be able to drain the
-queue, so only an actual rejection prevents the ack.
+A `concurrent.futures` executor rejects new work once the main thread has ended or has left the
+executor's `with` block, but the other threads keep running. A worker thread that logs its errors
+and continues would then ack the whole backlog without processing it. A worker that needs no
+executor must still be able to drain the queue, so only an actual rejection prevents the ack.
 
 An executor rejects work by raising RuntimeError from `submit()`. If the application catches that
-error, mpqueue cannot see it later, so this module wraps the `submit()` methods to record it. The
-wrappers are installed only when Python starts to exit.
+error, mpqueue cannot see it later, so this module wraps the `submit()` methods to record it.
 """
 
 from __future__ import annotations
@@ -32,11 +31,21 @@ If that executor rejects a call, AsyncQueue runs the call on the event loop, so 
 
 _PAUSE_S = 1.0
 _this_thread = threading.local()
+_wrapped: set[type] = set()
+
+
+def watch(was_signaled: Callable[[], bool]) -> None:
+    """Arrange to record the work that executors reject while the program is stopping.
+
+    `was_signaled` returns whether a signal has asked the process to stop. An executor class that is
+    not imported yet is wrapped by a later call, or when the main thread ends.
+    """
+    _watch_exit(was_signaled)
+    _wrap_executors(was_signaled)
 
 
 @functools.cache
-def watch() -> None:
-    """Arrange to record the work that executors reject after the main thread has ended."""
+def _watch_exit(was_signaled: Callable[[], bool]) -> None:
     # Wrap threading._shutdown() instead of using threading._register_atexit(). Exit functions run
     # in reverse order, so an executor module that is imported later would start to reject work
     # before its submit() was wrapped.
@@ -46,39 +55,57 @@ def watch() -> None:
     def wrap_and_shut_down() -> None:
         try:
             if threading.active_count() > 1:
-                _wrap_executors()
+                # Import the thread executor now, because the import fails once Python is shutting
+                # down. If a job caught that error, the rejection of its work would not be recorded.
+                with suppress(ImportError, RuntimeError):
+                    importlib.import_module("concurrent.futures.thread")
+                _wrap_executors(was_signaled)
         finally:
             shutdown()
 
     vars(threading)["_shutdown"] = wrap_and_shut_down
-    if getattr(threading, "_SHUTTING_DOWN", False):
-        _wrap_executors()
 
 
-def _wrap_executors() -> None:
-    # Import the thread executor now, because the import fails once Python is shutting down. If a
-    # job caught that error, the rejection of its work would not be recorded.
-    with suppress(ImportError, RuntimeError):
-        importlib.import_module("concurrent.futures.thread")
+def _wrap_executors(was_signaled: Callable[[], bool]) -> None:
     for module, name in ("thread", "ThreadPoolExecutor"), ("process", "ProcessPoolExecutor"):
-        if executor := getattr(sys.modules.get(f"concurrent.futures.{module}"), name, None):
-            executor.submit = _recording(executor.submit)
+        executor = getattr(sys.modules.get(f"concurrent.futures.{module}"), name, None)
+        if isinstance(executor, type) and executor not in _wrapped:
+            _wrapped.add(executor)
+            executor.submit = _recording(executor.submit, was_signaled)  # type: ignore[attr-defined]
 
 
-def _recording(submit: Callable[..., Any]) -> Callable[..., Any]:
+def _recording(submit: Callable[..., Any], was_signaled: Callable[[], bool]) -> Callable[..., Any]:
     @functools.wraps(submit)
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         try:
-            return submit(self, *args, **kwargs)
+            future = submit(self, *args, **kwargs)
         except RuntimeError:
-            if getattr(self, "_thread_name_prefix", None) != OWN_THREAD_PREFIX:
+            is_own = getattr(self, "_thread_name_prefix", None) == OWN_THREAD_PREFIX
+            if not is_own and _is_stopping(was_signaled):
                 # Increase the count of started puts, although nothing was put. A `with item:` block
                 # looks for rejected work before its ack only if that count changed during the
                 # block.
                 _this_thread.rejected_at = count_put()
             raise
+        # Forget an earlier rejection, because the caller may have replaced its executor.
+        vars(_this_thread).pop("rejected_at", None)
+        return future
 
     return call
+
+
+def _is_stopping(was_signaled: Callable[[], bool]) -> bool:
+    """Return whether the main thread has ended, or seems to be leaving the program.
+
+    At any other time, a rejection is an ordinary error, which the application may handle.
+    """
+    if getattr(threading, "_SHUTTING_DOWN", False):
+        return True
+    if (main := threading.main_thread()) is threading.current_thread():
+        return False
+    handled: Any = sys._current_exceptions().get(main.ident or 0)
+    # Before Python 3.12, the value is a tuple like that of sys.exc_info().
+    return was_signaled() or (handled[1] if isinstance(handled, tuple) else handled) is not None
 
 
 def has_rejected() -> bool:
@@ -108,9 +135,9 @@ def refuse_rejected(before: int) -> None:
     pooled = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
     _this_thread.stopped = threading.current_thread() not in pooled
     log.warn_rarely(
-        "an executor rejected work from the thread %s because the main thread has ended, so the "
+        "an executor rejected work from the thread %s because the program is stopping, so the "
         "current item may be unprocessed. It was not acked, and the thread will exit. Join the "
-        "worker threads before the main thread returns or calls sys.exit()",
+        "worker threads before the main thread shuts the executor down or ends",
         threading.current_thread().name,
     )
     error = SystemExit()

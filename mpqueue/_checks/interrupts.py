@@ -182,9 +182,9 @@ def watch(number: int) -> bool:
 
     This function also installs the hooks of the modules `executors` and `unawaited`.
     """
-    # A signal handler that calls sys.exit() ends the main thread. Executors then reject the work of
-    # the other threads, so start to watch for that too.
-    executors.watch()
+    # After a signal, the main thread may end or shut its executors down. The executors then reject
+    # the work of the other threads, so start to watch for that too.
+    executors.watch(was_signaled)
     # The check for a missing `await` is unrelated to signals. It is installed here because every
     # kind of consumer calls this function before its first ack.
     unawaited.watch()

@@ -474,7 +474,7 @@ class Tasks(FastTasks):
             item, puts = self._only_item(stack.task or call_stack.calling_task()) or (None, 0)
             if item is not None and (value is ... or value is item.value):
                 uncommitted.refuse_uncommitted(puts)
-        # Executors reject work once Python is exiting, and refuse_rejected() below then raises
+        # Executors reject work while the program stops, and refuse_rejected() below then raises
         # SystemExit. In a future's done callback, that exception would end the executor's thread,
         # and the remaining futures would never complete. In a callback, therefore, treat the work
         # as interrupted instead, which leaves the item unacked without raising.

@@ -100,3 +100,56 @@ def test_rejected_jobs_stay_queued(spool: Path, worker: str, executor: str) -> N
 @pytest.mark.parametrize("worker", ["task_done", "block", "event_loop"])
 def test_a_thread_that_needs_no_executor_drains_the_queue(spool: Path, worker: str) -> None:
     assert run(spool, worker, "inline") == ([], "")
+
+
+LEAVES_BLOCK = """
+import signal, sys, threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+import mpqueue
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+q, started, left = mpqueue.Queue(sys.argv[1]), threading.Event(), threading.Event()
+
+def worker():
+    while not q.empty():
+        if q.get() == b"2":
+            started.set()
+            left.wait()
+        try:
+            executor.submit(int).result()
+        except RuntimeError:
+            if sys.argv[2] == "replaced":
+                ThreadPoolExecutor().submit(int).result()
+        q.task_done()
+
+def finish():
+    left.set()
+    thread.join()
+
+try:
+    with ThreadPoolExecutor() as executor:
+        (thread := threading.Thread(target=worker)).start()
+        started.wait()
+        if sys.argv[2] == "error":
+            raise ValueError
+        if sys.argv[2] != "running":
+            with suppress(KeyboardInterrupt):
+                signal.raise_signal(signal.SIGINT)
+except ValueError:
+    finish()
+finish()
+"""
+
+
+@pytest.mark.parametrize(
+    ("cause", "remaining"), [("signal", 4), ("error", 4), ("replaced", 0), ("running", 0)]
+)
+def test_jobs_stay_queued_if_the_main_thread_shuts_the_executor_down_to_stop(
+    spool: Path, cause: str, remaining: int
+) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"%d" % number for number in range(6)])
+        command = [sys.executable, "-P", "-c", LEAVES_BLOCK, str(spool), cause]
+        subprocess.run(command, capture_output=True, check=True)
+        assert (len(q), len(q.dead)) == (remaining, 0)
