@@ -40,6 +40,7 @@ from types import FrameType
 from typing import Any, NamedTuple, Self, TypeVar
 
 from mpqueue._checks import uncommitted, unwinding
+from mpqueue._checks.block_resources import file_flusher
 from mpqueue._checks.inbox_blocks import USE_THE_LIST, WatchedItems, discards_result
 from mpqueue._checks.yield_check import refuse_yield
 from mpqueue._core import retries
@@ -336,9 +337,10 @@ class Inbox:
                 unlogged PostgreSQL tables, or it wrote an attached SQLite database that cannot be
                 committed atomically. The transaction was rolled back, and the item was nacked.
         """
-        ignored = _ignores_result(sys._getframe(2))
+        ignored, flush = _ignores_result(sys._getframe(2)), file_flusher(sys._getframe(2))
         with self.once_many([item]) as fresh, self._undoing(not fresh, lambda: ignored):
             yield bool(fresh)
+            flush()
 
     @contextlib.contextmanager
     def once_many(self, items: Iterable[Item[T]]) -> Iterator[list[Item[T]]]:
@@ -373,7 +375,7 @@ class Inbox:
                     f"item {item.id} belongs to another consumer; create one Inbox per consumer"
                 )
         fresh: dict[str, Item[T]] = {}
-        ignored = _ignores_result(sys._getframe(2))
+        ignored, flush = _ignores_result(sys._getframe(2)), file_flusher(sys._getframe(2))
         try:
             refuse_yield(1)
             _require_unsettled(batch)
@@ -406,6 +408,7 @@ class Inbox:
                         "stay queued; catch the exception outside the block"
                     )
                 uncommitted.refuse_uncommitted(before, exempt=_in_block)
+                flush()
                 if not ignored:
                     pending._require_processed()
         except BaseException as failure:

@@ -8,7 +8,7 @@ connections and `buffered_output` flushes the files.
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
@@ -16,9 +16,11 @@ from types import CodeType, FrameType
 from typing import NamedTuple
 
 from mpqueue._checks import buffered_output, late_commit, source, uncommitted
+from mpqueue._checks.call_stack import is_application
 from mpqueue._checks.code_cache import code_cache
 
-_ITEM_METHODS = "reserve", "process"  # These are prefixes. See `Consumer` and `otel.Traced`.
+# These are prefixes of the methods of `Consumer`, `otel.Traced` and `Inbox` that enter an item.
+_ITEM_METHODS = "reserve", "process", "once"
 _USES = buffered_output.WRITERS | late_commit.EXECUTE_METHODS
 
 
@@ -70,6 +72,19 @@ def watch_resources(frame: FrameType) -> None:
         may_enter_item = unknown or any(_is_item(frame, name) for name in each.own)
         if (overlaps and covered) or not may_enter_item:
             blocks.pop(first_line, None)
+
+
+def file_flusher(frame: FrameType) -> Callable[[], None]:
+    """Return a function that flushes the files of the inbox block that `frame` is entering.
+
+    That function raises OSError if a flush fails.
+    """
+    blocks = nested_blocks(frame.f_code) if is_application(frame) else {}
+    if (block := blocks.get(line := frame.f_lineno)) is None:
+        return lambda: None
+    if (files := block.files) is None:
+        blocks[line] = block._replace(files=(files := _possible_files(frame, block)))
+    return partial(buffered_output.flush, frame, files)
 
 
 def _possible_files(frame: FrameType, block: _Block) -> set[str]:

@@ -32,6 +32,8 @@ class _Names(NamedTuple):
     outputs: list[str]  # The names that the work writes to.
     entered: list[str]  # The names in the `with` statements that contain a task_done() call.
     connections: list[str]  # The names on which the work executes SQL.
+    # Initially the same names as `entered`. The work may write to such a file through a function.
+    entered_files: list[str]
 
 
 def begin_work(frame: FrameType) -> None:
@@ -67,6 +69,9 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
     if outputs := names.outputs:
         outputs[:] = [each for each in outputs if buffered_output.may_be_file(frame, each)]
         buffered_output.flush(frame, outputs)
+    if files := names.entered_files:
+        files[:] = [each for each in files if buffered_output.is_file(source.look_up(frame, each))]
+        buffered_output.flush(frame, files)
     if names.entered or names.connections:
         owner, check = _commit_check.get()
         if owner != id(frame):  # Another function called get(), as a comprehension can.
@@ -86,12 +91,13 @@ def _names_in(code: CodeType) -> _Names:
             function = source.definition(code)
             work = [loop for loop in _loops_in(function) if _task_queues(loop)] or [function]
             outputs = set().union(*map(buffered_output.outputs_in, work))
+            entered = sorted(_entered_in(function))
             # With several queues, the uncommitted writes could belong to another queue's item.
             if len(_task_queues(function)) > 1:
-                return _Names(sorted(outputs), [], [])
+                return _Names(sorted(outputs), [], [], entered)
             connections = set().union(*map(late_commit.connections_in, work))
-            return _Names(sorted(outputs), sorted(_entered_in(function)), sorted(connections))
-    return _Names([], [], [])
+            return _Names(sorted(outputs), entered, sorted(connections), entered.copy())
+    return _Names([], [], [], [])
 
 
 def _loops_in(node: ast.AST) -> Iterator[ast.AST]:

@@ -39,6 +39,11 @@ WRITES = [
     "records.writerow({'n': 1})",
     "late = late or out; late.write('1')",
 ]
+INBOX = (
+    "import sqlite3, mpqueue.inbox\n"
+    "db = sqlite3.connect(path.with_suffix('.db')); db.execute('PRAGMA journal_mode=WAL')\n"
+    "with contextlib.closing(db), q.consumer() as c, mpqueue.inbox.Inbox(db, c) as inbox:\n"
+)
 LOOPS = [
     "with q.consumer() as c:\n for item in c.drain():\n  with item: {}\n  check()",
     "with q.consumer() as c:\n for n in range(3):\n  with c.reserve(): {}\n  check()",
@@ -48,6 +53,10 @@ LOOPS = [
     "\n check()",
 ]
 OTHERS = [
+    "with open(path, 'w') as f:\n for n in range(3):\n  q.get(); save(f); q.task_done(); check()",
+    INBOX + " for item in c.drain():\n  with inbox.once(item) as new: out.write('1')\n  check()",
+    INBOX + " with open(path, 'w') as f:\n  for item in c.drain():\n"
+    "   with inbox.once_many([item]) as new: len(new); save(f)\n   check()",
     "with open(path, 'w') as f, q.consumer() as c:\n for item in c.drain():\n  with item: save(f)"
     "\n  check()",
     # The inner block has no output, which must not hide the output of the outer block.
