@@ -477,7 +477,10 @@ class StdlibMixin(Generic[T]):
             if not (left := time_left(deadline)):
                 return False
             if self.closed:
-                raise Closed(f"{self.path}: the queue was closed while join() waited")
+                raise Closed(
+                    f"{self.path}: join() cannot wait for the remaining items, because this handle "
+                    "is closed; call close() after join() has returned"
+                )
             self._check_exists()
             if timeout is None and (now := monotonic()) - checked_at >= STALL_WARN_SECONDS:
                 checked_at, before, progress = now, progress, self._join_progress()
