@@ -3,14 +3,19 @@
 Repeating a write that timed out would fail in the same way forever. The next write is therefore
 smaller. A single record cannot be divided, so a large one gets a longer timeout instead.
 
-If a write raises SinkUnavailable after a second or more, it is treated as a timeout, whatever the
+If a write raises SinkUnavailable after a second or more, it may have timed out, whatever the
 message says. A proxy, a server or an `exec:` command may have its own time limit, and each reports
 that limit differently. Writes also shrink if they keep failing quickly, because a proxy or server
 may limit the size of a request.
 
-An outage causes the same failures as a size or time limit. The only way to tell them apart is to
-try a larger write, so each successful write doubles the size again. If a doubled write fails, the
-limit is probably real. More writes must then succeed before the size is doubled again.
+An outage or a rate limit causes the same failures as a size or time limit, and smaller writes make
+a rate limit worse. Three rules keep writes large in those cases:
+
+- If a write with as many records has succeeded before, it is retried several times before it
+  shrinks, unless it has reached the forwarder's own timeout.
+- Each successful write doubles the size again.
+- A size that fails repeatedly and never succeeds is probably above a real limit. Only that size is
+  tried less and less often, until a write of that size succeeds.
 """
 
 from __future__ import annotations
@@ -27,9 +32,13 @@ from mpqueue.forward.sink import BaseSink, SinkUnavailable
 
 _SLOW_S = 1.0  # A write that fails after this long may have reached another program's timeout.
 _STEP = 4  # The factor by which a failure changes the write size, timeout or successes needed.
-# The most writes that must succeed before the size is doubled. If the limit is real, about one
-# write in this many fails.
+# The most writes that must succeed before a failing size is tried again. If the limit is real,
+# about one write in this many fails.
 _MAX_SUCCESSES_NEEDED = 64
+# The number of consecutive failures after which even a write of a proven length shrinks. With the
+# forwarder's backoff, they take up to 13 seconds, which outlasts most rate limits.
+_PROVEN_FAILURES = 8
+_SIMILAR = 0.75  # Sizes count as about equal if the smaller is more than this part of the larger.
 # The lowest transfer rate that a working connection is assumed to have. The timeout for a large
 # record is extended to at most its size divided by this rate, so that a stalled write still fails.
 _MIN_BYTES_PER_S = 1000
@@ -45,11 +54,13 @@ class Pacer:
         self._limit = math.inf  # The maximum size of a write, in bytes.
         # The size of the largest failed write. `_limit` is removed once it has grown to this size.
         self._failed_size = 0
+        # A size that has failed and has not succeeded since then, or infinity if there is none.
+        self._suspect_size = math.inf
         self._successes = 0  # The number of successful writes since the size was last reduced.
-        self._successes_needed = 1  # The size is doubled once `_successes` has reached this number.
-        self._doubled = False  # Whether the last successful write doubled or removed the limit.
+        self._successes_needed = 1  # The value of `_successes` at which `_suspect_size` is tried.
         self._extended_s = 0.0  # The timeout for a single large record.
-        self._failing = False  # Whether the previous write failed.
+        self._failures = 0  # The number of writes that have failed since the last success.
+        self._proven = 0  # The most records that one write has stored.
 
     @property
     def is_limiting(self) -> bool:
@@ -70,12 +81,16 @@ class Pacer:
             accepted = self._sink.write(records)
         except SinkUnavailable as error:
             took = monotonic() - began
-            if self._failing or took >= min(_SLOW_S, timeout_s):
+            self._failures += 1
+            if len(records) <= self._proven:
+                may_be_too_large = self._failures >= _PROVEN_FAILURES
+            else:
+                may_be_too_large = self._failures > 1 or took >= _SLOW_S
+            if may_be_too_large or took >= timeout_s:
                 self._shrink(sum(map(_size, records)))
-            if self._failing and len(records) == 1:
+            if self._failures > 1 and len(records) == 1:
                 seq, size = records[0].offset[1], len(records[0].body)
                 error.args = (f"{error} (next to send: item {seq}, {count(size, 'byte')})",)
-            self._failing = True
             if took >= timeout_s:
                 remedy = "increase --timeout"
                 if len(records) == 1:
@@ -88,25 +103,29 @@ class Pacer:
             raise
         finally:
             self._sink.write_timeout = self._timeout_s
-        self._failing = self._doubled = False
-        if self.is_limiting:
+        self._failures, self._proven = 0, max(self._proven, accepted)
+        if self.is_limiting or self._suspect_size < math.inf:
             self._grow(sum(map(_size, records[:accepted])))
-        else:
-            self._successes_needed = 1
         return accepted
 
     def _shrink(self, size: int) -> None:
-        if self._doubled:
+        if size > _SIMILAR * self._suspect_size:
             self._successes_needed = min(_STEP * self._successes_needed, _MAX_SUCCESSES_NEEDED)
-        self._successes, self._doubled = 0, False
+            if self._successes:  # Smaller writes have succeeded, so this is not an outage.
+                self._proven = 0
+        else:
+            self._successes_needed = 1
+        self._successes, self._suspect_size = 0, min(self._suspect_size, size)
         self._limit = min(self._limit, size / _STEP)
         self._failed_size = max(self._failed_size, size)
 
     def _grow(self, size: int) -> None:
         self._successes += 1
-        if self._successes < self._successes_needed:
-            return
-        self._limit, self._doubled = 2 * max(self._limit, size), True
+        if size >= self._suspect_size:
+            self._suspect_size = math.inf
+        doubled = 2 * max(self._limit, size)
+        if doubled <= _SIMILAR * self._suspect_size or self._successes >= self._successes_needed:
+            self._limit = doubled
         if self._limit >= self._failed_size:
             self._limit, self._failed_size, self._extended_s = math.inf, 0, 0.0
 

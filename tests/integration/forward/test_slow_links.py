@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import random
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -137,16 +138,52 @@ def test_full_batches_resume_after_an_outage_of_a_slow_sink(
     assert 512 in sizes[failures : failures + 11]  # Doubling from 1 to 512 takes ten writes.
 
 
-def test_a_lasting_limit_causes_few_failures(open_queue: OpenQueue, sink: SlowSink) -> None:
+def forward_batches(q: Any, sink: SlowSink, fails: Callable[[list[int]], bool]) -> list[int]:
+    """Forward 100 full batches, and return the number of items in each write.
+
+    `fails` receives the sizes so far, and returns whether the last of those writes fails.
+    """
+
     def write(batch: Sequence[Record]) -> int:
         sizes.append(len(batch))
-        if len(batch) > 20:
-            sink.now += 3
-            raise SinkUnavailable("timed out")
+        if fails(sizes):
+            raise SinkUnavailable("rejected")
         return MemorySink.write(sink, batch)
 
-    q, sizes = open_queue(), []
-    q.put_many([b"x"] * 4096)
+    sizes: list[int] = []
+    for _ in range(100):
+        q.put_many([b"x"] * 512)
     sink.write = write
-    assert run(q, sink).sent == 4096
-    assert sum(size > 20 for size in sizes[100:]) <= len(sizes[100:]) // 64 + 1
+    assert run(q, sink).sent == 100 * 512
+    return sizes
+
+
+@pytest.mark.parametrize("limit", [20, 100, 128, 300, 511])
+def test_a_size_limit_causes_few_failures(
+    open_queue: OpenQueue, sink: SlowSink, limit: int
+) -> None:
+    later = forward_batches(open_queue(), sink, lambda sizes: sizes[-1] > limit)[50:]
+    # Each try of a larger size fails twice, because a single quick failure is simply retried.
+    assert sum(size > limit for size in later) <= 2 * (len(later) // 64 + 1)
+    assert max(size for size in later if size <= limit) > limit / 2
+
+
+@pytest.mark.parametrize("kind", ["rate limit", "strict rate limit", "random"])
+def test_failures_that_do_not_depend_on_the_size_leave_batches_large(
+    open_queue: OpenQueue, sink: SlowSink, seed: int, kind: str
+) -> None:
+    rng = random.Random(seed)
+
+    def fails(sizes: list[int]) -> bool:
+        if kind == "random":
+            return rng.random() < 0.25
+        return (len(sizes) - 1) % 6 >= (1 if kind == "strict rate limit" else 3)
+
+    sizes = forward_batches(open_queue(), sink, fails)
+    assert sizes.count(512) > 0.8 * len(sizes)
+
+
+def test_writes_shrink_if_a_size_limit_is_introduced(open_queue: OpenQueue, sink: SlowSink) -> None:
+    sizes = forward_batches(open_queue(), sink, lambda sizes: len(sizes) > 3 and sizes[-1] > 100)
+    later = sizes[50:]
+    assert sum(size > 100 for size in later) <= 2 * (len(later) // 64 + 1)
