@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise, takewhile
 
+from mpqueue.forward.shell.retries import reads_batch_twice
 from mpqueue.forward.shell.simulation import (
     DISABLES_ERREXIT,
     RUNS_EVAL,
@@ -66,8 +67,10 @@ _HIDDEN_SCRIPT = (
     "bash -e -o pipefail -O inherit_errexit -c 'SCRIPT' or su USER -c 'SCRIPT'"
 )
 _RETRIES_WITHOUT_INPUT = (
-    "'until A' would retry A with empty input, because the first attempt reads the batch. Run A "
-    "once, because the forwarder retries it"
+    "the batch can be read from stdin only once, so a retry, a loop or a fallback in the command "
+    "would get empty input and could succeed without sending anything. Run the program once, "
+    "because the forwarder retries it. To send the batch more than once, first save it with "
+    "'cat >FILE', and give each program '<FILE'"
 )
 
 
@@ -168,10 +171,6 @@ def find_problem(command: str) -> str | None:
     checked = _with_errexit(tree) if _mentions(tree, r"^wait\b") else tree
     if _ignores_background_command(tree) and _ignores_background_command(checked):
         return _BACKGROUND
-    steps = [part for part in tree.parts if not re.match("(?:set|trap|cd|export) ", part.text)]
-    readers = [each.parts[-1] for each in tree.walk() if each.kind == "|"]
-    if any(each.kind == "until" for each in readers + (steps if len(steps) == 1 else [])):
-        return _RETRIES_WITHOUT_INPUT
     if problem := next(_problems(tree), None):
         return f"{problem}. {_OPT_OUT_HINT}"
-    return None
+    return _RETRIES_WITHOUT_INPUT if reads_batch_twice(tree) else None

@@ -288,10 +288,10 @@ def programs(node: Node, substituted: bool = False, negated: bool = False) -> It
         yield from programs(part, substituted or node.kind in ("$(", "<("), node.kind == "!")
 
 
-def ignored_conditions(script: Node) -> Iterator[tuple[Node, Node]]:
-    """Yield each condition whose failure leads to `true` or `:`, and the construct that tests it.
+def failure_branches(script: Node) -> Iterator[tuple[Node, Node, Node]]:
+    """Yield each condition, the branch that runs if it fails, and the construct that has both.
 
-    That condition is A in `A || true`, `if A; then B; else true; fi` and `if ! A; then true; fi`.
+    They are A and B in `A || B`, `if A; then C; else B; fi` and `if ! A; then B; fi`.
     """
     for node in script.walk():
         branches = [(node.parts[0], node.parts[1])] if node.kind == "||" else []
@@ -302,7 +302,14 @@ def ignored_conditions(script: Node) -> Iterator[tuple[Node, Node]]:
                 branches.append((condition.parts[0], then))
             elif len(rest) == 1:
                 branches.append((condition, rest[0]))
-        yield from ((each, node) for each, handler in branches if _ends_with_true(handler))
+        yield from ((each, handler, node) for each, handler in branches)
+
+
+def ignored_conditions(script: Node) -> Iterator[tuple[Node, Node]]:
+    """Yield each condition whose failure leads to `true` or `:`, and the construct around it."""
+    for condition, handler, construct in failure_branches(script):
+        if _ends_with_true(handler):
+            yield condition, construct
 
 
 def _ends_with_true(node: Node) -> bool:
@@ -320,11 +327,22 @@ def ends_with_test(node: Node) -> bool:
     return bool(_TEST.fullmatch(node.edge(-1)))
 
 
-def _may_send(program: Node) -> bool:
+def may_send(program: Node) -> bool:
     """Return whether a program may be the one that sends or stores the batch."""
     if _HOUSEKEEPING.match(program.text) or any(each.kind == "shell" for each in program.parts):
         return False  # The programs in a nested shell are considered separately.
     return not _UTILITY.match(program.text) or bool(_WRITES_FILE.match(program.text))
+
+
+def _only_prepares(writer: Node, reader: Node) -> bool:
+    """Return whether `writer` only copies the batch to a file that `reader` may then send.
+
+    An example is `cat >batch; SEND <batch`. The file is not a destination, because the next batch
+    overwrites it.
+    """
+    target = re.fullmatch(r"cat *> *([^>\s]+)", writer.source)
+    reads = target and re.search(rf"[<@] *{re.escape(target[1])}(?!\S)", reader.source)
+    return bool(reads) and may_send(reader)
 
 
 def find_hidden_failure(script: Node) -> Node | None:
@@ -345,11 +363,12 @@ def find_hidden_failure(script: Node) -> Node | None:
     confirming = {
         each
         for each, states in ends.items()
-        if _may_send(each) and each not in ignored
+        if may_send(each) and each not in ignored
         if not states or any(state.lost and not state.ok for state in states)
     }
     for command, states in ends.items():
-        optional = command in ignored and confirming.difference(ignored[command].walk())
+        others = confirming.difference(ignored[command].walk()) if command in ignored else ()
+        optional = any(not _only_prepares(each, command) for each in others)
         if not optional and any(each.ok and each.lost for each in states):
             return command
     # A script that always succeeds confirms nothing, even if it never runs a program.

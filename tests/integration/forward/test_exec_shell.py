@@ -282,12 +282,12 @@ def test_a_failure_that_errexit_would_miss_is_refused(command: str, cause: str) 
         "send >log; if grep -q ERROR log; then exit 1; fi",
         "if send; then exit 0; fi; exit 1",
         "send <batch || send <batch",
-        "set +e; send primary || send standby",
+        "set +e; cat >batch || exit; send primary <batch || send standby <batch",
         "n=0; while read l; do send || n=$((n+1)); done; if [ $n -gt 0 ]; then exit 1; fi",
         "mountpoint -q /mnt || mount /mnt; send",
         "rc=0; while read l; do send || rc=1; done; [ $rc -eq 0 ]",
         '[ "$(send)" = 200 ]',
-        "for i in 1 2 3; do send && exit 0; sleep 1; done; exit 1",
+        "cat >batch; for i in 1 2 3; do send <batch && exit 0; sleep 1; done; exit 1",
         "die() { echo failed; exit 1; }; while read l; do send || die; done && date",
         "while :; do if send <batch; then break; fi; sleep 1; done",
         "gzip | send || { echo failed; exit 1; }",
@@ -344,6 +344,8 @@ def status_in_bash(command: str, directory: Path, *, send: int, step: int) -> in
         "cat >batch; if send <batch; then date; else step || true; fi",
         "cat >batch; send <batch || if step; then date; else true; fi",
         "cd .; send || true; date >last-ok",
+        "cat >batch; send <batch || true",
+        "cat >batch; if send <batch; then date; else true; fi",
         "cat | { send || true; }",
         "sh -ec 'send || true'",
         "send & wait $! || true",
@@ -526,3 +528,50 @@ def test_a_nested_shell_with_an_unreadable_script_is_refused(command: str) -> No
 )
 def test_a_script_file_or_a_literal_script_is_accepted(command: str) -> None:
     assert find_problem(command) is None
+
+
+@pytest.mark.parametrize("prefix", ["", "set +e; "])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "send || send",
+        "send || other",
+        "send || cat >>fallback",
+        "send || { sleep 1; send; }",
+        "send || other || exit 1",
+        "if ! send; then other; fi",
+        "f() { send; }; f || f",
+        "for i in 1 2 3; do send && exit 0; sleep 1; done; exit 1",
+        "for i in 1 2 3; do if send; then exit 0; fi; sleep 1; done; exit 1",
+        "for host in a b; do send $host; done",
+        "while ! send; do sleep 1; done",
+        "until send; do sleep 1; done; echo sent",
+        "token=$(login); until curl -d @- URL; do sleep 1; done; logger sent",
+    ],
+)
+def test_a_retry_or_fallback_without_input_is_refused(prefix: str, command: str) -> None:
+    assert find_problem(prefix + command)
+    assert "empty input" in (find_problem("set +e; " + command) or "")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "until pg_isready; do sleep 1; done; send",
+        "send || { logger failed; exit 1; }",
+        "cat >batch; until send <batch; do sleep 1; done",
+        'body=$(cat); for host in a b; do echo "$body" | curl -d @- $host; done',
+        "set +e; send || { logger failed; failed=1; }; exit $failed",
+    ],
+)
+def test_a_command_that_reads_its_input_once_is_accepted(command: str) -> None:
+    assert find_problem(command) is None
+
+
+def test_the_documented_fallback_receives_the_batch(
+    q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    page = (Path(__file__).parents[3] / "docs/reference/exec_sink.md").read_text()
+    (command,) = (line for line in page.splitlines() if line.startswith("set +e; "))
+    forward_once("exec:" + command.replace("FIRST", "sh reject").replace("SECOND", "cat >out"))
+    assert "item" in Path("out").read_text()

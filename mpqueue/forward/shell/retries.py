@@ -1,0 +1,68 @@
+"""Find a retry or a fallback in a shell command that would receive no input.
+
+The batch arrives on a pipe, so it can be read only once. In `A || B`, A normally reads the batch
+before it fails. B then sends nothing and succeeds, and the batch is acked. A loop that retries A
+has the same flaw. Unlike the failures that `simulation` finds, this loss occurs even if the command
+checks every exit status, so `set +e` does not turn this check off.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from itertools import takewhile
+
+from mpqueue.forward.shell.simulation import failure_branches, may_send, programs
+from mpqueue.forward.shell.syntax import Node
+
+_LOOPS = "for", "while", "until"
+# These commands copy the batch to a file or a variable, from which it can be read several times.
+_SAVES = re.compile(r"(?:cat|tee|dd|split)\b|.*\$\( *(?:cat|<)|[^>]*>(?!&|>? ?/dev/)", re.DOTALL)
+_READS_PART = re.compile(r"(?:\w+=\S* +)*(?:read|head|dd)\b")
+_NO_STDIN = re.compile(r"(?:echo|printf)\b|[^'\"]*<(?! */dev/stdin)")
+_NAMES_STDIN = re.compile(r"(?:@-|/dev/stdin| -)(?!\S)")
+
+
+def reads_batch_twice(script: Node) -> bool:
+    """Return whether `script` can run a second sender after the first has consumed the batch."""
+    if any(node.kind == "|" and node.parts[-1].kind == "until" for node in script.walk()):
+        return True
+    if any(_READS_PART.match(node.text) for node in script.walk()):
+        return False
+    definitions = (node for node in script.walk() if node.kind == "function")
+    defined = {each for node in definitions for each in node.walk()}
+    senders = _senders(script) - defined
+    for construct, first in _repetitions(script):
+        inside = _senders(construct)
+        if inside and (senders <= inside or _names_stdin(first)) and not _saved(script, construct):
+            return True
+    return False
+
+
+def _repetitions(script: Node) -> Iterator[tuple[Node, Node]]:
+    """Yield each loop or fallback that can run two senders, and its part that runs first."""
+    yield from ((node, node) for node in script.walk() if node.kind in _LOOPS)
+    for condition, handler, construct in failure_branches(script):
+        while handler.kind in (";", "{", "(") and handler.parts:
+            handler = handler.parts[-1]
+        # A handler that ends in another way, such as `exit 1`, only reports the failure.
+        if _senders(condition) and _senders(handler):
+            yield construct, condition
+
+
+def _senders(node: Node) -> set[Node]:
+    """Return the programs in `node` that may read the batch from stdin and send it."""
+    return {each for each in programs(node) if may_send(each) and not _NO_STDIN.match(each.source)}
+
+
+def _names_stdin(node: Node) -> bool:
+    """Return whether a sender in `node` visibly reads the command's stdin, as with `curl -d @-`."""
+    piped = {each for pipe in node.walk() if pipe.kind == "|" for each in pipe.parts[-1].walk()}
+    sources = (each.source for each in _senders(node) - piped)
+    return any(map(_NAMES_STDIN.search, sources))
+
+
+def _saved(script: Node, construct: Node) -> bool:
+    """Return whether a command before `construct` may have made a copy of the batch."""
+    earlier = takewhile(lambda node: node is not construct, script.walk())
+    return any(not node.kind and _SAVES.match(node.source) for node in earlier)
