@@ -32,7 +32,8 @@ def parse(url: str) -> dict[str, Any]:
             "postgresql://USER@HOST/DATABASE?NAME=VALUE&NAME=VALUE, and percent-encode special "
             "characters in the values, for example = as %3D"
         ) from None
-    if "@" in str(given.get("host"))[1:] and "/" not in str(given["host"]):
+    # Only the path of a Unix socket can contain @. It begins with / or, if it is abstract, with @.
+    if any(re.match("[^/@][^/]*@", host) for host in str(given.get("host")).split(",")):
         raise ValueError("the URL's host contains @; in the password of a URL, write @ as %40")
     for key, value in given.items():
         numeric = key.startswith(("port", "keepalives", "tcp_user_timeout"))

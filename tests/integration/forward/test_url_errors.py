@@ -24,6 +24,8 @@ __all__ = ["forward_once"]  # a fixture
         ("postgresql://me:secret@[x/db", "IPv6"),
         ("postgresql://me:secret%@h/db", "%25"),
         ("postgresql://me:a@secret@h/db", "%40"),
+        ("postgresql://me:a@secret@%2Ftmp/db", "%40"),
+        ("postgresql://me:a@secret@h,%2Ftmp/db", "%40"),
         ("postgresql://127.0.0.1:1?password=a@secret", "%40"),
         ("postgresql://h?user=me&password=a@secret/b", "%40"),
         ("nats://secret%40127.0.0.1:1", "literally"),
