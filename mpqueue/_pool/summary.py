@@ -57,7 +57,7 @@ class Summary:
             f"{count(self.dead_lettered, 'dead letter')}"
         )
         if self.dead_lettered > self.failed:
-            text += " (some items were rejected, or had failed in an earlier run)"
+            text += " (run `mpqueue dead list` to see the reasons)"
         if self.unclean_exits:
             text += f", {count(self.unclean_exits, 'unclean worker exit')}"
         return text

@@ -82,13 +82,19 @@ class _StoreOnce(argparse._StoreAction):
     and its last value wins. This lets a user override an option that a wrapper script passes.
 
     An empty path is also refused, because it would select the default path or the current
-    directory.
+    directory. So is the path "-", by which the user probably means stdin or stdout.
     """
 
     def __call__(self, parser: Any, namespace: Any, value: Any, option: str | None = None) -> None:
         values = value if isinstance(value, list) else [value]
         if self.metavar in _PATH_METAVARS and "" in values:
             raise argparse.ArgumentError(self, "path must not be empty; name a file or directory")
+        if self.metavar in _PATH_METAVARS and "-" in values:
+            raise argparse.ArgumentError(
+                self,
+                "'-' does not select stdin or stdout; name a file or directory, or write ./- "
+                "for one that is named '-'",
+            )
         setting = self.choices or self.metavar in ("N", "SIZE", "TIME", "TIME,...")
         if option and not setting and self in parser.given:
             raise argparse.ArgumentError(self, "given more than once; pass only one value")

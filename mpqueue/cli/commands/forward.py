@@ -268,6 +268,10 @@ def _interrupt_at(deadline: float) -> Iterator[None]:
 def _sink(args: argparse.Namespace) -> Sink:
     if not args.url:
         raise exit_codes.UsageError("no URL was given; pass one or set MPQUEUE_FORWARD_URL")
+    if args.url.partition("?")[0] in ("file:-", "file://-"):
+        raise exit_codes.UsageError(
+            "file:- does not select stdout; name a file, or write file:./- for one named '-'"
+        )
     with exit_codes.as_usage_error(ImportError, ValueError):
         return open_sink(
             args.url,

@@ -121,11 +121,16 @@ def run(args: argparse.Namespace) -> int:
             allowed = args.allow_plaintext or args.key_file is not None
             options, batches = framing.options_for(itertools.chain([first], batches), allowed)
             defaults |= options
+    elif not queues.exists(args.path) and (item := next(foreign, None)) is not None:
+        # The source is read lazily, so check its first item before creating the queue.
+        _encode_foreign(item, arguments.environment_options().get("codec", "bytes"), 1)
+        foreign = itertools.chain([item], foreign)
     if not args.allow_plaintext:
         key_file.require_key_in_job(args)
     with (
         progress_bar.shown(),
         key_file.open_or_create(args.path, args.key_file, **defaults) as queue,
+        queues.report_unused(queue),
         ThreadPoolExecutor(1) as background,
     ):
         if foreign is not None:

@@ -9,6 +9,7 @@ import functools
 import itertools
 import os
 import re
+import stat
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -19,6 +20,7 @@ from mpqueue import _native
 from mpqueue._core import retries, stdlib_compat
 from mpqueue._model.extension import KEY_MAX
 from mpqueue._util import blocked_puts
+from mpqueue._util.paths import file_type
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import has_queue
 from mpqueue.cli.formats import framing
@@ -220,9 +222,14 @@ def run(args: argparse.Namespace) -> int:
     key_from, key = _keys(args)
     if key_from or key:
         _require_deduplication(args.path)
+    # Report an unreadable file before creating the queue. Opening a FIFO or a device could block.
+    if args.file is not None and file_type(args.file) in (0, stat.S_IFREG, stat.S_IFDIR):
+        open(args.file, "rb").close()
     form = args.format or "lines"
     options: dict[str, Any] = {}
     batches = None
+    # Wait for input only if it can name the codec. Otherwise, create the queue at once, so that a
+    # consumer can open it while the producer is silent.
     if form == "jsonl" and not queues.exists(args.path):
         batches = framing.read_batches(sys.stdin.fileno(), form, key_from=key_from)
         options, batches = framing.options_for(batches, args.key_file is not None)
@@ -231,6 +238,7 @@ def run(args: argparse.Namespace) -> int:
     with (
         progress_bar.shown(not args.print_seq or progress_bar.stdout_is_hidden()),
         key_file.open_or_create(args.path, args.key_file, **options) as queue,
+        queues.report_unused(queue),
     ):
         writer = _BatchWriter(queue, args, headers)
         max_size = queue.options.max_item

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import math
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -88,17 +89,17 @@ def run(args: argparse.Namespace) -> int:
     """
     sys.path.insert(0, working_directory())
     supervision.break_unwritable_stdout()
+    if args.key_file and os.path.exists(args.key_file) and not linux.can_reopen(args.key_file):
+        if args.start_method not in (None, "fork"):
+            raise exit_codes.UsageError(
+                f"with --start-method {args.start_method}, each worker reads the key file, but "
+                f"{args.key_file} is a pipe or a descriptor; omit --start-method, or pass the "
+                "path of a regular file"
+            )
+        # Forked workers inherit the keys. Forking is safe, because this process has not
+        # imported the handler.
+        args.start_method = "fork"
     with key_file.protect_jobs(args), _open(args) as queue:
-        if args.key_file and not linux.can_reopen(args.key_file):
-            if args.start_method not in (None, "fork"):
-                raise exit_codes.UsageError(
-                    f"with --start-method {args.start_method}, each worker reads the key file, but "
-                    f"{args.key_file} is a pipe or a descriptor; omit --start-method, or pass the "
-                    "path of a regular file"
-                )
-            # Forked workers inherit the keys. Forking is safe, because this process has not
-            # imported the handler.
-            args.start_method = "fork"
         return run_pool(queue, args.handler, args.initializer, args)
 
 

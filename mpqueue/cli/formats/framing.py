@@ -396,6 +396,11 @@ def _parse_object(line: bytes) -> dict[str, Any]:
     except (ValueError, RecursionError):
         value = None
     if not isinstance(value, dict):
+        if line.strip() in (b"{", b"["):
+            raise InvalidEntry(
+                "is not a JSON object (each record must be on one line; convert pretty-printed "
+                "records with `jq -c .`, or an array of records with `jq -c '.[]'`)"
+            )
         is_cut = line.startswith(b"{") and not line.rstrip().endswith(b"}")
         raise InvalidEntry("is not a JSON object" + " (it appears to be truncated)" * is_cut)
     return value

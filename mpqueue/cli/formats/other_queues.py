@@ -11,6 +11,7 @@ import json
 import os
 import pickle
 import re
+import shlex
 import sqlite3
 import struct
 from collections.abc import Callable, Iterator
@@ -198,6 +199,12 @@ def _database(path: Path, table: str | None) -> Iterator[ForeignItem]:
                 yield from _rows(connection, path, chosen)
     except sqlite3.DatabaseError as error:
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        if code == sqlite3.SQLITE_NOTADB:
+            raise UsageError(
+                f"{path}: cannot be read: {error}. Pass a persist-queue, litequeue or queuelib "
+                "queue to --from or, if the file is an export, run "
+                f"`mpqueue import PATH < {shlex.quote(str(path))}`"
+            ) from None
         io_failed = code in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_FULL)
         raise (OSError if io_failed else UsageError)(f"{path}: cannot be read: {error}") from None
 

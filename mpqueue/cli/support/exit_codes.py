@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import signal
 from collections.abc import Iterator
 
@@ -73,11 +74,18 @@ def as_usage_error(*kinds: type[Exception], prefix: str = "") -> Iterator[None]:
         raise UsageError(f"{prefix}{error}") from None
 
 
+def lacks_descriptors(error: BaseException) -> bool:
+    """Return whether the error was caused by the limit on open files."""
+    if isinstance(error, exceptions.WorkerStartError):  # It has only the text of its cause.
+        return f"[Errno {errno.EMFILE}]" in str(error)
+    return isinstance(error, OSError) and error.errno == errno.EMFILE
+
+
 def for_error(error: BaseException) -> int:
     """Return the exit code for an exception, or -1 if it is unexpected and should propagate."""
     table: tuple[tuple[type[BaseException], int], ...] = (
         (UsageError, USAGE),
-        (exceptions.WorkerStartError, USAGE),
+        (exceptions.WorkerStartError, IO_ERROR if lacks_descriptors(error) else USAGE),
         (WorkerFailed, IO_ERROR),
         (exceptions.Empty, EMPTY),
         (exceptions.Sealed, SEALED),

@@ -18,7 +18,7 @@ from typing import Any, TextIO
 from mpqueue._util import descriptors, linux
 from mpqueue._util.paths import file_type
 from mpqueue.cli.support import pipe_format
-from mpqueue.cli.support.exit_codes import UsageError
+from mpqueue.cli.support.exit_codes import UsageError, lacks_descriptors
 
 _FULL_ADVICE = " (no item was lost; free some space, or write to another disk)"
 _status_shown = False
@@ -69,7 +69,7 @@ def describe_error(error: BaseException) -> str:
         if error.strerror == bare and error.errno not in unrelated:
             full = error.errno in (errno.ENOSPC, errno.EDQUOT)
             return f"stdout: {bare}{_FULL_ADVICE if full else ''}"
-    if isinstance(error, OSError) and error.errno == errno.EMFILE and "ulimit" not in str(error):
+    if lacks_descriptors(error) and not re.search("ulimit -H?n", str(error)):
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         return f"{error}; the limit is {limit}, so raise it with `ulimit -n`"
     return str(error) or type(error).__name__

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import warnings
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -70,6 +71,27 @@ def create(path: str, options: Mapping[str, Any], raw: bool = True) -> mpqueue.Q
     ):
         warnings.showwarning = lambda message, *_, **__: output.report(f"warning: {message}")
         return mpqueue.Queue(path, raw=raw, **arguments.option_values(options))
+
+
+@contextlib.contextmanager
+def report_unused(queue: mpqueue.Queue[Any]) -> Iterator[None]:
+    """If the block refuses its input, explain how to replace a new queue that is still empty.
+
+    The queue's codec and key_window may not suit the corrected command. The queue is not deleted
+    here, because another process may already be using it.
+    """
+    try:
+        yield
+    except exit_codes.UsageError:
+        with contextlib.suppress(mpqueue.MpqueueError, OSError):
+            if queue._created and not len(queue):
+                output.report(
+                    f"{queue.path}: the new queue is empty and has the codec "
+                    f"{queue.options.codec!r}. To let the corrected command choose the queue's "
+                    "options, pass another path or, if no other process uses this queue, first "
+                    f"run `mpqueue destroy {shlex.quote(str(queue.path))} --yes`"
+                )
+        raise
 
 
 def report_dead_letters(path: str, number: int) -> None:

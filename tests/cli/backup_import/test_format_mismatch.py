@@ -42,3 +42,10 @@ def test_json_lines_are_rejected_before_the_writer_exits(spool: Path, form: str)
         pipe.write(export(spool))
         with pytest.raises(UsageError, match="--jsonl"):
             list(export_format.read(reading, form, framing.FRAME_MAX))
+
+
+@pytest.mark.parametrize("text", [b'{\n  "body": "1"\n}\n', b'[\r\n  {"body": "1"}\r\n]\r\n'])
+def test_pretty_printed_json_is_not_reported_as_truncated(spool: Path, text: bytes) -> None:
+    done = run_cli("import", spool, stdin=text)
+    assert done.returncode == 2 and b"each record must be on one line" in done.stderr
+    assert b"truncated" not in done.stderr

@@ -276,7 +276,7 @@ def test_progress_is_shown_on_a_terminal(rig: Rig) -> None:
                 job.close()
     assert screen.endswith(
         b"mpqueue: 1 done, 0 failed attempts, 1 dead letter "
-        b"(some items were rejected, or had failed in an earlier run)\r\n"
+        b"(run `mpqueue dead list` to see the reasons)\r\n"
     )
     assert process.wait() == 9
 
