@@ -16,7 +16,6 @@ attempts is therefore the number of crashes that it may have caused.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import copy
 import errno
@@ -32,7 +31,6 @@ import time
 from itertools import islice
 from queue import Full
 from typing import Any, Self
-from weakref import WeakValueDictionary
 
 import mpqueue
 from mpqueue._core.queue import Path
@@ -70,8 +68,6 @@ _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 # The names of exception classes that suggest an outage. They are matched by name because each
 # database driver (PEP 249) and network client defines its own classes.
 _OUTAGE_NAMES = ("OperationalError", "InterfaceError", "ConnectionError", "TimeoutError")
-
-_started: WeakValueDictionary[int, QueueListener] = WeakValueDictionary()
 
 
 class HandlerOutage(Exception):
@@ -179,7 +175,6 @@ class QueueListener(logging.handlers.QueueListener):
             self._thread = threading.Thread(target=self._monitor, name="mpqueue-log", daemon=True)
             on_failure.callback(setattr, self, "_thread", None)
             self._thread.start()
-            _started[id(self)] = self
             on_failure.pop_all()
 
     def _reset_state(self, queue: mpqueue.Queue) -> None:
@@ -191,7 +186,6 @@ class QueueListener(logging.handlers.QueueListener):
         monkey = sys.modules.get("gevent.monkey")
         self._is_greenlet = monkey is not None and monkey.is_module_patched("threading")
         self._stopping = threading.Event()
-        self._exiting, self._paused = False, threading.Event()  # See _pause_at_exit().
         # Before it stops, the listener handles the records below this sequence number.
         self._limit = 0
         self._watch = watch.Watch(self, queue.uuid)
@@ -276,7 +270,6 @@ class QueueListener(logging.handlers.QueueListener):
             try:
                 self._listen()
             finally:
-                self._paused.set()
                 del listeners[threading.get_ident()]
                 blocked = [x.backlog[0] for x in self._outputs() if x.backlog and x.reported]
                 self._release_all()
@@ -286,10 +279,6 @@ class QueueListener(logging.handlers.QueueListener):
         """Alternate between a batch of new records and the retries that are due."""
         read_until = wait = 0.0
         while True:
-            if self._exiting:
-                self._exiting = False
-                self._paused.set()
-                self._stopping.wait(PAUSE_MAX_S)
             stopping = self._stopping.is_set()
             try:
                 busy = self._read_batch(wait)
@@ -632,19 +621,6 @@ class QueueListener(logging.handlers.QueueListener):
 
 
 _STANDARD_METHODS = [QueueListener.handle, QueueListener.prepare]
-
-
-@atexit.register
-def _pause_at_exit() -> None:
-    """Pause the running listeners before `logging.shutdown()` closes their handlers.
-
-    The listeners are not stopped, because a later exit function may call stop() to drain the queue.
-    Such a function may also wait for the queue to become empty, so the pause has a time limit.
-    """
-    for listener in list(_started.values()):
-        if listener._running():
-            listener._exiting = True
-            listener._paused.wait(PAUSE_MAX_S)
 
 
 def _key(item: mpqueue.Item | None) -> tuple[int, float]:
