@@ -18,6 +18,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from types import FunctionType
 from typing import Any
 
 from mpqueue._native import count_put
@@ -31,17 +32,36 @@ If that executor rejects a call, AsyncQueue runs the call on the event loop, so 
 
 _PAUSE_S = 1.0
 _this_thread = threading.local()
-_wrapped: set[type] = set()
 
 
 def watch(was_signaled: Callable[[], bool]) -> None:
     """Arrange to record the work that executors reject while the program is stopping.
 
-    `was_signaled` returns whether a signal has asked the process to stop. An executor class that is
-    not imported yet is wrapped by a later call, or when the main thread ends.
+    `was_signaled` returns whether a signal has asked the process to stop.
     """
     _watch_exit(was_signaled)
     _wrap_executors(was_signaled)
+
+    # `concurrent.futures` imports each executor class on first use, which may be after this call.
+    # Look for the classes again before an executor's `with` block shuts it down.
+    def wrap_first(leave: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any) -> Any:
+            _wrap_executors(was_signaled)
+            return leave(*args)
+
+        return call
+
+    _wrap("concurrent.futures", "Executor", "__exit__", wrap_first)
+
+
+def _wrap(module: str, name: str, method: str, decorator: Callable[[Any], Any]) -> None:
+    """Decorate a method, unless its class is not imported, or it is a mock or already decorated."""
+    owner = getattr(sys.modules.get(module), name, None)
+    function = getattr(owner, method, None)
+    if isinstance(function, FunctionType) and not hasattr(function, "_mpqueue_wrapped"):
+        wrapper = functools.update_wrapper(decorator(function), function)
+        vars(wrapper)["_mpqueue_wrapped"] = True
+        setattr(owner, method, wrapper)
 
 
 @functools.cache
@@ -67,35 +87,29 @@ def _watch_exit(was_signaled: Callable[[], bool]) -> None:
 
 
 def _wrap_executors(was_signaled: Callable[[], bool]) -> None:
-    for module, name in ("thread", "ThreadPoolExecutor"), ("process", "ProcessPoolExecutor"):
-        executor = getattr(sys.modules.get(f"concurrent.futures.{module}"), name, None)
-        if isinstance(executor, type) and executor not in _wrapped:
-            _wrapped.add(executor)
-            executor.submit = _recording(executor.submit, was_signaled)  # type: ignore[attr-defined]
+    recording = functools.partial(_recording, was_signaled=was_signaled)
+    _wrap("concurrent.futures.thread", "ThreadPoolExecutor", "submit", recording)
+    _wrap("concurrent.futures.process", "ProcessPoolExecutor", "submit", recording)
 
 
 def _recording(submit: Callable[..., Any], was_signaled: Callable[[], bool]) -> Callable[..., Any]:
-    @functools.wraps(submit)
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         try:
-            future = submit(self, *args, **kwargs)
-        except RuntimeError:
+            return submit(self, *args, **kwargs)
+        except RuntimeError as error:
             is_own = getattr(self, "_thread_name_prefix", None) == OWN_THREAD_PREFIX
-            if not is_own and _is_stopping(was_signaled):
+            if not is_own and _is_stopping(error, was_signaled):
                 # Increase the count of started puts, although nothing was put. A `with item:` block
                 # looks for rejected work before its ack only if that count changed during the
                 # block.
                 _this_thread.rejected_at = count_put()
             raise
-        # Forget an earlier rejection, because the caller may have replaced its executor.
-        vars(_this_thread).pop("rejected_at", None)
-        return future
 
     return call
 
 
-def _is_stopping(was_signaled: Callable[[], bool]) -> bool:
-    """Return whether the main thread has ended, or seems to be leaving the program.
+def _is_stopping(error: RuntimeError, was_signaled: Callable[[], bool]) -> bool:
+    """Return whether the rejection `error` seems to result from the end of the program.
 
     At any other time, a rejection is an ordinary error, which the application may handle.
     """
@@ -103,9 +117,13 @@ def _is_stopping(was_signaled: Callable[[], bool]) -> bool:
         return True
     if (main := threading.main_thread()) is threading.current_thread():
         return False
+    if was_signaled():
+        return True
+    if type(error) is not RuntimeError:  # The executor is broken, and was not shut down.
+        return False
     handled: Any = sys._current_exceptions().get(main.ident or 0)
     # Before Python 3.12, the value is a tuple like that of sys.exc_info().
-    return was_signaled() or (handled[1] if isinstance(handled, tuple) else handled) is not None
+    return (handled[1] if isinstance(handled, tuple) else handled) is not None
 
 
 def has_rejected() -> bool:

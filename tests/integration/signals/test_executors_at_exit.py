@@ -103,8 +103,7 @@ def test_a_thread_that_needs_no_executor_drains_the_queue(spool: Path, worker: s
 
 
 LEAVES_BLOCK = """
-import signal, sys, threading
-from concurrent.futures import ThreadPoolExecutor
+import concurrent.futures, signal, sys, threading
 from contextlib import suppress
 import mpqueue
 
@@ -119,16 +118,18 @@ def worker():
         try:
             executor.submit(int).result()
         except RuntimeError:
-            if sys.argv[2] == "replaced":
-                ThreadPoolExecutor().submit(int).result()
+            reports.submit(int).result()  # Another executor still accepts work.
         q.task_done()
 
 def finish():
     left.set()
     thread.join()
 
+q.get()
+q.task_done()  # The consumer is now open, but no executor class has been imported yet.
+reports = concurrent.futures.ThreadPoolExecutor()
 try:
-    with ThreadPoolExecutor() as executor:
+    with concurrent.futures.ThreadPoolExecutor() as executor:
         (thread := threading.Thread(target=worker)).start()
         started.wait()
         if sys.argv[2] == "error":
@@ -142,9 +143,7 @@ finish()
 """
 
 
-@pytest.mark.parametrize(
-    ("cause", "remaining"), [("signal", 4), ("error", 4), ("replaced", 0), ("running", 0)]
-)
+@pytest.mark.parametrize(("cause", "remaining"), [("signal", 4), ("error", 4), ("running", 0)])
 def test_jobs_stay_queued_if_the_main_thread_shuts_the_executor_down_to_stop(
     spool: Path, cause: str, remaining: int
 ) -> None:
