@@ -12,7 +12,8 @@ An outage or a rate limit causes the same failures as a size or time limit, and 
 a rate limit worse. Three rules keep writes large in those cases:
 
 - If a write with as many records has succeeded before, it is retried several times before it
-  shrinks, unless it has reached the forwarder's own timeout.
+  shrinks. The exceptions are a write that has reached the forwarder's own timeout, and one whose
+  size in bytes is already suspected.
 - Each successful write doubles the size again.
 - A size that fails repeatedly and never succeeds is probably above a real limit. Only that size is
   tried less and less often, until a write of that size succeeds.
@@ -82,12 +83,13 @@ class Pacer:
         except SinkUnavailable as error:
             took = monotonic() - began
             self._failures += 1
-            if len(records) <= self._proven:
+            size = sum(map(_size, records))
+            if len(records) <= self._proven and size <= _SIMILAR * self._suspect_size:
                 may_be_too_large = self._failures >= _PROVEN_FAILURES
             else:
                 may_be_too_large = self._failures > 1 or took >= _SLOW_S
             if may_be_too_large or took >= timeout_s:
-                self._shrink(sum(map(_size, records)))
+                self._shrink(size)
             if self._failures > 1 and len(records) == 1:
                 seq, size = records[0].offset[1], len(records[0].body)
                 error.args = (f"{error} (next to send: item {seq}, {count(size, 'byte')})",)
@@ -111,8 +113,6 @@ class Pacer:
     def _shrink(self, size: int) -> None:
         if size > _SIMILAR * self._suspect_size:
             self._successes_needed = min(_STEP * self._successes_needed, _MAX_SUCCESSES_NEEDED)
-            if self._successes:  # Smaller writes have succeeded, so this is not an outage.
-                self._proven = 0
         else:
             self._successes_needed = 1
         self._successes, self._suspect_size = 0, min(self._suspect_size, size)
