@@ -17,17 +17,26 @@ from mpqueue.forward.shell.syntax import Node
 
 _LOOPS = "for", "while", "until"
 # These commands copy the batch to a file or a variable, from which it can be read several times.
-_SAVES = re.compile(r"(?:cat|tee|dd|split)\b|.*\$\( *(?:cat|<)|[^>]*>(?!&|>? ?/dev/)", re.DOTALL)
-_READS_PART = re.compile(r"(?:\w+=\S* +)*(?:read|head|dd)\b")
-_NO_STDIN = re.compile(r"(?:echo|printf)\b|[^'\"]*<(?! */dev/stdin)")
-_NAMES_STDIN = re.compile(r"(?:@-|/dev/stdin| -)(?!\S)")
+_SAVES = re.compile(
+    r"(?:tee|dd|split)\b|.*\$\( *cat *[|)]|(?!echo\b|printf\b)[^>]*>(?!&|>? ?/dev/(?!shm/))",
+    re.DOTALL,
+)
+# These commands can read a part of the batch in each iteration of a loop.
+_READS_PART = re.compile(r"""(?:\w+=(?:"[^"]*"|\S)* +)*(?:read|head|dd)\b""")
+# These commands read no input, or have an input redirection.
+_NO_STDIN = re.compile(
+    r"""(?:echo|printf|pg_isready|nc -\w*z\w*)\b|(?:[^'"<]|'[^']*'|"[^"]*")*<(?! */dev/stdin)"""
+)
+_NAMES_STDIN = re.compile(r"""(?:@-|/dev/stdin| -)['"]?(?!\S)""")
 
 
 def reads_batch_twice(script: Node) -> bool:
     """Return whether `script` can run a second sender after the first has consumed the batch."""
-    if any(node.kind == "|" and node.parts[-1].kind == "until" for node in script.walk()):
+    steps = [part for part in script.parts if not re.match("(?:set|trap|cd|export) ", part.text)]
+    readers = [node.parts[-1] for node in script.walk() if node.kind == "|"]
+    if any(each.kind == "until" for each in readers + (steps if len(steps) == 1 else [])):
         return True
-    if any(_READS_PART.match(node.text) for node in script.walk()):
+    if any(_READS_PART.match(node.text) and node not in readers for node in script.walk()):
         return False
     definitions = (node for node in script.walk() if node.kind == "function")
     defined = {each for node in definitions for each in node.walk()}
@@ -41,7 +50,10 @@ def reads_batch_twice(script: Node) -> bool:
 
 def _repetitions(script: Node) -> Iterator[tuple[Node, Node]]:
     """Yield each loop or fallback that can run two senders, and its part that runs first."""
-    yield from ((node, node) for node in script.walk() if node.kind in _LOOPS)
+    for node in script.walk():
+        # If a `for` loop's words come from a program, that program reads the batch, and only once.
+        if node.kind in _LOOPS and not (node.kind == "for" and _senders(node.parts[0])):
+            yield node, node
     for condition, handler, construct in failure_branches(script):
         while handler.kind in (";", "{", "(") and handler.parts:
             handler = handler.parts[-1]

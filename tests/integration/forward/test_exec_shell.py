@@ -546,6 +546,10 @@ def test_a_script_file_or_a_literal_script_is_accepted(command: str) -> None:
         "for host in a b; do send $host; done",
         "while ! send; do sleep 1; done",
         "until send; do sleep 1; done; echo sent",
+        "export token=$(cat file); until send; do sleep 1; done",
+        "trap 'logger done || true' EXIT; until send; do sleep 1; done",
+        "t=$(cat file); echo start >>log; for i in 1 2; do curl -d '@-' URL && exit; done; false",
+        "while ! send | head -1; do sleep 1; done",
         "token=$(login); until curl -d @- URL; do sleep 1; done; logger sent",
     ],
 )
@@ -559,6 +563,11 @@ def test_a_retry_or_fallback_without_input_is_refused(prefix: str, command: str)
     [
         "until pg_isready; do sleep 1; done; send",
         "send || { logger failed; exit 1; }",
+        "set +e; for id in $(jq -r .id); do curl -f URL/$id || exit 1; done",
+        "set +e; if pg_isready -h a; then psql -h a; else psql -h b; fi",
+        """body=$(jq -s .); for host in a b; do curl -H 'A: b' -d @- $host <<<"$body"; done""",
+        "gzip >/dev/shm/f; for host in a b; do curl -H 'A: b' -d @- $host </dev/shm/f; done",
+        'while IFS=" " read -r a b; do curl -d "$b" URL; done',
         "cat >batch; until send <batch; do sleep 1; done",
         'body=$(cat); for host in a b; do echo "$body" | curl -d @- $host; done',
         "set +e; send || { logger failed; failed=1; }; exit $failed",
