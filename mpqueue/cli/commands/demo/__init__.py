@@ -65,10 +65,10 @@ def run(args: argparse.Namespace) -> int:
         if not file.is_file():
             raise exit_codes.UsageError(f"{file} does not exist or is not a regular file")
     with subprocesses.work_directory("mpqueue-demo-", args.path) as (work, path):
+        queues.create(path, {"durability": args.durability}).close()
         shares = [files[index::PRODUCERS] for index in range(PRODUCERS)]
         try:
             digests, sizes = zip(*map(workers.digests_of, shares), strict=True)
-            queues.create(path, {"durability": args.durability}).close()
             job = Job(path, work, shares, [len(table) for table in digests], args.batch)
             result = Demo(job, list(digests), sum(sizes)).run()
             result["durability"] = args.durability[0]
