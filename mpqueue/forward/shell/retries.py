@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator
 from itertools import takewhile
 
-from mpqueue.forward.shell.simulation import failure_branches, may_send, programs
+from mpqueue.forward.shell.simulation import ASSIGNED, failure_branches, may_send, programs
 from mpqueue.forward.shell.syntax import Node
 
 _LOOPS = "for", "while", "until"
@@ -22,7 +22,7 @@ _SAVES = re.compile(
     re.DOTALL,
 )
 # These commands can read a part of the batch in each iteration of a loop.
-_READS_PART = re.compile(r"""(?:\w+=(?:"[^"]*"|\S)* +)*(?:read|head|dd)\b""")
+_READS_PART = re.compile(rf"{ASSIGNED}(?:read|head|dd)\b")
 # These commands read no input, or have an input redirection.
 _NO_STDIN = re.compile(
     r"""(?:echo|printf|pg_isready|nc -\w*z\w*)\b|(?:[^'"<]|'[^']*'|"[^"]*")*<(?! */dev/stdin)"""

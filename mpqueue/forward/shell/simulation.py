@@ -21,11 +21,11 @@ from typing import NamedTuple
 from mpqueue.forward.shell.syntax import Node
 
 _VALUE = r"""(?>(?:"(?:\\.|[^"\\])*"|\$'(?:\\.|[^'\\])*'|\$\{[^{}]*\}|\\.|[^ ])*)"""
-_ASSIGNED = rf"(?>(?:\w+={_VALUE} +)*)"
+ASSIGNED = rf"(?>(?:\w+={_VALUE} +)*)"
 _WRITES_FILE = re.compile(r"[^[(].*?>(?!&|>? ?/dev/null)", re.DOTALL)
 # These commands test a condition, so a nonzero exit status means false and is not a failure.
 _TEST = re.compile(
-    rf"(?:\[|\(\().*|{_ASSIGNED}(?:test|read|[ef]?grep|cmp|jq -e|command -v|type|which|pgrep"
+    rf"(?:\[|\(\().*|{ASSIGNED}(?:test|read|[ef]?grep|cmp|jq -e|command -v|type|which|pgrep"
     r"|kill -0|mountpoint|klist|ping|systemctl is-active)(?: .*)?",
     re.DOTALL,
 )
@@ -39,19 +39,19 @@ _CANNOT_FAIL = re.compile(
 )
 # Failures of these programs are allowed inside `$(...)`, because they send nothing and rarely fail.
 _UTILITY = re.compile(
-    rf"{_ASSIGNED}(?:(?:/usr)?/bin/)?"
+    rf"{ASSIGNED}(?:(?:/usr)?/bin/)?"
     r"(?:base64|basename|cat|cut|date|dirname|head|hostname|id|jobs|md5sum|mktemp|nproc"
     r"|openssl rand|printenv|pwd|readlink|realpath|seq|sha\d+sum|tail|tr|uname|uuidgen|wc"
     r"|whoami)(?![^ ])|<"
 )
 # The success of these programs does not show that the batch was sent.
 _HOUSEKEEPING = re.compile(
-    rf"{_ASSIGNED}(?:(?:/usr)?/bin/)?(?:cd|chmod|chown|date|kill|mkdir|rm|rmdir|sync|touch)(?![^ ])"
+    rf"{ASSIGNED}(?:(?:/usr)?/bin/)?(?:cd|chmod|chown|date|kill|mkdir|rm|rmdir|sync|touch)(?![^ ])"
 )
 _ENABLES_ERREXIT = re.compile(r"set (?:.* )?-(?:\w*e|o errexit)")
 _ENABLES_PIPEFAIL = re.compile(r"-\w*o pipefail")
 DISABLES_ERREXIT = re.compile(r"set .*\+(?:\w*e|o errexit)")
-RUNS_EVAL = re.compile(rf"{_ASSIGNED}(?:(?:builtin|command|time) )*eval ")
+RUNS_EVAL = re.compile(rf"{ASSIGNED}(?:(?:builtin|command|time) )*eval ")
 
 
 class _State(NamedTuple):

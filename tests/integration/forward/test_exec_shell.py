@@ -584,3 +584,8 @@ def test_the_documented_fallback_receives_the_batch(
     (command,) = (line for line in page.splitlines() if line.startswith("set +e; "))
     forward_once("exec:" + command.replace("FIRST", "sh reject").replace("SECOND", "cat >out"))
     assert "item" in Path("out").read_text()
+
+
+def test_an_assignment_with_many_quotes_does_not_hang_the_check() -> None:
+    fields = ",".join(rf"\"key{number}\":\"value\"" for number in range(50))
+    assert find_problem(f'meta="{{{fields}}}"; curl -f -H "Meta: $meta" -d @- URL') is None
