@@ -13,6 +13,7 @@ _NO_FALL_THROUGH = (
     *("RAISE_VARARGS", "RERAISE"),
 )
 _CALL_STEPS = "PUSH_NULL", "PRECALL", "CALL"
+_CONSTANT_LOADS = "LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT"
 
 
 class ControlFlow:
@@ -87,7 +88,7 @@ class ControlFlow:
         before = (self.instructions[each] for each in reversed(self._offsets) if each < resume)
         for each in before:
             if each.opname not in ("YIELD_VALUE", "ASYNC_GEN_WRAP", "CALL_INTRINSIC_1"):
-                return each.opname in ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
+                return each.opname in _CONSTANT_LOADS
             if each.is_jump_target:  # The yielded value comes from a conditional expression.
                 break
         return False
@@ -113,7 +114,7 @@ class ControlFlow:
             elif each.opname == "RAISE_VARARGS" and start is not None:
                 found.add(start)
             elif each.opname not in _CALL_STEPS and not (
-                each.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and each.argval in (0, None)
+                each.opname in _CONSTANT_LOADS and each.argval in (0, None)
             ):
                 start = None
         return found

@@ -336,6 +336,7 @@ def test_the_cost_of_get_in_a_thread_does_not_grow_with_the_batch(q: Any) -> Non
         ("sys.exit(0)", 0),
         ("raise SystemExit", 0),
         ("raise SystemExit()", 0),
+        ("raise SystemExit(None)", 0),
         ("raise SystemExit(0) from None", 0),
         ("raise SystemExit(1)", 1),
         ("raise SystemExit(q.path)", 1),
