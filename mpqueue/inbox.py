@@ -40,7 +40,7 @@ from types import FrameType
 from typing import Any, NamedTuple, Self, TypeVar
 
 from mpqueue._checks import uncommitted, unwinding
-from mpqueue._checks.block_resources import file_flusher
+from mpqueue._checks.block_resources import before_commit
 from mpqueue._checks.inbox_blocks import USE_THE_LIST, WatchedItems, discards_result
 from mpqueue._checks.yield_check import refuse_yield
 from mpqueue._core import retries
@@ -330,17 +330,18 @@ class Inbox:
                   was caught. The transaction was rolled back.
                 - The block ended the transaction itself. If it committed, the effect may be
                   partial, so the item is dead-lettered on its next delivery.
-            UnsettledItem: The block tried to ack the item, or left a put unfinished, such as one in
-                an uncommitted `Batch`. The transaction was rolled back.
+            UnsettledItem: The block tried to ack the item, or left a put unfinished or a write
+                uncommitted in another connection or session. The transaction was rolled back.
             ValueError: The item belongs to another consumer.
             WeakDurability: The database's settings are no longer durable, the block wrote only
                 unlogged PostgreSQL tables, or it wrote an attached SQLite database that cannot be
                 committed atomically. The transaction was rolled back, and the item was nacked.
         """
-        ignored, flush = _ignores_result(sys._getframe(2)), file_flusher(sys._getframe(2))
+        ignored = _ignores_result(sys._getframe(2))
+        finish = before_commit(sys._getframe(2), _in_block)
         with self.once_many([item]) as fresh, self._undoing(not fresh, lambda: ignored):
             yield bool(fresh)
-            flush()
+            finish()
 
     @contextlib.contextmanager
     def once_many(self, items: Iterable[Item[T]]) -> Iterator[list[Item[T]]]:
@@ -360,7 +361,7 @@ class Inbox:
             UnsettledItem: Nothing was committed, for one of the following reasons:
 
                 - The block did not use the yielded list, or left a loop over it early.
-                - The block left a put unfinished.
+                - The block left a put unfinished, or a write uncommitted in another connection.
                 - The `with` statement ignores the list, although only some of the items are new.
             WeakDurability: See `once()`.
             ValueError: An item belongs to another consumer.
@@ -375,7 +376,8 @@ class Inbox:
                     f"item {item.id} belongs to another consumer; create one Inbox per consumer"
                 )
         fresh: dict[str, Item[T]] = {}
-        ignored, flush = _ignores_result(sys._getframe(2)), file_flusher(sys._getframe(2))
+        ignored = _ignores_result(sys._getframe(2))
+        finish = before_commit(sys._getframe(2), _in_block)
         try:
             refuse_yield(1)
             _require_unsettled(batch)
@@ -408,7 +410,7 @@ class Inbox:
                         "stay queued; catch the exception outside the block"
                     )
                 uncommitted.refuse_uncommitted(before, exempt=_in_block)
-                flush()
+                finish()
                 if not ignored:
                     pending._require_processed()
         except BaseException as failure:

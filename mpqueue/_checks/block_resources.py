@@ -1,39 +1,38 @@
 """Find the database connections and files that a `with item:` block works with.
 
 The names come from the source code: from the `with` statements around and inside the block, and
-from the calls in it that execute SQL or write. Before the item is acked, `late_commit` checks the
-connections and `buffered_output` flushes the files.
+from the calls that execute SQL or write, which `resources` finds. Before the item is acked,
+`late_commit` checks the connections and `buffered_output` flushes the files.
 """
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 from types import CodeType, FrameType
-from typing import NamedTuple
 
-from mpqueue._checks import buffered_output, late_commit, source, uncommitted
+from mpqueue._checks import buffered_output, late_commit, resources, source, uncommitted
 from mpqueue._checks.call_stack import is_application
 from mpqueue._checks.code_cache import code_cache
 
 # These are prefixes of the methods of `Consumer`, `otel.Traced` and `Inbox` that enter an item.
 _ITEM_METHODS = "reserve", "process", "once"
-_USES = buffered_output.WRITERS | late_commit.EXECUTE_METHODS
 
 
-class _Block(NamedTuple):
+@dataclass
+class _Block:
     """A `with` statement, and the dotted names that are related to it."""
 
     outer: list[str]  # The names in the enclosing `with` statements of the same function.
     own: list[str]  # The names in the statement's context managers, in order.
     inner: list[str]  # Those names, and the names in the `with` statements that it contains.
-    connections: set[str]  # The names on which the block executes SQL.
-    outputs: set[str]  # The names that the block writes to.
-    last_line: int
-    # The next two fields are set when the block is first entered.
+    node: ast.With
+    # The remaining fields are set when the block is first entered.
+    used: resources.Resources | None = None
     files: set[str] | None = None  # The names that may refer to buffered files.
     has_databases: bool = True
 
@@ -50,8 +49,8 @@ def watch_resources(frame: FrameType) -> None:
     # may have ended by the next time that this block is entered.
     has_databases = any(map(late_commit.is_database, values))
     if (files := block.files) is None:
-        files = _possible_files(frame, block)
-        blocks[line] = block._replace(files=files, has_databases=has_databases)
+        block.has_databases = has_databases
+        files = block.files = _possible_files(frame, block)
     if has_databases and not late_commit.is_sequential():
         values = _entered_before_item(frame, block)
     check = has_databases and late_commit.commit_check(values)
@@ -65,31 +64,55 @@ def watch_resources(frame: FrameType) -> None:
     # This block uses no file or database. Looking up the names is slow, so do not check it again.
     # Also stop checking the blocks around and inside it that use no other outputs or connections,
     # and the function's `with` statements that cannot be entering an item.
+    used, last_line = _used_by(frame, block), block.node.end_lineno or line
     for first_line, each in blocks.copy().items():
-        overlaps = first_line <= block.last_line and line <= each.last_line
-        covered = each.outputs <= block.outputs and each.connections <= block.connections
+        overlaps = first_line <= last_line and line <= (each.node.end_lineno or first_line)
+        covered = overlaps and all(map(set.issubset, each.used or _search(frame, each), used))
         unknown = any(source.look_up(frame, name) is None for name in each.own)
         may_enter_item = unknown or any(_is_item(frame, name) for name in each.own)
-        if (overlaps and covered) or not may_enter_item:
+        if covered or not may_enter_item:
             blocks.pop(first_line, None)
 
 
-def file_flusher(frame: FrameType) -> Callable[[], None]:
-    """Return a function that flushes the files of the inbox block that `frame` is entering.
+def before_commit(frame: FrameType, exempt: Container[int]) -> Callable[[], None]:
+    """Return a function to call before the commit of the inbox block that `frame` is entering.
 
-    That function raises OSError if a flush fails.
+    That function flushes the block's files, and raises OSError if a flush fails. It raises
+    UnsettledItem if the block leaves writes that the commit would not include. `exempt` has the
+    id() of each connection that an inbox commits.
     """
-    blocks = nested_blocks(frame.f_code) if is_application(frame) else {}
-    if (block := blocks.get(line := frame.f_lineno)) is None:
+    blocks = _blocks_of(frame.f_code) if is_application(frame) else {}
+    if (block := blocks.get(frame.f_lineno)) is None:
         return lambda: None
-    if (files := block.files) is None:
-        blocks[line] = block._replace(files=(files := _possible_files(frame, block)))
-    return partial(buffered_output.flush, frame, files)
+    values = _possible_databases(frame, block) if late_commit.is_sequential() else []
+    check = late_commit.commit_check(values, exempt)
+    files = _possible_files(frame, block) if block.files is None else block.files
+    block.files = files
+
+    def finish() -> None:
+        buffered_output.flush(frame, files)
+        if check:
+            check()
+
+    return finish
+
+
+def _used_by(frame: FrameType, block: _Block) -> resources.Resources:
+    """Return the resources of a block that `frame` is entering. The result is cached."""
+    block.used = block.used or _search(frame, block)
+    return block.used
+
+
+def _search(frame: FrameType, block: _Block) -> resources.Resources:
+    look_up = partial(source.look_up, frame)
+    return resources.used_by([block.node], look_up, frame.f_globals.get("__name__"))
 
 
 def _possible_files(frame: FrameType, block: _Block) -> set[str]:
     """Return the block's names that may refer to a buffered file when the block ends."""
-    written = {name for name in block.outputs if buffered_output.may_be_file(frame, name)}
+    written = {
+        name for name in _used_by(frame, block).outputs if buffered_output.may_be_file(frame, name)
+    }
     # The block may write to the file of an enclosing statement through a function or a wrapper.
     entered = block.outer + block.own
     return written | {x for x in entered if buffered_output.is_file(source.look_up(frame, x))}
@@ -101,7 +124,8 @@ def _possible_databases(frame: FrameType, block: _Block) -> list[object]:
     The enclosing and the nested `with` statements count too. Any of these objects could be a
     connection whose transaction contains the work on the item.
     """
-    used = [late_commit.connection_of(source.look_up(frame, x)) for x in block.connections]
+    names = _used_by(frame, block).connections
+    used = [late_commit.connection_of(source.look_up(frame, name)) for name in names]
     return used + [source.look_up(frame, name) for name in dict.fromkeys(block.outer + block.inner)]
 
 
@@ -124,14 +148,17 @@ def _is_item(frame: FrameType, name: str) -> bool:
 
 @code_cache
 def nested_blocks(code: CodeType) -> dict[int, _Block]:
+    """Return the blocks of `code` that may need a check. watch_resources() removes the others."""
+    return _blocks_of(code).copy()
+
+
+@code_cache
+def _blocks_of(code: CodeType) -> dict[int, _Block]:
     """Find the `with` statements of `code` that may enter an item.
 
     The keys are line numbers. The result is empty if the source code is unavailable.
     """
-    # Parsing is slow, so first check that the code enters a context manager for the item, and
-    # that it enters another one, executes SQL or writes.
-    managers = source.count_managers(code)
-    if managers > 1 or (managers and not _USES.isdisjoint(code.co_names)):
+    if source.count_managers(code):
         lines = {line for _, _, line in code.co_lines()}
         with suppress(*source.UNREADABLE):
             found = _blocks_in(source.parse(code), [])
@@ -152,10 +179,9 @@ def _blocks_in(node: ast.AST, outer: list[str]) -> Iterator[tuple[int, _Block]]:
     if isinstance(node, ast.With) and any(map(_may_be_item, node.items)):
         entries = (each for each in ast.walk(node) if isinstance(each, ast.withitem))
         inner = [name for entry in entries for name in late_commit.names_in(entry)]
-        used = late_commit.connections_in(node), buffered_output.outputs_in(node)
         # Which of these lines enters the item depends on the version of Python.
         for line in node.lineno, *(entry.context_expr.lineno for entry in node.items):
-            yield line, _Block(outer, own, inner, *used, node.end_lineno or line)
+            yield line, _Block(outer, own, inner, node)
 
 
 def _may_be_item(entry: ast.withitem) -> bool:

@@ -30,9 +30,7 @@ from weakref import WeakKeyDictionary
 from mpqueue._checks import source
 
 _METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
-WRITERS = _METHODS | {"print", "dump", "open"}
-"""A function can have outputs only if it mentions one of these names."""
-_STDOUT = "<stdout>"  # The output of print(). This cannot be the name of a variable.
+STDOUT = "<stdout>"  # The output of print(). This cannot be the name of a variable.
 
 # Concurrent flushes of a text file could reorder its data, so each file has a lock.
 _locks: WeakKeyDictionary[Any, threading.RLock] = WeakKeyDictionary()
@@ -42,7 +40,7 @@ os.register_at_fork(after_in_child=_locks.clear)
 def outputs_in(node: ast.AST) -> set[str]:
     """Return the outputs of the calls in `node`."""
     found = set()
-    for call in _calls_in(node):
+    for call in calls_in(node):
         name, options = source.called_name(call), {each.arg: each.value for each in call.keywords}
         target = None
         if name in _METHODS:
@@ -52,20 +50,20 @@ def outputs_in(node: ast.AST) -> set[str]:
         elif name in ("writer", "DictWriter") and call.args:  # As in csv.writer(file).
             target = call.args[0]
         elif name == "print" and isinstance(call.func, ast.Name) and "flush" not in options:
-            target = options.get("file", ast.Name(_STDOUT))
+            target = options.get("file", ast.Name(STDOUT))
         if isinstance(target, ast.Name | ast.Attribute):
             found.add(ast.unparse(target).removesuffix(".buffer"))
     return found - {"sys.stderr"}  # Python flushes stderr after every line.
 
 
-def _calls_in(node: ast.AST) -> Iterator[ast.Call]:
+def calls_in(node: ast.AST) -> Iterator[ast.Call]:
     """Yield the calls in `node`, except those whose I/O errors the application tolerates."""
     if isinstance(node, ast.Call):
         yield node
     optional = getattr(node, "body", []) if _tolerates_io_errors(node) else []
     for child in ast.iter_child_nodes(node):
         if child not in optional:
-            yield from _calls_in(child)
+            yield from calls_in(child)
 
 
 def _tolerates_io_errors(node: ast.AST) -> bool:
@@ -99,7 +97,7 @@ def flush_in_caller(code: CodeType, outputs: Iterable[str]) -> None:
 
 
 def _value_of(frame: FrameType, output: str) -> object:
-    return sys.stdout if output == _STDOUT else source.look_up(frame, output)
+    return sys.stdout if output == STDOUT else source.look_up(frame, output)
 
 
 def _file_of(value: Any) -> Any:

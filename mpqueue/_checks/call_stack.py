@@ -234,6 +234,11 @@ def is_application(frame: FrameType) -> bool:
     return _package(frame) not in _RUNNERS
 
 
+def is_application_module(name: str) -> bool:
+    """Like is_application(), but take the name of a module."""
+    return name.partition(".")[0] not in _RUNNERS
+
+
 def _package(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 

@@ -17,17 +17,16 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from functools import lru_cache
-from types import FunctionType
 from typing import Any
 
 from mpqueue._checks import source
 from mpqueue._checks.call_stack import running_loop
 from mpqueue.exceptions import UnsettledItem
 
-EXECUTE_METHODS: frozenset[str] = frozenset({"cursor", "execute", "executemany"})
+_EXECUTE_METHODS = frozenset({"cursor", "execute", "executemany"})
 _IN_TRANSACTION = 2  # This is PQTRANS_INTRANS in libpq.
 # This query returns a row for each table that the current PostgreSQL transaction has written to,
 # except for temporary tables. Testing only for a transaction ID would not be enough. Row locks,
@@ -48,7 +47,7 @@ _DATABASES = _SQLITE + _POSTGRES + _ENGINE_CONNECTION + _SESSION
 
 def connections_in(node: ast.AST) -> set[str]:
     """Return the dotted names on which `node` executes SQL, such as "db" for `db.execute(sql)`."""
-    methods = (each for each in ast.walk(node) if getattr(each, "attr", "") in EXECUTE_METHODS)
+    methods = (each for each in ast.walk(node) if getattr(each, "attr", "") in _EXECUTE_METHODS)
     owners = (getattr(method, "value", None) for method in methods)
     return {ast.unparse(owner) for owner in owners if isinstance(owner, ast.Name | ast.Attribute)}
 
@@ -90,10 +89,13 @@ def connection_of(value: Any) -> object:
     return value if _is_instance(value, _SQLITE + _POSTGRES) else None
 
 
-def commit_check(values: Iterable[object]) -> Callable[[], None] | None:
+def commit_check(
+    values: Iterable[object], exempt: Container[int] = ()
+) -> Callable[[], None] | None:
     """Return a function that raises UnsettledItem if one of `values` has uncommitted writes.
 
-    Return None if none of the values is a database connection or session.
+    Return None if none of the values is a database connection or session. `exempt` has the id() of
+    each driver connection whose transaction will be committed before the ack.
     """
     databases = list({id(each): each for value in values for each in _databases_of(value)}.values())
     # Use weak references. If the block fails, check() stays registered although it never runs, and
@@ -101,7 +103,7 @@ def commit_check(values: Iterable[object]) -> Callable[[], None] | None:
     watched = [(_weak_reference(each), _total_changes(each)) for each in databases]
 
     def check() -> None:
-        if any(_has_writes(reference(), changes) for reference, changes in watched):
+        if any(_has_writes(reference(), changes, exempt) for reference, changes in watched):
             raise UnsettledItem(
                 "the work on the item ended while a database transaction had uncommitted writes, "
                 "so an ack could lose the work. Nothing was acked. Commit first: use "
@@ -112,26 +114,6 @@ def commit_check(values: Iterable[object]) -> Callable[[], None] | None:
             )
 
     return check if databases else None
-
-
-def handler_connections(handler: object) -> Callable[[], Iterator[object]] | None:
-    """Return a function that looks up the globals on which a pool's handler executes SQL.
-
-    Return None if there are none.
-    """
-    if type(handler) is not FunctionType or EXECUTE_METHODS.isdisjoint(handler.__code__.co_names):
-        return None
-    code, names = handler.__code__, []
-    with suppress(*source.UNREADABLE):
-        variables = code.co_varnames + code.co_cellvars + code.co_freevars
-        parts = (name.split(".") for name in connections_in(source.definition(code)))
-        names = [name for name in parts if name[0] not in variables]
-
-    def look_up() -> Iterator[object]:
-        for first, *attributes in names:
-            yield connection_of(source.follow(handler.__globals__.get(first), attributes))
-
-    return look_up if names else None
 
 
 def _is_instance(value: object, classes: tuple[str, ...]) -> bool:
@@ -183,19 +165,21 @@ def _total_changes(database: Any) -> int | None:
     return None
 
 
-def _has_writes(database: Any, earlier_changes: int | None) -> bool:
+def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[int]) -> bool:
     """Return whether a connection or session has uncommitted writes. Reads need no commit.
 
     `earlier_changes` is the result of `_total_changes()` when the block began. If the connection
     has failed, its error propagates and prevents the ack.
     """
+    if id(database) in exempt:
+        return False
     if _is_instance(database, _SESSION):
         if database.new or database.deleted or any(map(database.is_modified, database.dirty)):
             return True
-        return any(_has_writes(each, None) for each in _connections_of_session(database))
+        return any(_has_writes(each, None, exempt) for each in _connections_of_session(database))
     if _is_instance(database, _ENGINE_CONNECTION):
         driver = database.in_transaction() and database.connection.dbapi_connection
-        return _has_writes(driver, earlier_changes)
+        return _has_writes(driver, earlier_changes, exempt)
     if _is_instance(database, _SQLITE):
         with suppress(database.ProgrammingError):  # The connection is closed.
             if database.in_transaction and _has_changed_rows(database, earlier_changes):

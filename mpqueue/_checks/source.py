@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import ast
 import dis
+import functools
 import inspect
 import linecache
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
-from types import CodeType, FrameType, ModuleType
+from types import CodeType, FrameType, FunctionType, MemberDescriptorType, ModuleType
 
 from mpqueue._util import log
 
@@ -27,7 +28,8 @@ def parse(code: CodeType) -> ast.Module:
     for _ in range(2):
         lines = linecache.getlines(path) or _lines_from_loader(code)
         with suppress(SyntaxError):
-            if lines and _matches(module := ast.parse("".join(lines)), code):
+            module, spans = _parse_text("".join(lines))
+            if lines and _matches(spans, code):
                 return module
         linecache.checkcache(path)  # The cached lines may predate a reload of the module.
     if lines and path.endswith(".py"):
@@ -47,15 +49,21 @@ def _lines_from_loader(code: CodeType) -> list[str]:
     return []
 
 
-def _matches(module: ast.Module, code: CodeType) -> bool:
-    """Return whether `code` appears to have been compiled from the source code in `module`.
+@functools.lru_cache(maxsize=4)  # The functions that a block calls are often in the same file.
+def _parse_text(text: str) -> tuple[ast.Module, set[object]]:
+    """Return the syntax tree of a file and the positions of its nodes."""
+    module = ast.parse(text)
+    names = "lineno", "end_lineno", "col_offset", "end_col_offset"
+    return module, {tuple(getattr(node, x, None) for x in names) for node in ast.walk(module)}
 
-    The test is that `module` has a node at each position where `code` reads a variable. Comparing
+
+def _matches(spans: set[object], code: CodeType) -> bool:
+    """Return whether `code` appears to have been compiled from a file with nodes at `spans`.
+
+    The test is that the file has a node at each position where `code` reads a variable. Comparing
     the bytecode would be too strict, because import hooks such as pytest's rewrite the code. Such
     hooks keep the positions of the original nodes.
     """
-    names = "lineno", "end_lineno", "col_offset", "end_col_offset"
-    spans = {tuple(getattr(node, name, None) for name in names) for node in ast.walk(module)}
     loads = (
         each.positions for each in dis.get_instructions(code) if each.opname in _VARIABLE_LOADS
     )
@@ -97,7 +105,9 @@ def look_up(frame: FrameType, name: str) -> object:
     if (
         type(variables) is dict
         and code.co_flags & inspect.CO_OPTIMIZED
-        and {"locals", "vars"}.isdisjoint(code.co_names)
+        # The references are the frame's, `variables` and the argument. Any other one means that the
+        # application has kept the result of locals().
+        and sys.getrefcount(variables) == 3
     ):
         # Before Python 3.13, the frame keeps this copy of its variables. Empty the copy, so that it
         # does not keep an object such as a file alive after the application has dropped it.
@@ -107,7 +117,25 @@ def look_up(frame: FrameType, name: str) -> object:
 
 
 def follow(value: object, attributes: Iterable[str]) -> object:
-    """Return the value at the end of a chain of attributes, or None if one is missing."""
+    """Return the value at the end of a chain of attributes, or None if one is missing.
+
+    An attribute in angle brackets, such as "<log>", is a global or nonlocal variable of a function.
+    """
     for attribute in attributes:
-        value = inspect.getattr_static(value, attribute, None)
+        if attribute.startswith("<"):
+            value = _variable_of(value, attribute[1:-1]) if type(value) is FunctionType else None
+            continue
+        owner, value = value, inspect.getattr_static(value, attribute, None)
+        if type(value) is MemberDescriptorType:  # Reading a slot runs no Python code.
+            try:
+                value = value.__get__(owner)
+            except (AttributeError, TypeError):  # The slot is empty, or `owner` is a class.
+                value = None
     return value
+
+
+def _variable_of(function: FunctionType, name: str) -> object:
+    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+    with suppress(ValueError):  # The nonlocal variable has no value.
+        return cells[name].cell_contents if name in cells else function.__globals__.get(name)
+    return None

@@ -10,10 +10,11 @@ import ast
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from types import CodeType, FrameType
 from typing import NamedTuple
 
-from mpqueue._checks import buffered_output, late_commit, source
+from mpqueue._checks import buffered_output, late_commit, resources, source
 from mpqueue._checks.code_cache import code_cache
 
 # The id() of the frame that last called get() in this thread or task, and the function from
@@ -38,7 +39,7 @@ class _Names(NamedTuple):
 
 def begin_work(frame: FrameType) -> None:
     """Record the state of the database connections of a function that calls get()."""
-    names = _names_in(frame.f_code)
+    names = _names_of(frame)
     if not (names.entered or names.connections):
         return
     values = {name: source.look_up(frame, name) for name in names.entered + names.connections}
@@ -65,7 +66,7 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
         OSError: A flush failed.
         UnsettledItem: A connection has uncommitted writes.
     """
-    names = _names_in(frame.f_code)
+    names = _names_of(frame)
     if outputs := names.outputs:
         outputs[:] = [each for each in outputs if buffered_output.may_be_file(frame, each)]
         buffered_output.flush(frame, outputs)
@@ -82,20 +83,28 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
     return any(names)
 
 
+def _names_of(frame: FrameType) -> _Names:
+    if not (cached := _cached_names(frame.f_code)):
+        cached.append(_find_names(frame))
+    return cached[0]
+
+
 @code_cache
-def _names_in(code: CodeType) -> _Names:
-    # Parsing is slow, so first check that the code could have a resource.
-    uses = buffered_output.WRITERS | late_commit.EXECUTE_METHODS
-    if "task_done" in code.co_names and (source.count_managers(code) or uses & {*code.co_names}):
+def _cached_names(code: CodeType) -> list[_Names]:
+    return []
+
+
+def _find_names(frame: FrameType) -> _Names:
+    if "task_done" in (code := frame.f_code).co_names:
         with suppress(*source.UNREADABLE):
             function = source.definition(code)
             work = [loop for loop in _loops_in(function) if _task_queues(loop)] or [function]
-            outputs = set().union(*map(buffered_output.outputs_in, work))
+            look_up, module = partial(source.look_up, frame), frame.f_globals.get("__name__")
+            outputs, connections = resources.used_by(work, look_up, module)
             entered = sorted(_entered_in(function))
             # With several queues, the uncommitted writes could belong to another queue's item.
             if len(_task_queues(function)) > 1:
                 return _Names(sorted(outputs), [], [], entered)
-            connections = set().union(*map(late_commit.connections_in, work))
             return _Names(sorted(outputs), entered, sorted(connections), entered.copy())
     return _Names([], [], [], [])
 

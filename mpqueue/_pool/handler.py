@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from subprocess import CalledProcessError
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._checks import background_work, late_commit, uncommitted
+from mpqueue._checks import background_work, late_commit, resources, uncommitted
 from mpqueue._core import retries, stdlib_compat
 from mpqueue._pool import (
     completion,
@@ -167,7 +167,7 @@ def _run_jobs(
 ) -> None:
     queue = application.queue
     pid, reported, codec = os.getpid(), "", queue._bound_codec
-    has_failed, databases = False, late_commit.handler_connections(handler)
+    has_failed, databases = False, resources.handler_connections(handler)
     for position, fields in end.jobs(loop.run_until_readable):
         value = fields[0]
         if codec is not None:

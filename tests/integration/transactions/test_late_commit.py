@@ -171,6 +171,12 @@ INSERT = "INSERT INTO effects VALUES (1)"
 SCRATCH = "CREATE TEMP TABLE effects (n int)"
 q = mpqueue.Queue({path!r})
 
+def save(connection):
+    connection.execute(INSERT)
+
+def update():
+    save(db)
+
 def handle(value):
     {body}
 
@@ -209,6 +215,8 @@ q.close()
         ("db.execute(INSERT)", 0),
         ("cursor.execute(INSERT)", 0),
         ("db.cursor().execute(INSERT)", 0),
+        ("update()", 0),
+        ("update(); db.commit()", 1),
         # With autocommit=False, sqlite3 begins a transaction after every commit.
         ("db.execute(INSERT); db.commit(); db.execute('BEGIN')", 1),
         ("db.execute(INSERT); db.commit(); db.execute(SCRATCH); db.execute(INSERT)", 1),
@@ -255,6 +263,55 @@ def test_an_inbox_commits_the_writes_of_its_block(
             """)
     )
     assert run_python(f"import runpy; runpy.run_path({str(script)!r})") == "0 2\n"
+
+
+INBOX = """
+import contextlib, sqlite3, mpqueue, sqlalchemy as sa
+from sqlalchemy import orm
+from mpqueue.inbox import Inbox
+
+class Base(orm.DeclarativeBase):
+    pass
+
+class Effect(Base):
+    __tablename__ = "effects"
+    n = sa.Column(sa.Integer, primary_key=True)
+
+db, other = sqlite3.connect({directory!r} + "/db"), sqlite3.connect({directory!r} + "/other")
+for each in db, other:
+    each.executescript("PRAGMA synchronous=EXTRA; CREATE TABLE effects (n INTEGER PRIMARY KEY)")
+engine = sa.create_engine("sqlite://", creator=lambda: db, poolclass=sa.StaticPool)
+engine.connect().close()  # SQLAlchemy calls rollback() when it first connects.
+with mpqueue.Queue({directory!r} + "/q") as q, q.consumer() as consumer:
+    q.put(b"1")
+    with Inbox(db, consumer) as inbox, orm.Session(engine) as session:
+        with contextlib.suppress(mpqueue.UnsettledItem):
+            with inbox.once(consumer.reserve()) as fresh:
+                {body}
+    count = "SELECT count(*) FROM effects"
+    other.rollback()
+    print(len(q), sum(each.execute(count).fetchone()[0] for each in (db, other)))
+db.close()
+other.close()
+"""
+
+
+@pytest.mark.parametrize(
+    ("body", "queued"),
+    [
+        ("other.execute('INSERT INTO effects VALUES (1)')", 1),
+        ("other.execute('INSERT INTO effects VALUES (1)'); other.commit()", 0),
+        ("session.add(Effect(n=1))", 1),
+        ("session.add(Effect(n=1)); session.flush()", 0),
+    ],
+)
+def test_an_inbox_refuses_writes_that_its_commit_would_not_include(
+    run_python: RunPython, tmp_path: Path, body: str, queued: int
+) -> None:
+    pytest.importorskip("sqlalchemy")
+    (script := tmp_path / "program.py").write_text(INBOX.format(directory=str(tmp_path), body=body))
+    output = run_python(f"import runpy; runpy.run_path({str(script)!r})")
+    assert output == f"{queued} {1 - queued}\n"
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
@@ -371,6 +428,7 @@ LOOP = "for _ in range(4):\n n = q.get()\n"
         (LOOP + " with db:\n  save(n); q.task_done()", 4),
         # Only the last item is uncommitted, so the fast path must not have taken over.
         (LOOP + " db.execute(INSERT, [_])\n if n < 3: db.commit()\n q.task_done()", 1),
+        (LOOP + " save(_)\n if n < 3: db.commit()\n q.task_done()", 1),
         (LOOP + " with db: db.execute(INSERT, [_])\n q.task_done()", 0),
         # The rejected duplicate leaves a transaction open, but changes nothing.
         (

@@ -15,13 +15,34 @@ import mpqueue
 from mpqueue.stores import MemoryStore, StoreQueue
 
 PROGRAM = """
-import contextlib, csv, json, sys, types
+import contextlib, csv, functools, json, sys, types
 
 def save(file):
     file.write("1")
 
+def report(depth=2):
+    report(depth - 1) if depth else print(1)
+
+@functools.lru_cache(maxsize=0)
+def log():
+    save(file=LOG)
+
+class Writer:
+    __slots__ = ("file",)
+    def __init__(self, file): self.file = file
+    def __call__(self): self.add()
+    def add(self): self.put(self.file)
+    @staticmethod
+    def put(file): save(file)
+    @classmethod
+    def put_in(cls, file): cls.put(file)
+
 def main(q, out, path, check):
-    self = types.SimpleNamespace(out=out)
+    global LOG
+    LOG, writer = out, Writer(out)
+    method, prepared, hidden = writer.add, functools.partial(report, depth=0), [save]
+    def closure(): out.write("1")
+    self = types.SimpleNamespace(out=out, callback=save)
     rows, records, late = csv.writer(out), csv.DictWriter(out, ["n"]), None
 {}
 """
@@ -38,6 +59,17 @@ WRITES = [
     "rows.writerow([1])",
     "records.writerow({'n': 1})",
     "late = late or out; late.write('1')",
+    # The remaining statements write in other functions.
+    "save(out)",
+    "self.callback(self.out)",
+    "report()",
+    "log()",
+    "writer()",
+    "writer.put_in(out)",
+    "Writer.add(writer)",
+    "method()",
+    "prepared()",
+    "closure()",
 ]
 INBOX = (
     "import sqlite3, mpqueue.inbox\n"
@@ -53,12 +85,16 @@ LOOPS = [
     "\n check()",
 ]
 OTHERS = [
-    "with open(path, 'w') as f:\n for n in range(3):\n  q.get(); save(f); q.task_done(); check()",
+    "with open(path, 'w') as f:\n for n in range(3):\n  q.get(); hidden[0](f); q.task_done()\n"
+    "  check()",
     INBOX + " for item in c.drain():\n  with inbox.once(item) as new: out.write('1')\n  check()",
     INBOX + " with open(path, 'w') as f:\n  for item in c.drain():\n"
-    "   with inbox.once_many([item]) as new: len(new); save(f)\n   check()",
-    "with open(path, 'w') as f, q.consumer() as c:\n for item in c.drain():\n  with item: save(f)"
-    "\n  check()",
+    "   with inbox.once_many([item]) as new: len(new); hidden[0](f)\n   check()",
+    "with open(path, 'w') as f, q.consumer() as c:\n for item in c.drain():\n  with item:"
+    " hidden[0](f)\n  check()",
+    # The outer block has no output, which must not hide the file of the inbox's block.
+    INBOX + " for item in c.drain():\n  with item:\n   with open(path, 'a') as f:\n"
+    "    with inbox.once(item) as new: hidden[0](f)\n    check()",
     # The inner block has no output, which must not hide the output of the outer block.
     "q.put_many([b''] * 3)\nwith q.consumer() as c:\n for n in range(3):\n"
     "  a, b = c.reserve_many(2)\n  with a:\n   with b: pass\n   out.write('1')\n  check()",
@@ -157,3 +193,11 @@ def test_an_inner_block_that_keeps_failing_does_not_hide_the_outer_blocks_output
         assert (len(errors), path.read_text()) == (19, "1")
         out.close()
         log.close()
+
+
+def test_the_search_for_files_does_not_change_the_result_of_locals(tmp_path: Path) -> None:
+    with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer:
+        q.put(b"job")
+        variables = locals()
+        with consumer.reserve():
+            assert variables["q"] is q
