@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from itertools import takewhile
-from signal import SIGINT
+from signal import SIGINT, SIGTERM
 from traceback import walk_stack
 from types import CodeType, FrameType, MethodType
 from typing import Any, NamedTuple, TypeVar, cast
@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary, ref
 from mpqueue._checks.call_stack import Stack, calling_task, capture, is_application, running_loop
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.control_flow import ControlFlow
+from mpqueue._checks.interrupts import was_signaled
 from mpqueue._native import is_shutdown
 from mpqueue._util import threads
 
@@ -36,9 +37,10 @@ class Unwinding(NamedTuple):
     @property
     def is_failure(self) -> bool:
         """Whether the work has failed, as opposed to being interrupted."""
-        # Ctrl-C raises KeyboardInterrupt only in the main thread, but it also kills subprocesses.
-        # A CalledProcessError that reports SIGINT therefore counts as an interruption too.
-        return issubclass(self.kind, Exception) and self.notes.get("returncode") != -SIGINT
+        # Ctrl-C and a service manager's SIGTERM also kill subprocesses, so a CalledProcessError can
+        # be an interruption too. A SIGTERM that reached only the subprocess is a failure.
+        stops = (-SIGINT, -SIGTERM) if was_signaled() else (-SIGINT,)
+        return issubclass(self.kind, Exception) and self.notes.get("returncode") not in stops
 
     @property
     def is_timeout(self) -> bool:

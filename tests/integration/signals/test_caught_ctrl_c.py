@@ -387,3 +387,24 @@ def test_a_job_whose_subprocess_received_ctrl_c_stays_queued(
     assert (len(q), len(q.dead)) == (6 - dead, dead)
     with nullcontext() if dead else pytest.warns(match="1 unacked item"):
         q.close()
+
+
+@pytest.mark.parametrize(("is_stopping", "expected"), [(True, "1 0\n"), (False, "0 1\n")])
+def test_a_job_whose_subprocess_received_sigterm_stays_queued_during_a_shutdown(
+    run_python: RunPython, spool: Path, is_stopping: bool, expected: str
+) -> None:
+    script = f"""
+        import contextlib, signal, subprocess, sys, warnings, mpqueue
+        warnings.simplefilter("ignore", RuntimeWarning)
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        with mpqueue.Queue(sys.argv[1]) as q, contextlib.suppress(subprocess.CalledProcessError):
+            q.put(b"job")
+            q.get()
+            try:
+                subprocess.run("kill {"$PPID" * is_stopping} $$", shell=True, check=True)
+            finally:
+                q.task_done()
+        with mpqueue.Queue(sys.argv[1]) as q:
+            print(len(q), len(q.dead))
+        """
+    assert run_python(script, spool) == expected
