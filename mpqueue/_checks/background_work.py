@@ -104,7 +104,7 @@ def candidate_blocks(code: CodeType) -> dict[int, list[str]]:
     if not (_mentions_starter(code) or _returns_in_block(code)):
         return {}
     with suppress(*source.UNREADABLE):
-        return _find_blocks(source.parse(code), code)
+        return _find_blocks(source.definition(code), code)
     return {}
 
 
@@ -127,7 +127,7 @@ def _candidate_calls(code: CodeType) -> dict[int, list[str]]:
     """
     with suppress(*source.UNREADABLE):
         nodes = (
-            ast.walk(source.parse(code))
+            ast.walk(source.definition(code))
             if _mentions_starter(code) or code.co_exceptiontable
             else ()
         )
@@ -211,7 +211,7 @@ def _handler_starters(code: CodeType, parameter: str) -> list[str]:
     the handler may do other work or return a value, or if its source code is unavailable.
     """
     with suppress(*source.UNREADABLE):
-        for node in ast.walk(source.parse(code)):
+        for node in ast.walk(source.definition(code)):
             if not isinstance(node, ast.FunctionDef) or node.lineno != code.co_firstlineno:
                 continue
             # Allow a handler that returns a value. It may be a future, for which the pool waits.
@@ -235,7 +235,7 @@ def _returns_in_block(code: CodeType) -> bool:
     return any(a.startswith(("CALL", "LOAD_FAST")) and b == "SWAP" for a, b in pairwise(names))
 
 
-def _find_blocks(tree: ast.Module, code: CodeType) -> dict[int, list[str]]:
+def _find_blocks(tree: ast.AST, code: CodeType) -> dict[int, list[str]]:
     lines = {line for _, _, line in code.co_lines() if line}
     return {
         line: names

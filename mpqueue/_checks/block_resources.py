@@ -161,7 +161,7 @@ def _blocks_of(code: CodeType) -> dict[int, _Block]:
     if source.count_managers(code):
         lines = {line for _, _, line in code.co_lines()}
         with suppress(*source.UNREADABLE):
-            found = _blocks_in(source.parse(code), [])
+            found = _blocks_in(source.definition(code), [])
             return {line: block for line, block in found if line in lines}
     return {}
 

@@ -20,7 +20,7 @@ import os
 import select
 import sys
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from traceback import walk_stack
 from types import CodeType, FrameType
@@ -31,52 +31,27 @@ from mpqueue._checks import source
 
 _METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
 STDOUT = "<stdout>"  # The output of print(). This cannot be the name of a variable.
+OPTIONAL = "?"  # The suffix of an output whose errors the application ignores.
 
 # Concurrent flushes of a text file could reorder its data, so each file has a lock.
 _locks: WeakKeyDictionary[Any, threading.RLock] = WeakKeyDictionary()
 os.register_at_fork(after_in_child=_locks.clear)
 
 
-def outputs_in(node: ast.AST) -> set[str]:
-    """Return the outputs of the calls in `node`."""
-    found = set()
-    for call in calls_in(node):
-        name, options = source.called_name(call), {each.arg: each.value for each in call.keywords}
-        target = None
-        if name in _METHODS:
-            target = getattr(call.func, "value", None)
-        elif name == "dump":  # As in json.dump(value, file).
-            target = call.args[1] if len(call.args) > 1 else options.get("fp", options.get("file"))
-        elif name in ("writer", "DictWriter") and call.args:  # As in csv.writer(file).
-            target = call.args[0]
-        elif name == "print" and isinstance(call.func, ast.Name) and "flush" not in options:
-            target = options.get("file", ast.Name(STDOUT))
-        if isinstance(target, ast.Name | ast.Attribute):
-            found.add(ast.unparse(target).removesuffix(".buffer"))
-    return found - {"sys.stderr"}  # Python flushes stderr after every line.
-
-
-def calls_in(node: ast.AST) -> Iterator[ast.Call]:
-    """Yield the calls in `node`, except those whose I/O errors the application tolerates."""
-    if isinstance(node, ast.Call):
-        yield node
-    optional = getattr(node, "body", []) if _tolerates_io_errors(node) else []
-    for child in ast.iter_child_nodes(node):
-        if child not in optional:
-            yield from calls_in(child)
-
-
-def _tolerates_io_errors(node: ast.AST) -> bool:
-    """Return whether `node` is a statement that catches or suppresses I/O errors and continues."""
-    caught: list[ast.AST] = []
-    for handler in node.handlers if isinstance(node, ast.Try) else ():
-        if handler.type and not any(isinstance(each, ast.Raise) for each in ast.walk(handler)):
-            caught += ast.walk(handler.type)
-    for entry in node.items if isinstance(node, ast.With) else ():
-        call = entry.context_expr
-        if isinstance(call, ast.Call) and source.called_name(call) == "suppress":
-            caught += call.args
-    return any(getattr(each, "id", "") in ("OSError", "BrokenPipeError") for each in caught)
+def output_of(call: ast.Call) -> str:
+    """Return the output that a call writes to, or "" if it has none."""
+    name, options = source.called_name(call), {each.arg: each.value for each in call.keywords}
+    target = None
+    if name in _METHODS:
+        target = getattr(call.func, "value", None)
+    elif name == "dump":  # As in json.dump(value, file).
+        target = call.args[1] if len(call.args) > 1 else options.get("fp", options.get("file"))
+    elif name in ("writer", "DictWriter") and call.args:  # As in csv.writer(file).
+        target = call.args[0]
+    elif name == "print" and isinstance(call.func, ast.Name) and "flush" not in options:
+        target = options.get("file", ast.Name(STDOUT))
+    output = source.dotted_name(target).removesuffix(".buffer")
+    return "" if output == "sys.stderr" else output  # Python flushes stderr after every line.
 
 
 def may_be_file(frame: FrameType, output: str) -> bool:
@@ -97,7 +72,8 @@ def flush_in_caller(code: CodeType, outputs: Iterable[str]) -> None:
 
 
 def _value_of(frame: FrameType, output: str) -> object:
-    return sys.stdout if output == STDOUT else source.look_up(frame, output)
+    name = output.removesuffix(OPTIONAL)
+    return sys.stdout if name == STDOUT else source.look_up(frame, name)
 
 
 def _file_of(value: Any) -> Any:
@@ -116,11 +92,13 @@ def _file_of(value: Any) -> Any:
 
 
 def flush(frame: FrameType, outputs: Iterable[str]) -> None:
-    """Flush the outputs of `frame`. Raise OSError if that fails."""
+    """Flush the outputs of `frame`. Raise OSError if that fails, unless the output is optional."""
     for output in outputs:
         if (file := _file_of(_value_of(frame, output))) is not None:
             lock = _locks.get(file) or _locks.setdefault(file, threading.RLock())
-            with lock, suppress(ValueError):  # The file was closed, which has flushed it.
+            ignored = [OSError] if output.endswith(OPTIONAL) else []
+            # ValueError means that the file was closed, which has flushed it.
+            with lock, suppress(ValueError, *ignored):
                 _flush_completely(file)
 
 

@@ -48,8 +48,7 @@ _DATABASES = _SQLITE + _POSTGRES + _ENGINE_CONNECTION + _SESSION
 def connections_in(node: ast.AST) -> set[str]:
     """Return the dotted names on which `node` executes SQL, such as "db" for `db.execute(sql)`."""
     methods = (each for each in ast.walk(node) if getattr(each, "attr", "") in _EXECUTE_METHODS)
-    owners = (getattr(method, "value", None) for method in methods)
-    return {ast.unparse(owner) for owner in owners if isinstance(owner, ast.Name | ast.Attribute)}
+    return {source.dotted_name(getattr(method, "value", None)) for method in methods} - {""}
 
 
 def names_in(entry: ast.withitem) -> list[str]:
@@ -59,7 +58,7 @@ def names_in(entry: ast.withitem) -> list[str]:
         nodes.append(call.func)
         if source.called_name(call) in ("begin", "transaction"):
             nodes.append(getattr(call.func, "value", None))
-    return [ast.unparse(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)]
+    return [name for name in map(source.dotted_name, nodes) if name]
 
 
 def is_database(value: object) -> bool:
@@ -110,7 +109,8 @@ def commit_check(
                 "`with item, db:`, or commit before the job returns or task_done() is called. To "
                 "commit several items together, call ack_many() or task_done() after the commit. "
                 "A write that failed or changed nothing can also cause this error, because its "
-                "transaction still holds a lock. In that case, call rollback()"
+                "transaction still holds a lock. In that case, call rollback(). If the writes may "
+                "be lost, as in a cache, call item.ack() at the end of the block"
             )
 
     return check if databases else None
@@ -118,7 +118,8 @@ def commit_check(
 
 def _is_instance(value: object, classes: tuple[str, ...]) -> bool:
     """Like isinstance(), but take the classes by name and import nothing."""
-    return _is_subclass(type(value), classes)  # type: ignore[arg-type]
+    kind: Any = type(value)
+    return type(kind).__hash__ is not None and _is_subclass(kind, classes)
 
 
 @lru_cache(maxsize=256)

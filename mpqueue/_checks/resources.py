@@ -27,8 +27,10 @@ from mpqueue._checks.call_stack import is_application_module
 LookUp = Callable[[str], object]
 
 # The search reads source files while an item is in flight, so its size is limited.
-_FUNCTIONS_MAX = 64
+_CALLS_MAX = 64
 _DECORATORS_MAX = 8
+_IO_ERRORS = frozenset({"OSError", "IOError", "ConnectionError", "BrokenPipeError"})
+_ALL_ERRORS = frozenset({"Exception", "BaseException"})
 
 
 class Resources(NamedTuple):
@@ -45,21 +47,20 @@ class _Scope(NamedTuple):
     function: str = ""  # The name of the function, or "" for the outermost caller.
     local_names: frozenset[str] = frozenset()
     arguments: tuple[tuple[str, str], ...] = ()  # Pairs of a parameter and its argument's name.
+    is_optional: bool = False  # Whether a caller ignores the I/O errors of this code.
 
-    def translate(self, names: Iterable[str]) -> Iterator[str]:
-        for name in names:
-            first, dot, rest = name.partition(".")
-            if not self.function or name == buffered_output.STDOUT:
-                yield name
-            elif argument := dict(self.arguments).get(first):
-                yield argument + dot + rest
-            elif first not in self.local_names:
-                yield f"{self.function}.<{first}>{dot}{rest}"
+    def translate(self, name: str) -> str:
+        """Return the outermost caller's name for `name`, or "" if there is none."""
+        first, dot, rest = name.partition(".")
+        if not self.function or name in ("", buffered_output.STDOUT):
+            return name
+        if argument := dict(self.arguments).get(first):
+            return argument + dot + rest
+        return "" if first in self.local_names else f"{self.function}.<{first}>{dot}{rest}"
 
     def name_of(self, node: ast.AST) -> str:
-        """Return the translated name of an expression, or "" if it is not a dotted name."""
-        is_dotted = isinstance(node, ast.Name | ast.Attribute)
-        return next(self.translate([ast.unparse(node)]), "") if is_dotted else ""
+        """Return the translated name of an expression, or "" if it has none."""
+        return self.translate(source.dotted_name(node))
 
 
 def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resources:
@@ -72,23 +73,51 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
     pending = deque(map(_Scope, nodes))
     while pending:
         scope = pending.popleft()
-        found.outputs.update(scope.translate(buffered_output.outputs_in(scope.node)))
-        found.connections.update(scope.translate(late_commit.connections_in(scope.node)))
-        for call in buffered_output.calls_in(scope.node):
-            name, bound = _unwrap(scope.name_of(call.func), look_up)
-            function = look_up(name) if name else None
-            if type(function) is not FunctionType or not _is_helper(function, module):
-                continue
-            arguments = _arguments(function, bound, call, scope)
-            if (function, arguments) in seen or len(seen) >= _FUNCTIONS_MAX:
-                continue
-            seen.add((function, arguments))
-            code = function.__code__
-            with suppress(*source.UNREADABLE):
-                if not isinstance(node := source.definition(code), ast.Module):
-                    local_names = frozenset(code.co_varnames + code.co_cellvars)
-                    pending.append(_Scope(node, name, local_names, arguments))
+        names = map(scope.translate, late_commit.connections_in(scope.node))
+        found.connections.update(filter(None, names))
+        for call, is_optional in _calls_in(scope):
+            if output := scope.translate(buffered_output.output_of(call)):
+                found.outputs.add(output + buffered_output.OPTIONAL if is_optional else output)
+            # Some versions of Python cannot inspect an object whose class is unhashable.
+            with suppress(*source.UNREADABLE, TypeError):
+                name, bound = _unwrap(scope.name_of(call.func), look_up)
+                function = look_up(name) if name else None
+                if type(function) is not FunctionType or not _is_helper(function, module):
+                    continue
+                code, arguments = function.__code__, _arguments(function, bound, call, scope)
+                if (key := (function, arguments, is_optional)) in seen or len(seen) >= _CALLS_MAX:
+                    continue
+                seen.add(key)
+                node, variables = source.definition(code), code.co_varnames + code.co_cellvars
+                pending.append(_Scope(node, name, frozenset(variables), arguments, is_optional))
     return found
+
+
+def _calls_in(scope: _Scope) -> Iterator[tuple[ast.Call, bool]]:
+    """Yield each call in `scope`, and whether the application ignores its I/O errors."""
+    # In a helper function, `except Exception` usually marks a best-effort write. In the outermost
+    # caller, it usually surrounds all of the work, whose output must not be lost.
+    errors = _IO_ERRORS | _ALL_ERRORS if scope.function else _IO_ERRORS
+    pending = deque([(scope.node, scope.is_optional)])
+    while pending:
+        node, is_optional = pending.popleft()
+        if isinstance(node, ast.Call):
+            yield node, is_optional
+        guarded = getattr(node, "body", []) if errors & _ignored_by(node) else []
+        pending += ((each, is_optional or each in guarded) for each in ast.iter_child_nodes(node))
+
+
+def _ignored_by(node: ast.AST) -> set[str]:
+    """Return the names of the exceptions that a statement catches or suppresses and continues."""
+    caught: list[ast.AST] = []
+    for handler in node.handlers if isinstance(node, ast.Try) else ():
+        if not any(isinstance(each, ast.Raise) for each in ast.walk(handler)):
+            caught += ast.walk(handler.type or ast.Name("BaseException"))
+    for entry in node.items if isinstance(node, ast.With) else ():
+        call = entry.context_expr
+        if isinstance(call, ast.Call) and source.called_name(call) == "suppress":
+            caught += call.args
+    return {each.id for each in caught if isinstance(each, ast.Name)}
 
 
 def handler_connections(handler: object) -> Callable[[], Iterator[object]] | None:
@@ -139,7 +168,7 @@ def _is_helper(function: FunctionType, caller: object) -> bool:
     An installed library manages its own files and connections, so its functions do not count.
     """
     module = str(function.__globals__.get("__name__"))
-    if not is_application_module(module):
+    if not is_application_module(module) or not source.is_function(function.__code__):
         return False
     is_installed = "-packages/" in function.__code__.co_filename
     return not is_installed or module.partition(".")[0] == str(caller).partition(".")[0]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import ast
 import dis
-import functools
 import inspect
 import linecache
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
+from tokenize import TokenError
 from types import CodeType, FrameType, FunctionType, MemberDescriptorType, ModuleType
 
 from mpqueue._util import log
@@ -22,15 +22,17 @@ UNREADABLE = SyntaxError, ValueError, RecursionError, SystemError, ImportError
 _VARIABLE_LOADS = frozenset({"LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_GLOBAL", "LOAD_NAME"})
 
 
-def parse(code: CodeType) -> ast.Module:
-    """Parse the file that defines `code`. This can raise the exceptions in UNREADABLE."""
+def definition(code: CodeType) -> ast.AST:
+    """Return the function that `code` was compiled from, or else its whole module.
+
+    This can raise the exceptions in UNREADABLE.
+    """
     path = code.co_filename
     for _ in range(2):
         lines = linecache.getlines(path) or _lines_from_loader(code)
-        with suppress(SyntaxError):
-            module, spans = _parse_text("".join(lines))
-            if lines and _matches(spans, code):
-                return module
+        with suppress(SyntaxError, TokenError):
+            if lines and (node := _parse(lines, code)) and _matches(node, code):
+                return node
         linecache.checkcache(path)  # The cached lines may predate a reload of the module.
     if lines and path.endswith(".py"):
         log.warn_rarely(
@@ -41,6 +43,24 @@ def parse(code: CodeType) -> ast.Module:
     raise ValueError(f"the source code of {code.co_qualname} is unavailable")
 
 
+def is_function(code: CodeType) -> bool:
+    """Return whether `code` was compiled from a `def` statement."""
+    return bool(code.co_flags & inspect.CO_OPTIMIZED) and code.co_name.isidentifier()
+
+
+def _parse(lines: list[str], code: CodeType) -> ast.AST | None:
+    """Parse the definition of `code`. Return None if a function is not at its expected line."""
+    if not is_function(code):
+        return ast.parse("".join(lines))
+    # Parse only the function, because a large file takes a tenth of a second or more. The lines
+    # that are put before it preserve its position and allow its indentation.
+    skipped = code.co_firstlineno - 1
+    text = "".join(inspect.getblock(lines[skipped:]))
+    header = "if 1:" if text.startswith((" ", "\t")) else ""
+    nodes = ast.walk(ast.parse(header + "\n" * skipped + text))
+    return next((x for x in nodes if isinstance(x, ast.FunctionDef | ast.AsyncFunctionDef)), None)
+
+
 def _lines_from_loader(code: CodeType) -> list[str]:
     """Return the source lines of a module that is not a plain file, such as one in a zipapp."""
     for module in list(sys.modules.values()):
@@ -49,21 +69,15 @@ def _lines_from_loader(code: CodeType) -> list[str]:
     return []
 
 
-@functools.lru_cache(maxsize=4)  # The functions that a block calls are often in the same file.
-def _parse_text(text: str) -> tuple[ast.Module, set[object]]:
-    """Return the syntax tree of a file and the positions of its nodes."""
-    module = ast.parse(text)
-    names = "lineno", "end_lineno", "col_offset", "end_col_offset"
-    return module, {tuple(getattr(node, x, None) for x in names) for node in ast.walk(module)}
+def _matches(tree: ast.AST, code: CodeType) -> bool:
+    """Return whether `code` appears to have been compiled from the source code in `tree`.
 
-
-def _matches(spans: set[object], code: CodeType) -> bool:
-    """Return whether `code` appears to have been compiled from a file with nodes at `spans`.
-
-    The test is that the file has a node at each position where `code` reads a variable. Comparing
+    The test is that `tree` has a node at each position where `code` reads a variable. Comparing
     the bytecode would be too strict, because import hooks such as pytest's rewrite the code. Such
     hooks keep the positions of the original nodes.
     """
+    names = "lineno", "end_lineno", "col_offset", "end_col_offset"
+    spans = {tuple(getattr(node, name, None) for name in names) for node in ast.walk(tree)}
     loads = (
         each.positions for each in dis.get_instructions(code) if each.opname in _VARIABLE_LOADS
     )
@@ -75,18 +89,11 @@ def count_managers(code: CodeType) -> int:
     return code.co_code[::2].count(dis.opmap["WITH_EXCEPT_START"])
 
 
-def definition(code: CodeType) -> ast.AST:
-    """Return the function that `code` was compiled from, or else its whole module.
-
-    This can raise the exceptions in UNREADABLE.
-    """
-    module = parse(code)
-    for node in ast.walk(module):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == code.co_name:
-            first = (*node.decorator_list, node)[0]
-            if first.lineno == code.co_firstlineno:
-                return node
-    return module
+def dotted_name(node: ast.AST | None) -> str:
+    """Return the text of an expression such as `self.log`, or "" if it is not a dotted name."""
+    if isinstance(node, ast.Attribute):
+        return (owner := dotted_name(node.value)) and f"{owner}.{node.attr}"
+    return node.id if isinstance(node, ast.Name) else ""
 
 
 def called_name(call: ast.Call) -> str:

@@ -1,5 +1,6 @@
 """The output of an item has left the process's buffers by the time the item is acked."""
 
+import ast
 import contextlib
 import errno
 import os
@@ -201,3 +202,37 @@ def test_the_search_for_files_does_not_change_the_result_of_locals(tmp_path: Pat
         variables = locals()
         with consumer.reserve():
             assert variables["q"] is q
+
+
+@pytest.mark.parametrize("caught", ["OSError", "Exception"])
+def test_a_helper_may_ignore_the_errors_of_its_output(tmp_path: Path, caught: str) -> None:
+    code = f"""
+def note(file):
+    with contextlib.suppress({caught}): save(file)
+full = open("/dev/full", "w")
+for n in range(3):
+    q.get(); note(full); note(out); q.task_done(); check()
+with contextlib.suppress(OSError): full.close()
+"""
+    with mpqueue.Queue(tmp_path / "q") as q:
+        assert (run(q, code, tmp_path, tmp_path / "out"), len(q)) == ([1, 2, 3], 0)
+
+
+def test_a_helper_that_is_hard_to_inspect_does_not_fail_the_item(tmp_path: Path) -> None:
+    code = f"""
+odd = type("Unhashable", (type,), {{"__hash__": None}})("Odd", (), {{"execute": print}})()
+def work():
+    odd.execute(end="")
+    out.write("1"{".strip()" * 180})
+for n in range(3):
+    q.get(); work(); q.task_done(); check()
+"""
+    with mpqueue.Queue(tmp_path / "q") as q:
+        assert run(q, code, tmp_path, tmp_path / "out") == [1, 2, 3]
+
+
+def test_only_the_functions_that_run_for_an_item_are_parsed(tmp_path: Path) -> None:
+    code = "for n in range(3):\n q.get(); report(); q.task_done(); check()"
+    with mpqueue.Queue(tmp_path / "q") as q, mock.patch("ast.parse", wraps=ast.parse) as parse:
+        assert run(q, code, tmp_path, tmp_path / "out") == [1, 2, 3]
+    assert parse.called and not any("class Writer" in call.args[0] for call in parse.mock_calls)
