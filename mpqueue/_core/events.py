@@ -60,6 +60,13 @@ def report_events(
             "check whether your producers must put them again",
             path,
         )
+    if events & _native.EVENT_KEYS_LOST:
+        log.warn(
+            "%s: the file `keys` was missing or corrupt, so some deduplication keys may have been "
+            "forgotten. A put that repeats such a key adds a second item; check whether your "
+            "producers repeat earlier puts",
+            path,
+        )
     # A backup never contains the file `dead/control`. If it exists when a backup is first opened,
     # the backup was copied over an existing queue whose dead-letter queue remains.
     replaced = events & _native.EVENT_RESTORED and os.path.exists(f"{path}/dead/control")

@@ -763,9 +763,8 @@ struct mpq_member_info {
     uint32_t role, alive, weak;
     char command[16];
 };
-/* Fills up to `max` entries and returns their number, which never exceeds max_members. The list
- * includes members that died without closing. It omits closed handles and handles that do not fit
- * in the member table. */
+/* Fills up to `max` entries and returns their number, at most max_members. The list has members
+ * that died without closing, but not closed handles or those that the member table cannot hold. */
 uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uint32_t max);
 
 /* Events that the binding should log as warnings. */
@@ -780,6 +779,7 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 /* An unfinished put has blocked delivery for 2 s. mpq_event_info.producer_pid is its process. */
 #define MPQ_EVENT_STALLED_PUT (1u << 7)
 #define MPQ_EVENT_RESTORED (1u << 8) /* This is the first open of a backup. */
+#define MPQ_EVENT_KEYS_LOST (1u << 9) /* A rebuild found the `keys` file missing or corrupt. */
 struct mpq_event_info {
     uint64_t lost_items, lost_bytes, lock_holder_pid, producer_pid, torn_items, recovered_at_most;
     mpq_status dead_status;

@@ -225,7 +225,7 @@ static mpq_status attempt_rebuild(struct mpq_queue *queue, struct mpq_meta_slot 
         r->queue = queue;
         r->options = options;
         r->report = report;
-        r->held.io = io;
+        r->held.io = r->keyed.io = io;
         status = mpq_loss_bounds_read(queue, meta, boot_id, &r->bounds, error);
         if (status == MPQ_OK)
             status = mpq_control_create(queue, &next, boot_id, in_memory, error);
@@ -241,6 +241,7 @@ static mpq_status attempt_rebuild(struct mpq_queue *queue, struct mpq_meta_slot 
         if (r->cursor_fd >= 0)
             io->close(io, r->cursor_fd);
         io->free(io, r->held.list);
+        io->free(io, r->keyed.list);
         io->free(io, r->lost_keys);
         io->free(io, r->initial);
         io->free(io, r->slots[0]);

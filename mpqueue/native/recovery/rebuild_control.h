@@ -52,8 +52,10 @@ struct mpq_rebuild_state {
     uint64_t delayed_end; /* All delayed items are stored before this position. */
     uint64_t held_items, first_held, committed_mark_number; /* see struct mpq_consumer_record */
     /* The old segments that the rebuild must keep: those with held items, those with corrupt data
-     * (which may have contained held items), and those that the `retain` option keeps. */
+     * (which may have contained held items), those with deduplication keys that could not be
+     * saved, and those that the `retain` option keeps. */
     struct mpq_generations held;
+    struct mpq_generations keyed; /* the segments in which deduplication keys were found */
     struct mpq_lost_key *lost_keys; /* the keys of the corrupt items that a repair has removed */
     uint32_t lost_key_count, lost_key_capacity;
     uint64_t torn, lost, lost_bytes, lost_segments;
@@ -101,8 +103,10 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
                              uint64_t next_seq, struct mpq_error *error);
 
 /* Rewrites the `keys` file from the rebuilt table. If that file is missing or incomplete and a
- * rebuild in memory has no disk space to replace it, sets r->keys_unsaved and returns MPQ_OK. */
-mpq_status mpq_rebuild_save_keys(struct mpq_rebuild_state *r, struct mpq_error *error);
+ * rebuild in memory has no disk space to replace it, sets r->keys_unsaved and returns MPQ_OK.
+ * Whenever space is lacking, adds the segments that contain keys to r->held. */
+mpq_status mpq_rebuild_save_keys(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                                 struct mpq_error *error);
 
 mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, const char *boot_id,
                        const struct mpq_rebuild_options *options, struct mpq_repair_report *report,

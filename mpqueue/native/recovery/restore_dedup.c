@@ -126,9 +126,9 @@ static mpq_status read_file(struct mpq_rebuild_state *r, struct key_list *key_li
     if (fd < 0 && errno != ENOENT)
         return mpq_fail_errno(error, "%s: cannot open the deduplication file `keys`", queue->path);
     if (fd < 0) {
-        /* A missing `keys` file counts as corruption, unless the queue is new and has no
-         * segments. */
-        key_list->corrupt += found->count != 0;
+        /* A missing `keys` file counts as corruption, unless the queue has never had an item. */
+        const struct mpq_cursor_slot *head = (const void *)r->slots[0];
+        key_list->corrupt += found->count != 0 || head->totals.resolved_items != 0;
         return MPQ_OK;
     }
     mpq_status status = MPQ_OK;
@@ -157,12 +157,14 @@ static mpq_status read_safety_copy(struct mpq_rebuild_state *r, struct key_list 
 }
 
 /* Adds the deduplication keys of a segment's intact items to `key_list`. mpq_rebuild_scan() has
- * already turned incomplete puts into gaps, so their keys are not included. */
-static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment,
+ * already turned incomplete puts into gaps, so their keys are not included. Returns true if the
+ * segment contains any key. */
+static bool read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                         struct key_list *key_list)
 {
     struct mpq_queue *queue = r->queue;
     uint64_t offset = MPQ_SEGMENT_FIRST, min_seq = 0;
+    bool keyed = false;
     for (;;) {
         struct mpq_frame_info info;
         enum mpq_frame_result result = mpq_frame_read(queue, segment, offset, min_seq, &info);
@@ -172,7 +174,7 @@ static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment
             result = offset == 0 ? MPQ_FRAME_END : MPQ_FRAME_VALID;
         }
         if (result == MPQ_FRAME_END)
-            return;
+            return keyed;
         const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
         const size_t ext_length = info.header.ext_length;
         size_t length;
@@ -187,6 +189,7 @@ static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment
                 mpq_extension_find(ext, ext_length, MPQ_EXT_ATTEMPTS, &length) != NULL &&
                 mpq_extension_find(ext, ext_length, MPQ_EXT_ORIGIN, &length) != NULL;
             add_key(r, key_list, &key_entry);
+            keyed = true;
         }
         min_seq = info.header.seq + (info.code != MPQ_PAD);
         offset += info.extent;
@@ -204,7 +207,8 @@ static mpq_status gather(struct mpq_rebuild_state *r, struct key_list *key_list,
         struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
         if (segment == NULL)
             continue;
-        read_frames(r, segment, key_list);
+        if (read_frames(r, segment, key_list) && !mpq_generations_add(&r->keyed, found->list[i]))
+            status = mpq_fail_alloc(error, r->queue->path);
         mpq_segment_release(segment);
     }
     trim(key_list, r->queue->initial_options.key_window);
@@ -277,11 +281,29 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
     return MPQ_OK;
 }
 
-mpq_status mpq_rebuild_save_keys(struct mpq_rebuild_state *r, struct mpq_error *error)
+/* Adds the segments that contain deduplication keys to r->held. Those whose items are all resolved
+ * become detached segments, which the consumer frees once it has saved their keys. Returns false if
+ * memory runs out. */
+static bool keep_keyed_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found)
+{
+    struct mpq_generations kept = {.io = r->queue->io};
+    for (uint32_t i = 0; i < found->count; i++)
+        if (mpq_generations_contain(&r->held, found->list[i]) ||
+            mpq_generations_contain(&r->keyed, found->list[i]))
+            (void)mpq_generations_add(&kept, found->list[i]);
+    kept.io->free(kept.io, r->held.list);
+    r->held = kept;
+    return !kept.failed;
+}
+
+mpq_status mpq_rebuild_save_keys(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                                 struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
     const uint64_t end = mpq_dedup_end_below(queue, 1, r->window_start);
     const mpq_status status = save_keys(queue, end, error);
+    if (status == MPQ_NO_SPACE && !keep_keyed_segments(r, found))
+        return mpq_fail_alloc(error, queue->path);
     /* If the disk has no space to recreate a lost `keys` file, mpq_dedup_save() does so later. */
     r->keys_unsaved = status == MPQ_NO_SPACE && queue->control_buffer != NULL &&
                       !mpq_dedup_file_is_complete(queue);

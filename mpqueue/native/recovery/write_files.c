@@ -2,10 +2,8 @@
  *
  * I1. The segments, meta and the cursor are made durable, in that order, before the new control
  *     file is installed.
- * I2. The deduplication keys are saved before this step removes any segment file with items. The
- *     exception is a full disk on which the `keys` or cursor file must be recreated: a segment
- *     whose items are all resolved may then be removed first, to free the space. Its keys are
- *     read before the removal and saved after it. */
+ * I2. A segment that contains deduplication keys is removed only after they are durable in the
+ *     `keys` file, even if the disk is full and removing it would make room for that file. */
 
 #include <errno.h>
 #include <string.h>
@@ -375,6 +373,11 @@ static mpq_status check_space(struct mpq_rebuild_state *r, const struct mpq_gene
 static mpq_status replace_cursor(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                  uint64_t window_generation, struct mpq_error *error)
 {
+    /* Save the deduplication keys first (I2). If there is no space for that, their segments are
+     * kept, and the caller tries again after the other segments have been removed. */
+    const mpq_status saved = r->keyed.count != 0 ? mpq_rebuild_save_keys(r, found, error) : MPQ_OK;
+    if (saved != MPQ_OK && saved != MPQ_NO_SPACE)
+        return saved;
     remove_unused_segments(r, found, window_generation);
     if (r->cursor_fd >= 0)
         r->queue->io->close(r->queue->io, r->cursor_fd);
@@ -443,7 +446,7 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     if (status == MPQ_OK)
         status = write_cursor(r, &tail, meta->epoch, error);
     if (status == MPQ_OK && queue->dedup != NULL)
-        status = mpq_rebuild_save_keys(r, error);
+        status = mpq_rebuild_save_keys(r, found, error);
     if (status != MPQ_OK)
         return status;
     uint64_t oldest = r->last == 0 ? tail_generation + 1 : tail_generation;
@@ -475,9 +478,8 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         return status;
     fill_ring(r, found, oldest, r->last);
     mpq_ring_count_extra(queue);
-    if (!r->keys_unsaved)
-        mpq_sweep_segments(queue, found, &r->held, oldest,
-                           needs_space ? 0 : meta->options.keep_segments);
+    mpq_sweep_segments(queue, found, &r->held, oldest,
+                       needs_space || r->keys_unsaved ? 0 : meta->options.keep_segments);
     /* Puts are durable only if the queue directory's entry in its parent is on disk. The process
      * that created the directory may have died before syncing the parent. */
     status = mpq_sync_parent(queue, error);
@@ -497,6 +499,8 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
      * inode is not known until the file is installed. */
     mpq_store(queue->control->files_stamp, mpq_files_stamp(queue));
     r->report->rebuilt = 1;
+    if (queue->dedup != NULL && mpq_load(queue->dedup->corrupt) != 0)
+        mpq_event_post(queue, MPQ_EVENT_KEYS_LOST);
     if (r->restored)
         mpq_event_post(queue, MPQ_EVENT_RESTORED);
     else if (r->end_unknown)

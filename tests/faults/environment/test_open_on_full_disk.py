@@ -234,21 +234,106 @@ with mpqueue.Queue(args[0]) as q:
     assert drain(path) == [b"item"]
 
 
-@pytest.mark.parametrize("lost", ["keys", "cursor", "keys cursor"])
-def test_keys_outlive_the_segment_that_makes_space_for_a_lost_file(
-    path: Path, lost: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with mpqueue.Queue(path, segment_size=1 << 20, key_window=100) as queue:
+def put_and_ack_keys(path: Path, segment_size: int) -> list[int]:
+    """Leave a queue whose only segment has two acked items, and return their seqs."""
+    with mpqueue.Queue(path, segment_size=segment_size, keep_segments=0, key_window=100) as queue:
         seqs = queue.put_many([b"first", b"second"], keys=["a", "b"])
         with queue.consumer() as consumer:
             consumer.ack_many(consumer.reserve_many(2))
             consumer.checkpoint()
-    if "keys" in lost:
-        (path / "keys").unlink()
-    if "cursor" in lost:  # The remaining cursor slot shows that the segment is resolved.
-        os.truncate(path / "cursor", (path / "cursor").stat().st_size // 2)
+    return seqs
+
+
+def assert_keys_are_known(path: Path, seqs: list[int]) -> None:
+    with mpqueue.Queue(path) as queue:
+        assert (queue.put_many([b"", b""], keys=["a", "b"]), len(queue)) == (seqs, 0)
+
+
+def truncate_cursor(path: Path) -> None:
+    """Leave one cursor slot, which still shows that the segment is resolved."""
+    os.truncate(path / "cursor", (path / "cursor").stat().st_size // 2)
+
+
+def test_keys_outlive_the_segment_that_makes_space_for_a_lost_cursor(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seqs = put_and_ack_keys(path, 1 << 20)
+    truncate_cursor(path)
     for boot in range(2):
         fill(path)
         monkeypatch.setenv("MPQ_BOOT_ID", f"boot {boot}")
-        with mpqueue.Queue(path) as queue:
-            assert (queue.put_many([b"", b""], keys=["a", "b"]), len(queue)) == (seqs, 0)
+        assert_keys_are_known(path, seqs)
+
+
+def test_a_segment_is_kept_until_a_lost_keys_file_is_replaced(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seqs = put_and_ack_keys(path, 65536)  # The segment is smaller than `keys`.
+    (path / "keys").unlink()
+    for boot in 0, 0, 1, 2:
+        fill(path)
+        monkeypatch.setenv("MPQ_BOOT_ID", f"boot {boot}")
+        assert_keys_are_known(path, seqs)
+    with mpqueue.Queue(path) as queue, queue.consumer() as consumer:
+        (path.parent / "filler").unlink()
+        queue.put(b"later")
+        consumer.reserve().ack()
+        consumer.checkpoint()
+    assert not list(path.glob("segment-*01"))
+    monkeypatch.setenv("MPQ_BOOT_ID", "last boot")
+    assert_keys_are_known(path, seqs)
+
+
+def test_a_lost_cursor_does_not_take_the_space_of_the_last_copy_of_a_key(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seqs = put_and_ack_keys(path, 65536)
+    (path / "keys").unlink()
+    truncate_cursor(path)
+    fill(path)
+    monkeypatch.setenv("MPQ_BOOT_ID", "first boot")
+    with pytest.raises(mpqueue.NoSpace, match="cursor file"):
+        mpqueue.Queue(path).close()
+    (path.parent / "filler").unlink()
+    assert_keys_are_known(path, seqs)
+
+
+def put_and_reclaim_keys(path: Path) -> list[int]:
+    """Put 20 items with keys, reclaim their segments, and then delete `keys`."""
+    with mpqueue.Queue(path, segment_size=65536, keep_segments=0, key_window=100) as queue:
+        seqs = [queue.put(bytes(10_000), key=str(n)) for n in range(20)]
+        with queue.consumer() as consumer:
+            consumer.ack_many(consumer.reserve_many(20))
+    mpqueue.Queue(path).close()  # This saves the remaining keys.
+    assert not list(path.glob("segment-*01"))
+    (path / "keys").unlink()
+    return seqs
+
+
+def test_a_lost_keys_file_is_replaced_from_the_control_file(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seqs = put_and_reclaim_keys(path)
+    fill(path)
+    mpqueue.Queue(path).close()
+    (path.parent / "filler").unlink()
+    mpqueue.Queue(path).close()
+    monkeypatch.setenv("MPQ_BOOT_ID", "another")
+    with mpqueue.Queue(path) as queue:
+        assert [queue.put(b"", key=str(n)) for n in range(20)] == seqs
+
+
+@pytest.mark.parametrize("segments", [True, False])
+def test_recovery_warns_about_keys_that_it_cannot_restore(
+    path: Path, segments: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    put_and_reclaim_keys(path)
+    if not segments:
+        mpqueue.Queue(path).close()
+        mpqueue.repair(path)
+        assert not list(path.glob("segment-*"))
+        (path / "keys").unlink()
+    fill(path)
+    monkeypatch.setenv("MPQ_BOOT_ID", "another")
+    mpqueue.Queue(path).close()
+    assert "deduplication keys may have been forgotten" in caplog.text
