@@ -224,6 +224,9 @@ class QueueRemoved(_SystemError, FileNotFoundError):
     keeps delivering the original queue's items, and raises this error once none is ready or in
     flight.
 
+    If `errno` is `ENOSPC`, the files still exist, but the disk was too full to overwrite blocks
+    that they share with a snapshot or a reflink copy. Free some space and open the queue again.
+
     A `StoreQueue` raises this error at the next write after its store was deleted, replaced or
     renamed.
     """

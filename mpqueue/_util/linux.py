@@ -7,11 +7,13 @@ library, because the script in process_reaper.py loads it without the package.
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import functools
 import glob
 import os
 import re
+import resource
 import select
 import signal
 import stat
@@ -22,6 +24,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length and pid.
+_FIEMAP = struct.Struct("QQIII4x")  # struct fiemap: start, length, flags, extents found and wanted.
+_FIEMAP_EXTENT = struct.Struct("Q8xQ16xI12x")  # struct fiemap_extent: offset, length and flags.
 _SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2  # These numbers are the same on every architecture.
 _PR_GET_CHILD_SUBREAPER = 37
 _NETWORKED = ("nfs", "cifs", "smb")
@@ -234,6 +238,45 @@ def has_nocow_flag(path: Path) -> bool:
     with contextlib.suppress(OSError), open(path, "rb") as file:
         flags = struct.unpack_from("I", fcntl.ioctl(file, fs_ioc_getflags, bytes(8)))[0]
         return bool(flags & fs_nocow_fl)
+    return False
+
+
+def shared_bytes(path: Path) -> int:
+    """Return how many bytes a file shares with snapshots or reflink copies, or 0 if unknown."""
+    fs_ioc_fiemap, extent_last, extent_shared, batch = 0xC020660B, 0x1, 0x2000, 256
+    total = start = 0
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        while True:
+            request = bytearray(_FIEMAP.size + batch * _FIEMAP_EXTENT.size)
+            _FIEMAP.pack_into(request, 0, start, (1 << 63) - 1 - start, 0, 0, batch)
+            fcntl.ioctl(file, fs_ioc_fiemap, request)
+            found = _FIEMAP.unpack_from(request)[3]
+            flags = extent_last
+            for index in range(found):
+                at = _FIEMAP.size + index * _FIEMAP_EXTENT.size
+                offset, length, flags = _FIEMAP_EXTENT.unpack_from(request, at)
+                total += length if flags & extent_shared else 0
+                start = offset + length
+            if flags & extent_last:
+                break
+    return total
+
+
+def is_in_lower_layer(path: Path) -> bool:
+    """Return whether overlayfs must copy a file before it can be written, or False if unknown.
+
+    overlayfs has no interface for this question, but it copies the file when it is opened for
+    writing. A file size limit of 0 makes that copy fail without using disk space. The limit briefly
+    applies to the whole process, so no other thread may write to a file during this call.
+    """
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    try:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
+        os.close(os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW))
+    except OSError as error:
+        return error.errno in (errno.EFBIG, errno.ENOSPC, errno.EDQUOT)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     return False
 
 

@@ -143,6 +143,17 @@ mpq_status mpq_fail_errno(struct mpq_error *error, const char *format, ...)
     return status;
 }
 
+mpq_status mpq_fail_open(struct mpq_error *error, const char *path, const char *name)
+{
+    if (errno != ENOSPC && errno != EDQUOT)
+        return mpq_fail_errno(error, "%s: cannot open %s", path, name);
+    return mpq_fail_errno(error,
+                          "%s: cannot open %s, because a file in a read-only layer, such as a "
+                          "container image, must first be copied (`mpqueue doctor` reports the "
+                          "space needed)",
+                          path, name);
+}
+
 mpq_status mpq_fail_alloc(struct mpq_error *error, const char *path)
 {
     return mpq_fail(error, MPQ_MEMORY, "%s: out of memory%s", path, remedy_for(ENOMEM));

@@ -14,6 +14,9 @@ mpq_status mpq_fail(struct mpq_error *error, mpq_status status, const char *form
 mpq_status mpq_fail_errno(struct mpq_error *error, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
 
+/* Like mpq_fail_errno, for a failure to open the existing file `name` for writing. */
+mpq_status mpq_fail_open(struct mpq_error *error, const char *path, const char *name);
+
 /* Reports a failed memory allocation for the queue at `path`, and returns MPQ_MEMORY. */
 mpq_status mpq_fail_alloc(struct mpq_error *error, const char *path);
 

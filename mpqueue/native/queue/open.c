@@ -246,9 +246,7 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
     struct stat now;
     const int fd = io->open(io, mpq_dir_fd(queue), "meta", O_RDWR, 0);
     if (mpq_descriptor_adopt(io, &queue->meta_file, fd) < 0)
-        return errno == ENOENT
-                   ? MPQ_EMPTY
-                   : mpq_fail_errno(error, "%s: cannot open the meta file", queue->path);
+        return errno == ENOENT ? MPQ_EMPTY : mpq_fail_open(error, queue->path, "the meta file");
     if (io->fstat(io, fd, &now) != 0)
         return mpq_fail_errno(error, "%s: cannot stat the meta file", queue->path);
     queue->meta_inode = now.st_ino;
@@ -452,6 +450,10 @@ static mpq_status open_and_attach(struct mpq_queue *queue, const struct mpq_open
         status = mpq_options_check_match(queue, args->given, &args->options, error);
     if (status == MPQ_OK)
         status = attach(queue, call, error);
+    /* mpq_fail_copy_on_write() uses the status of a handle that must be reopened. This call returns
+     * no handle, so the caller only has to free space and try again. */
+    if ((status == MPQ_REMOVED || status == MPQ_SYSTEM) && error->os_errno == ENOSPC)
+        status = error->status = MPQ_NO_SPACE;
     if (status == MPQ_SYSTEM && directory_is_gone(queue))
         status =
             mpq_fail(error, MPQ_REMOVED,

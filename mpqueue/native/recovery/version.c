@@ -78,7 +78,7 @@ static mpq_status check_file(struct mpq_queue *queue, const char *name,
     mpq_io *io = queue->io;
     const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
     if (fd < 0 && mpq_errno_is_inconclusive(errno))
-        return mpq_fail_errno(error, "%s: cannot open %s", queue->path, name);
+        return mpq_fail_open(error, queue->path, name);
     if (fd < 0)
         return MPQ_OK; /* Recovery reports files that are missing or inaccessible. */
     const uint64_t bytes = kind->second_copy + mpq_max64(kind->hashed_bytes, kind->hash_offset + 8);

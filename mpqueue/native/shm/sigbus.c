@@ -281,8 +281,31 @@ void mpq_guard_install(void)
     }
 }
 
+/* A store can need space for a whole folio (a multi-page unit of the page cache) of this size.
+ * cli/commands/doctor/space.py uses the same value. */
+#define LARGEST_FOLIO (2u << 20)
+
+bool mpq_fail_copy_on_write(struct mpq_queue *queue, mpq_status status, struct mpq_error *error)
+{
+    if (mpq_filesystem_free_bytes(queue->io, mpq_dir_fd(queue)) >= LARGEST_FOLIO)
+        return false;
+    mpq_fail(error, status,
+             "%s: cannot write to a memory-mapped file: %s. Overwriting a file needs free space if "
+             "it shares blocks with a snapshot or a reflink copy. Unacked items stay queued; free "
+             "space on the disk, close the queue in every process and open it again",
+             queue->path, strerror(ENOSPC));
+    if (error != NULL)
+        error->os_errno = ENOSPC;
+    return true;
+}
+
 mpq_status mpq_fail_truncated(struct mpq_queue *queue, struct mpq_error *error)
 {
+    struct stat now;
+    if (mpq_stat_own_file(queue, "control", queue->control_inode, &now) == 0 &&
+        now.st_ino == queue->control_inode && (uint64_t)now.st_size >= queue->control_bytes &&
+        mpq_fail_copy_on_write(queue, MPQ_REMOVED, error))
+        return MPQ_REMOVED;
     return mpq_fail(
         error, MPQ_REMOVED,
         "%s: the control file was truncated, or its disk failed or is full, while the queue was "

@@ -58,6 +58,8 @@ mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
     mpq_status status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK)
         return status;
+    if (mpq_fail_copy_on_write(queue, MPQ_SYSTEM, error))
+        return MPQ_SYSTEM;
     errno = EFAULT;
     mpq_fail(error, MPQ_SYSTEM,
              "%s: a memory-mapped file became inaccessible (a queue file or a file being put "

@@ -8,7 +8,7 @@ import resource
 import shlex
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from itertools import islice
 from stat import S_ISVTX, S_IWGRP, S_IWOTH
 from typing import NamedTuple
@@ -17,7 +17,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from mpqueue._core import semaphore
-from mpqueue._model import layout, sizing
+from mpqueue._model import sizing
 from mpqueue._util.display import human_time, item_name
 from mpqueue._util.linux import filesystem, has_nocow_flag
 from mpqueue._util.plural import count
@@ -25,7 +25,7 @@ from mpqueue.cli.commands.doctor import blockage, space
 from mpqueue.cli.support import arguments, exit_codes, output, queues, render
 from mpqueue.exceptions import FormatError, NotAQueue
 from mpqueue.reader import Inspection, QueueRecord, Report, inspect
-from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments
+from mpqueue.reader.segment import allocated_bytes, list_segments
 from mpqueue.reader.stats import allocated_free_bytes, read_detached, read_stats
 from mpqueue.reader.verify import verify_sample
 
@@ -223,7 +223,7 @@ def _location(view: Inspection) -> Iterator[Advice]:
         yield Advice("warning", "filesystem", _LIMITATIONS[kind])
     else:
         yield Advice("ok", "filesystem", f"{kind} has no known limitations")
-    if sparse := sum(_is_sparse(view, generation) for generation in list_segments(view.path)):
+    if sparse := sum(bool(space.hole_bytes(view, each)) for each in list_segments(view.path)):
         text = (
             f"{count(sparse, 'segment', 'are')} not fully allocated, so a put can fail partway "
             "if the disk fills up; keep some disk space free"
@@ -366,22 +366,6 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
         yield Advice("error", "blocked", text)
 
 
-def _is_sparse(view: Inspection, generation: int) -> bool:
-    """Return whether a put could write to a part of a segment file that has no disk blocks.
-
-    `generation` is the number in the file's name. A file whose blocks the consumer freed on purpose
-    does not count, because it receives no more puts.
-    """
-    try:
-        file = (view.path / layout.segment_name(generation)).stat()
-        if allocated_bytes(file) == file.st_size:
-            return False
-        with closing(SegmentFile(view.path, generation, view.source.meta)) as segment:
-            return segment.roll is None or not segment.roll.trimmed_bytes
-    except FileNotFoundError:
-        return False
-
-
 def _retries(view: Inspection) -> Iterator[Advice]:
     if view.options["max_attempts"]:
         return
@@ -449,6 +433,9 @@ def _disk_space(view: Inspection, report: Report) -> Iterator[Advice]:
         elif changes:
             text += f" or run {blockage.command(view, 'set', *changes)}"
     yield Advice("warning" if free < growth else "ok", "disk", text)
+    # With less free space than this, blockage.find() reports the shared blocks as an error.
+    if space.LARGEST_FOLIO <= free < (shared := space.shared_bytes(view)):
+        yield Advice("warning", "disk", blockage.describe_shared(view, shared))
     if disk.f_files and disk.f_favail < 2:
         text = "the disk is out of inodes, so puts fail when they need a new segment; delete files"
         yield Advice("warning", "disk", text)

@@ -205,6 +205,9 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
     if os.statvfs(view.path).f_flag & os.ST_RDONLY:
         yield "the filesystem is read-only, so puts and acks fail; mount it read-write"
         return
+    if text := _files_need_space(view):
+        yield text
+        return
     segment_size, control = view.options["segment_size"], view.source.control
     # `now` and `control` are None if the queue needs recovery. The first put after recovery starts
     # a new segment, so free space in the current segment does not count.
@@ -239,6 +242,36 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
         size = max(segment_size, segment.size) if limited else segment.size
         if opening.size >= 0 and (failure := try_allocation(view.path, size + opening.size)):
             yield f"puts fail when they need a new segment: {failure}"
+
+
+def _files_need_space(view: Inspection) -> str | None:
+    """Return a message if the disk is too full to write to the queue's existing files."""
+    lower = space.for_lower_layer(view)
+    if lower.inodes and (lack := space.shortage(view.path, lower)):
+        return (
+            f"the queue cannot be opened until {output.human_bytes(lower.size)} of its files are "
+            f"copied from a read-only layer, such as a container image, but {lack}"
+        )
+    holes = space.for_holes(view)
+    if not space.shortage(view.path, space.Need(max(holes.size, space.LARGEST_FOLIO))):
+        return None
+    shared = space.shared_bytes(view)
+    if shared and space.shortage(view.path, space.Need(min(shared, space.LARGEST_FOLIO))):
+        return describe_shared(view, shared)
+    if space.shortage(view.path, holes):
+        lack = space.shortage(view.path, holes.plus(space.Need(shared)))
+        return f"the queue cannot be opened until its sparse segments are allocated, but {lack}"
+    return None
+
+
+def describe_shared(view: Inspection, shared: int) -> str:
+    """Return a message about `shared` bytes that the disk has no space to overwrite."""
+    lack = space.shortage(view.path, space.for_holes(view).plus(space.Need(shared)))
+    return (
+        f"opening the queue, deliveries and acks can fail, because {output.human_bytes(shared)} of "
+        "its files are shared with a snapshot or a reflink copy and need new space when they are "
+        f"overwritten; {lack or 'keep that much space free'}"
+    )
 
 
 def try_allocation(path: Path, size: int) -> str | None:

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import math
 import os
+import stat
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from mpqueue._model import layout, sizing
+from mpqueue._util import linux
 from mpqueue._util.plural import count
 from mpqueue.cli.support import output
 from mpqueue.reader import Inspection
-from mpqueue.reader.segment import list_segments, open_segments
+from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments, open_segments
 
 # Filesystems need some blocks for directories and for their own metadata.
 _OVERHEAD = 32 << 10
+# One store to a shared block can need this much space. native/shm/sigbus.c uses the same value.
+LARGEST_FOLIO = 2 << 20
 
 
 class Need(NamedTuple):
@@ -83,6 +88,62 @@ def for_opening(view: Inspection) -> Need:
         keys = layout.page_aligned(layout.keys_bytes(key_window))
         return Need(max(need.size, keys), max(need.inodes, 1))
     return need
+
+
+def for_lower_layer(view: Inspection) -> Need:
+    """Return the space that overlayfs needs to copy the queue's files out of a read-only layer."""
+    if linux.filesystem(view.path) != "overlay":
+        return Need()
+    files = _files(view)
+    if not shortage(view.path, Need(sum(files.values()) + _OVERHEAD, len(files))):
+        return Need()
+    lower = [size for path, size in files.items() if linux.is_in_lower_layer(path)]
+    return Need(sum(lower), len(lower))
+
+
+def for_holes(view: Inspection) -> Need:
+    """Return the space that recovery needs to allocate the holes that `cp` can leave in files."""
+    if view.source.control is not None:
+        return Need()
+    if not (holes := sum(hole_bytes(view, generation) for generation in list_segments(view.path))):
+        return Need()
+    # If the segments were copied as sparse files, the other files probably have holes too.
+    for name in "control", "cursor", "keys":
+        with suppress(FileNotFoundError):
+            file = (view.path / name).stat()
+            holes += file.st_size - allocated_bytes(file)
+    return Need(holes)
+
+
+def hole_bytes(view: Inspection, generation: int) -> int:
+    """Return how many bytes of a segment file a put could write although they have no disk blocks.
+
+    `generation` is the number in the file's name. A file whose blocks the consumer freed on purpose
+    does not count, because it receives no more puts.
+    """
+    try:
+        file = (view.path / layout.segment_name(generation)).stat()
+        if not (missing := file.st_size - allocated_bytes(file)):
+            return 0
+        with closing(SegmentFile(view.path, generation, view.source.meta)) as segment:
+            return missing if segment.roll is None or not segment.roll.trimmed_bytes else 0
+    except FileNotFoundError:
+        return 0
+
+
+def shared_bytes(view: Inspection) -> int:
+    """Return how many bytes the queue's files share with snapshots or reflink copies."""
+    return sum(map(linux.shared_bytes, _files(view)))
+
+
+def _files(view: Inspection) -> dict[Path, int]:
+    """Return the paths and sizes of the files that a consumer writes to."""
+    sizes = {}
+    for name in "meta", "control", "cursor", "keys", *list_segments(view.path).values():
+        with suppress(FileNotFoundError):  # The consumer may have reclaimed the segment.
+            if stat.S_ISREG((file := (view.path / name).lstat()).st_mode):
+                sizes[view.path / name] = file.st_size
+    return sizes
 
 
 def for_dead_letter(view: Inspection, frame_bytes: int, backlog_bytes: int) -> Need:
