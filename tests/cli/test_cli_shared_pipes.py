@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import os
 import select
+import signal
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 import forked
 import mpqueue
+from mpqueue._util import linux
+from mpqueue.cli.formats import framing
 from mpqueue.cli.support import pipe_format
+from mpqueue.cli.support.exit_codes import UsageError
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
 OPTIONS = {"get": ["-n", "all"], "exec": ["--until-empty", "--", "cat"]}
@@ -34,6 +40,14 @@ WITHOUT_CHMOD = """
 import os
 chmod = os.fchmod
 os.fchmod = lambda descriptor, mode: chmod(-1 if descriptor == 1 else descriptor, mode)
+"""
+KILLED_IN_WRITE = """
+import os, signal
+from mpqueue.cli.support.pipe_sharing import WriteLock
+def write_part(*_):
+    os.write(1, b"a" * {size})
+    signal.raise_signal(signal.SIGKILL)
+WriteLock.set_incomplete = write_part
 """
 TERMINATED_AFTER_WRITE = """
 import signal
@@ -165,3 +179,77 @@ def test_a_signal_after_a_complete_write_is_not_taken_for_a_truncation(tmp_path:
     with start("get", tmp_path / "b", b"whole", writing), open(reading, "rb") as pipe:
         os.close(writing)
         assert pipe.read().splitlines() == [b"a" * 5000, b"whole"]
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("command", OPTIONS)
+@pytest.mark.parametrize("named", [False, True])
+@pytest.mark.parametrize("late", [False, True], ids=["put first", "put last"])
+@pytest.mark.parametrize("size", [LARGE, 10 * LARGE])
+def test_an_item_does_not_continue_the_fragment_of_another_user(
+    tmp_path: Path, command: str, named: bool, late: bool, size: int
+) -> None:
+    if named:
+        os.mkfifo(fifo := tmp_path / "fifo")
+        reading, writing = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK), os.open(fifo, os.O_WRONLY)
+    else:
+        reading, writing = os.pipe()
+    start_put = partial(forked.Popen, [*MPQUEUE, "put", tmp_path / "c"], stdin=reading)
+    put = None if late else start_put()
+    setup = WITHOUT_CHMOD + KILLED_IN_WRITE.format(size=4096 if late else size // 2)
+    assert start("get", tmp_path / "a", b"a" * size, writing, setup).wait() == -signal.SIGKILL
+    with start(command, tmp_path / "b", b"whole", writing, WITHOUT_CHMOD) as second:
+        os.close(writing)
+        with mpqueue.Queue(tmp_path / "b") as queue:
+            while second.poll() is None and not queue.stats().reserved_items:
+                time.sleep(0.001)
+        put = put or start_put()
+        os.close(reading)
+    assert (second.returncode, put.wait()) == (2, 2)
+    for name, depth in {"a": 1, "b": 1, "c": 0}.items():
+        with mpqueue.Queue(tmp_path / name) as queue:
+            assert len(queue) == depth
+
+
+def test_a_fragment_that_fills_an_enlarged_pipe_is_not_stored() -> None:
+    reading, writing = os.pipe()
+    os.write(writing, b"whole\n")
+    batches = framing.read_batches(reading, "lines")
+    assert [entry.body for entry in next(batches)] == [b"whole"]
+    linux.grow_pipe(writing, 2 * linux.pipe_size(writing))
+
+    def write_fragment() -> None:
+        while linux.unread_bytes(writing):
+            time.sleep(0.001)
+        os.write(writing, b"a" * linux.pipe_size(writing))
+        os.close(writing)
+
+    with ThreadPoolExecutor(1) as pool, open(reading, "rb"):
+        pool.submit(write_fragment)
+        with pytest.raises(UsageError, match="exactly fills the pipe"):
+            list(batches)
+
+
+@pytest.mark.parametrize("command", OPTIONS)
+def test_a_writer_continues_after_the_unread_items_of_another(tmp_path: Path, command: str) -> None:
+    reading, writing = os.pipe()
+    os.write(writing, b"first\n")
+    with start(command, tmp_path / "a", b"second", writing, WITHOUT_CHMOD) as writer:
+        os.close(writing)
+        assert forked.run([*MPQUEUE, "put", tmp_path / "b"], stdin=reading).returncode == 0
+        os.close(reading)
+    with mpqueue.Queue(tmp_path / "b", auto_ack=True) as queue:
+        assert (writer.returncode, queue.get(), queue.get()) == (0, b"first", b"second")
+
+
+@pytest.mark.parametrize("command", OPTIONS)
+def test_a_writer_does_not_wait_for_a_reader_that_has_exited(tmp_path: Path, command: str) -> None:
+    reading, writing = os.pipe()
+    os.write(writing, b"unread\n")
+    with start(command, tmp_path / "a", b"item", writing) as writer:
+        os.close(writing)
+        with mpqueue.Queue(tmp_path / "a") as queue:
+            while writer.poll() is None and not queue.stats().reserved_items:
+                time.sleep(0.001)
+        os.close(reading)
+    assert writer.returncode == 141

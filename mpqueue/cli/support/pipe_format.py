@@ -17,6 +17,7 @@ Locks at other offsets carry further announcements:
 - `export` announces that the pipe carries an export and, with `--frame u32`, the queue's codec.
 - `exec` and `work` announce that they cannot ack until the pipe is read; see announce_stall().
 - `put` and `import` announce that a job's output is invalid; see announce_rejection().
+- `put` and `import` announce that they have only part of an item; see announce_incomplete().
 """
 
 from __future__ import annotations
@@ -62,6 +63,7 @@ _READ_FORMATS = (*_OPTIONS, "full", "file")
 _FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
 _READERS = _FIRST - 16
+_INCOMPLETE = 1 << 55
 WRITE_LOCK = 1 << 56  # See `pipe_sharing`.
 _REJECTED = 1 << 57
 _REJECTION_SEEN = _REJECTED + 1
@@ -175,6 +177,29 @@ def reader_format(descriptor: int) -> str | None:
         if _locked(descriptor, _READERS + index, 1):
             return form
     return None
+
+
+def announce_incomplete(descriptor: int, kept: int | None) -> None:
+    """Announce that the input that this reader has seen ends inside an item.
+
+    `kept` is the number of bytes of that item that the reader leaves in the pipe. None withdraws
+    the announcement. Call this before removing bytes from the pipe; see `pipe_sharing`.
+    """
+    end = _INCOMPLETE + (1 << 32)
+    unused = [(_INCOMPLETE, end)]
+    if kept is not None:
+        # Take the new lock before releasing the old one, so that a writer always finds one.
+        _lock(descriptor, offset := _INCOMPLETE + kept, fcntl.LOCK_SH)
+        unused = [(_INCOMPLETE - 1, offset), (offset + 1, end)]
+    with contextlib.suppress(OSError):
+        for start, stop in unused:
+            fcntl.lockf(descriptor, fcntl.LOCK_UN, stop - start, start)
+
+
+def announced_incomplete(descriptor: int) -> int | None:
+    """Return the number that the pipe's reader last passed to announce_incomplete(), or None."""
+    offset = _find_lock(descriptor, _INCOMPLETE, 1 << 32)
+    return offset - _INCOMPLETE if offset else None
 
 
 def carries_jobs(descriptor: int) -> bool:

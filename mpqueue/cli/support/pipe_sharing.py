@@ -10,6 +10,12 @@ kernel ignores that bit on pipes.
 A named pipe keeps the bit after every process has closed it, although its data is then discarded.
 Its capacity, however, returns to the default. A writer therefore enlarges a named pipe before it
 sets the bit, and the bit is stale if the pipe has the default capacity.
+
+Only the owner of a pipe can set the bit, so a writer also consults the reader. `put` and `import`
+announce an incomplete item before they remove any of its bytes from the pipe. If the pipe ends
+inside an item, it therefore has unread bytes, or the reader has made that announcement. A writer
+that finds either waits until the reader has examined the other writers' bytes. If the reader has
+seen them all and still lacks the end of an item, that item is truncated.
 """
 
 from __future__ import annotations
@@ -20,6 +26,7 @@ import mmap
 import os
 import select
 import stat
+import time
 from collections.abc import Callable
 
 from mpqueue._util import linux
@@ -27,6 +34,13 @@ from mpqueue.cli.support import pipe_format
 from mpqueue.cli.support.exit_codes import UsageError
 
 _DEFAULT_CAPACITY = 16 * mmap.PAGESIZE  # See pipe(7).
+_MAX_PAUSE_S = 0.02
+_REPORT_AFTER_S = 10.0
+_TRUNCATED = "another command stopped while it was writing an item to the pipe on stdout"
+_REFUSAL = (
+    f"{_TRUNCATED}; the unread items stay queued. Stop every process that has the pipe open, and "
+    "run the pipeline again"
+)
 
 
 def ends_inside_item(descriptor: int) -> bool:
@@ -57,37 +71,83 @@ class WriteLock:
         self._descriptor = descriptor
         self._report = report
         self._held = self._incomplete = False
+        # Whether the reader may be `put` or `import`.
+        self._may_store = stat.S_ISFIFO(os.fstat(descriptor).st_mode)
+        # While acquire() waits for the reader, these are the number of bytes that must still leave
+        # the pipe, and the number that were in the pipe at the last check.
+        self._awaited: int | None = None
+        self._unread = 0
+        self._report_at = 0.0
         # Clear a stale bit now, because it would look valid once the pipe is enlarged.
         if _is_flagged(descriptor) and _may_be_reopened(descriptor):
             self._set_flag(False)
 
-    def acquire(self, separator: bytes | None, *, wait: bool) -> bool:
-        """Take the lock and return True. Return False if it is held elsewhere and `wait` is false.
+    def acquire(self, separator: bytes | None, *, wait: bool, own: int = 0) -> bool:
+        """Take the lock and return True. Return False if that would block and `wait` is false.
 
         If an earlier writer left an incomplete item in the pipe, write `separator` to end that
         item. Raise UsageError instead if `separator` is None, or if the reader may be `put` or
         `import`, which would store the incomplete item.
+
+        `own` is the number of bytes that this process has written and that may still be unread.
         """
-        if self._held:
-            return True
-        if not (self._lock(fcntl.LOCK_EX | fcntl.LOCK_NB) or (wait and self._lock(fcntl.LOCK_EX))):
-            return False
-        self._held = True
-        if ends_inside_item(self._descriptor):
-            problem = "another command stopped while it was writing an item to the pipe on stdout"
-            # The reader of a named pipe may start later, and `put` and `import` announce themselves
-            # only when they start. While data is unread, the reader may thus be one of them.
-            unknown = not _is_anonymous(self._descriptor) and linux.unread_bytes(self._descriptor)
-            if separator is None or unknown or pipe_format.reader_format(self._descriptor):
-                raise UsageError(
-                    f"{problem}; the unread items stay queued. Stop every process that has the "
-                    "pipe open, and run the pipeline again"
-                )
-            self._report(f"warning: {problem}; the reader receives a truncated copy of that item")
-            select.select([], [self._descriptor], [])  # The pipe may be non-blocking.
-            os.write(self._descriptor, separator)
-            self._set_flag(False)
+        if not self._held:
+            exclusive = fcntl.LOCK_EX
+            if not (self._lock(exclusive | fcntl.LOCK_NB) or (wait and self._lock(exclusive))):
+                return False
+            self._held = True
+            if ends_inside_item(self._descriptor):
+                self._end_truncated_item(separator)
+            elif self._may_store:
+                self._unread = linux.unread_bytes(self._descriptor)
+                self._awaited = self._unread if self._unread > own else 0
+                self._report_at = time.monotonic() + _REPORT_AFTER_S
+        pause = 100e-6
+        while self._must_wait_for_reader():
+            if time.monotonic() >= self._report_at:
+                self._report_at = float("inf")
+                self._report("waiting for stdout to be read, because it has other unread output")
+            if not wait:
+                return False
+            time.sleep(pause := min(2 * pause, _MAX_PAUSE_S))
+        self._awaited = None
         return True
+
+    def _end_truncated_item(self, separator: bytes | None) -> None:
+        # The reader of a named pipe may start later, and `put` and `import` announce themselves
+        # only when they start. While data is unread, the reader may thus be one of them.
+        unknown = not _is_anonymous(self._descriptor) and linux.unread_bytes(self._descriptor)
+        if separator is None or unknown or pipe_format.reader_format(self._descriptor):
+            raise UsageError(_REFUSAL)
+        self._report(f"warning: {_TRUNCATED}; the reader receives a truncated copy of that item")
+        select.select([], [self._descriptor], [])  # The pipe may be non-blocking.
+        os.write(self._descriptor, separator)
+        self._set_flag(False)
+
+    def _must_wait_for_reader(self) -> bool:
+        """Return whether the reader has yet to confirm that the pipe ends with a whole item.
+
+        Raise UsageError if the reader has found that it does not.
+        """
+        if self._awaited is None:
+            return False
+        # The order of these two queries matters, because the reader announces before it removes.
+        unread = linux.unread_bytes(self._descriptor)
+        kept = pipe_format.announced_incomplete(self._descriptor)
+        if kept == unread:
+            raise UsageError(_REFUSAL)
+        # Count the bytes that leave the pipe. Another program may keep it from becoming empty.
+        removed, self._unread = max(0, self._unread - unread), unread
+        self._awaited -= removed
+        if kept is None and self._awaited <= 0:
+            return False
+        poll = select.poll()
+        poll.register(self._descriptor, 0)
+        if poll.poll(0):  # The reader has exited, which the next write reports.
+            return False
+        if removed and not pipe_format.reader_format(self._descriptor):
+            self._may_store = False
+        return self._may_store
 
     def set_incomplete(self, incomplete: bool) -> None:
         """Record whether the pipe would end inside an item if this process were killed."""

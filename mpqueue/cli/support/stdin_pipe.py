@@ -104,7 +104,9 @@ def chunks(
                     progress.report("Reading input", os.lseek(descriptor, 0, os.SEEK_CUR), size)
             return
 
-        def remove(data: bytes) -> None:
+        def remove(data: bytes, left: int = 0) -> None:
+            if stat.S_ISFIFO(mode):
+                pipe_format.announce_incomplete(descriptor, left if incomplete() else None)
             # Check that the pipe still starts with the data. Otherwise this would discard input
             # that was never stored.
             if data and (stream.peek(len(data)) != data or stream.take(len(data)) != data):
@@ -113,7 +115,7 @@ def chunks(
         jobs, ending = pipe_format.carries_jobs(descriptor), pipe_format.ENDINGS.get(form)
         kept = b""  # The bytes that were yielded and are still in the pipe.
         has_ending = from_get = False
-        capacity = linux.pipe_size(descriptor) if stat.S_ISFIFO(mode) else 0
+        capacity = 0  # The size of the pipe when the current item began.
         while True:
             try:
                 if not kept or (data := stream.peek_beyond(len(kept))) is None:
@@ -131,6 +133,8 @@ def chunks(
                 raise UsageError(_SHARED)
             if len(data) == len(kept):
                 break
+            if stat.S_ISFIFO(mode) and not incomplete():
+                capacity = linux.pipe_size(descriptor)
             jobs = jobs or pipe_format.carries_jobs(descriptor)
             # Record whether `get` wrote the current item. Another program may write to the same
             # pipe after `get` exits.
@@ -148,7 +152,7 @@ def chunks(
             # everything.
             if ending != b"\n" and pipe_format.carries_decrypted_listing(descriptor):
                 end = len(data)
-            remove(data[:end])
+            remove(data[:end], len(data) - end)
             kept = data[end:]
         truncated = jobs or from_get or pipe_sharing.ends_inside_item(descriptor)
         if ending and 0 < incomplete() == capacity and not truncated:

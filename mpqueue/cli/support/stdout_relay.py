@@ -60,6 +60,7 @@ class StdoutRelay(OutputRelay):
         self._pending_bytes = 0
         self._offset = 0  # The number of bytes of the first pending output that were written.
         self._written = 0
+        self._acked = 0  # The number of written bytes whose items were returned by take().
         # Each entry is (n, items). The items are acked once the reader has read n bytes in total.
         self._sent: deque[tuple[int, Items]] = deque()
         self._blocked = False
@@ -104,7 +105,8 @@ class StdoutRelay(OutputRelay):
         # Ack nothing after the watchdog has replaced a stalled stdout. The replacement is an empty
         # pipe, so all output would wrongly appear to have been read.
         while self._sent and self._sent[0][0] <= delivered and not watchdog.stdout_stalled:
-            items += self._sent.popleft()[1]
+            self._acked, finished = self._sent.popleft()
+            items += finished
             self._stop_by = math.inf
         if items or not self.pending:
             return items
@@ -220,11 +222,11 @@ class StdoutRelay(OutputRelay):
     def _write(self, data: bytes, separator: bytes | None) -> int:
         """Write `data` without blocking, and return the number of bytes written.
 
-        Return 0 if stdout is full or another command holds its write lock. Only a socket can accept
-        part of `data`. Unless `data` ends with `separator`, record that the pipe ends inside an
-        item.
+        Return 0 if stdout is full or its write lock is not available. Only a socket can accept part
+        of `data`. Unless `data` ends with `separator`, record that the pipe ends inside an item.
         """
-        if not (self._writable() and self._lock.acquire(separator, wait=False)):
+        own = self._written - self._acked
+        if not (self._writable() and self._lock.acquire(separator, wait=False, own=own)):
             return 0
         if not self._writable():  # The previous holder of the lock may have filled the pipe.
             return 0
