@@ -463,7 +463,7 @@ class StdlibMixin(Generic[T]):
             True if all items are finished, or False if the timeout expired.
 
         Raises:
-            Closed: The handle was closed.
+            Closed: The handle was closed while items were unfinished.
             QueueRemoved: The queue was deleted or replaced.
             UnfinishedTasks: A call without a timeout would wait forever, because this process is
                 the consumer and has no other thread. Also raised after 30 seconds if all worker
@@ -479,7 +479,8 @@ class StdlibMixin(Generic[T]):
             if self.closed:
                 raise Closed(
                     f"{self.path}: join() cannot wait for the remaining items, because this handle "
-                    "is closed; call close() after join() has returned"
+                    "is closed; call join() before close(), or open the queue again and call "
+                    "join() on the new handle"
                 )
             self._check_exists()
             if timeout is None and (now := monotonic()) - checked_at >= STALL_WARN_SECONDS:

@@ -234,6 +234,14 @@ def test_join_ends_when_the_queue_is_closed(open_queue: OpenQueue) -> None:
     assert ended.is_set()
 
 
+def test_join_after_close_names_both_remedies(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put(b"never taken")
+    q.close()
+    with pytest.raises(mpqueue.Closed, match=r"join\(\) before close\(\), or open the queue again"):
+        q.join()
+
+
 class _Channel:
     """Adapts a bytes queue for QueueListener by pickling the log records."""
 
