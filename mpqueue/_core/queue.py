@@ -28,7 +28,7 @@ from mpqueue._core.retention import sparing_retained
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout, consuming_handles
 from mpqueue._core.tasks import Tasks
 from mpqueue._core.unpickling import UnopenedQueue, reopen
-from mpqueue._model import sizing
+from mpqueue._model import foreign_options, sizing
 from mpqueue._model.options import (
     NO_CODEC,
     Durability,
@@ -188,6 +188,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         **options: Unpack[_OpenOptions],
     ) -> None: ...
 
+    @foreign_options.explained("Queue(path, capacity=100)")
     def __init__(
         self,
         path: Path,

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, TypedDict
 
+from mpqueue._model.foreign_options import ADVICE
 from mpqueue._util import log
 
 Durability = Literal["none", "interval", "group", "sync"]
@@ -185,7 +186,7 @@ def to_native(options: Mapping[str, Any]) -> dict[str, object]:
         elif name in Options.__annotations__:
             stored[name] = _number(name, value, 1 if optional else 0)
         else:
-            raise TypeError(f"unknown option {name!r}; see mpqueue.Options")
+            raise TypeError(f"unknown option {name!r}; {ADVICE.get(name, 'see mpqueue.Options')}")
     return stored
 
 

@@ -21,6 +21,7 @@ from mpqueue import _native
 from mpqueue._checks import uncommitted
 from mpqueue._core import retries
 from mpqueue._core.queue import Queue, require_queue
+from mpqueue._model import foreign_options
 from mpqueue._model.options import PutOptions
 from mpqueue.aio.consumer import AsyncConsumer
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
@@ -54,6 +55,7 @@ class AsyncQueue(Generic[T]):
             await q.put(b"hello")
     """
 
+    @foreign_options.explained("AsyncQueue(mpqueue.Queue(path, capacity=100))")
     def __init__(self, queue: Queue[T]) -> None:
         """Wrap an open queue and take ownership of it."""
         require_queue(queue)

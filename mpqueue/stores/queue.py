@@ -25,6 +25,7 @@ from typing_extensions import TypeVar
 from mpqueue._checks.interrupts import Condition, defer_signals
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._core.tasks import Tasks
+from mpqueue._model import foreign_options
 from mpqueue._model.options import delays_of, to_native
 from mpqueue._model.stats import Stats
 from mpqueue._native import process_key
@@ -98,6 +99,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             q.put({"id": 1})
     """
 
+    @foreign_options.explained("StoreQueue(store, capacity=100)")
     def __init__(
         self,
         store: Store,
