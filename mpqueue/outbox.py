@@ -29,7 +29,7 @@ from mpqueue._checks import uncommitted
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._core.stall import Stall
 from mpqueue._model import extension
-from mpqueue._sinks.sql import adapters, sqlite_triggers
+from mpqueue._sinks.sql import adapters, sqlite_early_triggers, sqlite_triggers
 from mpqueue._sinks.sql import database as _database
 from mpqueue._sinks.sql.database import Connection, TransactionError, WeakDurability
 from mpqueue._sinks.sql.outbox_checks import (
@@ -165,7 +165,8 @@ class Outbox:
         Raises:
             TransactionError: The connection is in a transaction.
             ValueError: The name is invalid, or the SQLite table is missing or cannot be watched.
-                Also raised if SQLite is older than 3.26.
+                Also raised if SQLite is older than 3.26, or if a trigger could hide a change with
+                FAIL or RAISE(IGNORE).
         """
         watched = self._database.table(table, max_length=63)  # PostgreSQL truncates longer names.
         with self._database.transaction():
@@ -177,7 +178,9 @@ class Outbox:
             return self._postgres_triggers(watched, f"{self._name}_{table}".replace(".", "_"))
         if table.lower() == self._name.lower():  # SQLite ignores the case of names.
             raise ValueError(_IS_OUTBOX.format(table))
-        return sqlite_triggers.statements(self._database, self._name, table)
+        statements = sqlite_triggers.statements(self._database, self._name, table)
+        sqlite_early_triggers.require_none(self._database, self._name, table)
+        return statements
 
     def _postgres_triggers(self, watched: str, prefix: str) -> list[str]:
         query = (
@@ -332,6 +335,7 @@ class Relay:
         self._table = create_table(self._database, table)
         self._name = table if self._database.kind == "sqlite" else self._table
         self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
+        self._hidden: dict[str, float] = {}  # When a trigger was found that can hide its changes.
         self._locked_rows = 0  # The number of rows that the last step found locked.
         self._lockers: set[Any] = set()  # The transactions seen competing for the table's lock.
         self._next_check = 0.0
@@ -370,8 +374,8 @@ class Relay:
             ValueError: `timeout` is negative.
             TransactionError: The connection is in a transaction. Nothing was put.
             WeakDurability: The connection's settings let a crash corrupt the SQLite database.
-            MpqueueError: A put or the flush failed, a watched table has had no triggers for 60
-                seconds, or a policy or trigger keeps the relay from reading or deleting rows.
+            MpqueueError: A put or the flush failed, changes to a watched table could be missed for
+                60 seconds, or a policy or trigger keeps the relay from reading or deleting rows.
         """
         # Validate the timeout here. If the put rejected it with a ValueError, the relay would blame
         # the row and flag it as refused.
@@ -458,7 +462,8 @@ class Relay:
     def _check_triggers(self, grace: float) -> None:
         """Log a warning for each watched table or partition that lacks the triggers of watch().
 
-        Raise MpqueueError if a watched table has had no triggers at all for `grace` seconds.
+        Raise MpqueueError if a watched table has had no triggers at all for `grace` seconds. A
+        SQLite trigger that can hide changes also causes a warning at first, and then the error.
         """
         now = monotonic()
         self._next_check = now + _WATCH_CHECK_S
@@ -479,6 +484,16 @@ class Relay:
                     "changes are being lost; call Outbox.watch() for it, and check for changes "
                     "that were made since the table was created"
                 )
+        if self._database.kind != "sqlite":
+            return
+        problems = sqlite_early_triggers.problems(self._database, self._name)
+        known, self._hidden = self._hidden, {name: self._hidden.get(name, now) for name in problems}
+        for table, problem in problems.items():
+            message = f"outbox {self._table}: changes to {table} may be lost, because {problem}"
+            if now - self._hidden[table] >= grace:
+                raise MpqueueError(message)
+            if table not in known:
+                log.warn("%s", message)
 
     def _identify(self, number: int, key: Any, body: Any, headers: Any) -> tuple[int, int]:
         """Return the pair (`number`, hash), by which the relay recognizes a row that it has put.
@@ -620,8 +635,8 @@ class Relay:
         Raises:
             Full: The queue stayed full for `stall_timeout`. The remaining rows are in the table.
             ValueError: `interval` or `stall_timeout` is negative, or `interval` exceeds 1e9.
-            MpqueueError: `step()` failed, or `until_empty` is true and a watched table has no
-                triggers after the last row has been relayed.
+            MpqueueError: `step()` failed, or `until_empty` is true and changes to a watched table
+                can still be missed after the last row has been relayed.
         """
         interval = polling_interval(interval, maximum=1e9)
         _check("stall_timeout", stall_timeout or 0)

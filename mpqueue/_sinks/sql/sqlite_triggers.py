@@ -22,9 +22,11 @@ import sqlite3
 from mpqueue._sinks.sql.database import Database, identifier, text
 
 # Matches one token of SQLite's SQL. Group 1 is the token, or is empty if the match is a comment.
-_SQL_TOKEN = re.compile(
+SQL_TOKEN = re.compile(
     r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('.*?'|".*?"|`.*?`|\[.*?]|[\w$\x80-\U0010ffff]+|.)""", re.DOTALL
 )
+# The comment that identifies the triggers of an outbox. The parameter is the outbox's name.
+SIGNATURE = "/* outbox {} */"
 _SORT_ORDER = re.compile(r"\b(ASC|DESC)\s*$", re.IGNORECASE)
 _EVENTS = ("insert", "update", "delete")
 _AFTER_FOLLOWERS = ("INSERT", "UPDATE", "DELETE", "--", "/[*]")
@@ -85,7 +87,7 @@ class _Mirror:
     def __init__(self, database: Database, outbox: str, table: str) -> None:
         self._database, self._outbox, self._table = database, outbox, table
         self.prefix = f"{outbox}_{table}"
-        self.signature = f"/* outbox {outbox} */"
+        self.signature = SIGNATURE.format(outbox)
         self._name, self._candidate, self._rowids = (
             f'"{self.prefix}_{suffix}"' for suffix in ("mirror", "candidate", "rowids")
         )
@@ -384,7 +386,7 @@ def _column_definitions(database: Database, table: str, columns: list[str]) -> s
 
 def _split_list(sql: str) -> tuple[list[str], list[str]]:
     """Return the elements of the first parenthesized list in `sql`, and the tokens after it."""
-    elements, depth, tokens = [""], 0, (token or " " for token in _SQL_TOKEN.findall(sql))
+    elements, depth, tokens = [""], 0, (token or " " for token in SQL_TOKEN.findall(sql))
     for token in tokens:
         if depth == 1 and token == ")":
             break
