@@ -430,10 +430,11 @@ class Prober:
         return Probe(*self._skip_acked(state, sent), unused=True)
 
     def _watch_forgotten(self, state: State) -> list[Watch]:
-        """If the name has changed, return a `Watch` for the old name's records beyond the ledger.
+        """Return a watch for records sent under the former name that the ledger does not list.
 
-        The queue sent those records before its disk was rolled back to a snapshot, so the sink may
-        have the only copies. The result is empty if there are none.
+        If the queue's disk is rolled back to a snapshot, the ledger no longer lists the records
+        that were sent after the snapshot, and the sink may have the only copies. The result is
+        empty if `--name` has not changed or there are no such records.
         """
         before, uuid, after = self._file.state, self._queue.uuid, self._ledger.end
         if before.name in ("", state.name):

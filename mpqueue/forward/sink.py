@@ -263,16 +263,17 @@ class BaseSink(Sink):
         return False
 
     def _load_omissions(self) -> str | None:
-        """Return the sink's list of lost and dead-lettered items (`Omissions`), as JSON.
+        """Return the sink's list of the items that its batches passed over (`Omissions`), as JSON.
 
         Return "" if no list was saved yet, and None if this sink cannot store one.
         """
         return None
 
     def _save_omissions(self, text: str) -> None:
-        """Store the list of lost and dead-lettered items in the sink.
+        """Store the list of the items that the sink's batches passed over (`Omissions`).
 
-        If a later write survives a crash or failover, this list must survive too.
+        `text` is the list as JSON. If a later write to the sink survives a crash or failover, this
+        list must survive too.
         """
 
     def _rejects_receipt(self, receipt: int) -> bool:

@@ -181,10 +181,11 @@ class Audit:
         return end > 0
 
     def was_copied_empty(self) -> bool:
-        """Return whether the newest rotated copy that predates the file's last write is empty.
+        """Return whether logrotate may have copied the file while it was still empty.
 
         logrotate's copytruncate copies a file and then truncates it. If the file's first entries
-        are written between those two steps, they are lost and the copy is empty.
+        are written between those two steps, they are lost and the copy is empty. This method
+        examines the newest copy that was modified no later than `self.mtime`.
         """
         for _ in range(2):  # Search twice, in case a copy is compressed during the first search.
             for name in line_files.names_of(self._path)[1:]:

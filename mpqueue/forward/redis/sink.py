@@ -584,11 +584,11 @@ class RedisStream(BaseSink):
     def _may_be_unread(
         self, stream: dict[str, Any], groups: Any, history: History, checked: int
     ) -> bool:
-        """Return whether unread entries may have been trimmed from a range with an unknown count.
+        """Return whether Redis may have trimmed unread entries that `_count_lost()` cannot count.
 
-        After an event such as a power cut, the forwarder may not know how many items it sent in a
-        range. `_count_lost()` returns a lower bound, so it counts nothing in such a range even if
-        entries were lost.
+        After an event such as a power cut, the ledger may not show which items in a range of
+        sequence numbers were sent. `_count_lost()` returns a lower bound, so it counts no loss in
+        such a range, even if Redis trimmed entries there before any consumer group read them.
         """
         now, history = counters(stream), self._observe(stream, groups, history)
         start = min((each.position for each in history.groups.values()), default=now.trimmed)

@@ -1,5 +1,7 @@
-/* ordered_scan.h - Scan the log for the next item. The caller holds consumer->mutex and has armed a
- * SIGBUS guard. */
+/* ordered_scan.h - Scan the log for the next item.
+ *
+ * The caller of each function must have armed a SIGBUS guard. The caller must also hold
+ * consumer->mutex, except when it calls mpq_visible_limit(). */
 #ifndef MPQ_CONSUMER_ORDERED_SCAN_H
 #define MPQ_CONSUMER_ORDERED_SCAN_H
 
