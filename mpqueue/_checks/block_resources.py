@@ -52,7 +52,7 @@ def watch_resources(frame: FrameType) -> None:
         block.has_databases = has_databases
         files = block.files = _possible_files(frame, block)
     if has_databases and not late_commit.is_sequential():
-        values = _entered_before_item(frame, block)
+        values = _entered_before_item(frame, block) + late_commit.unshared(values)
     check = has_databases and late_commit.commit_check(values)
     actions = [check] if check else []
     if files:
@@ -84,7 +84,7 @@ def before_commit(frame: FrameType, exempt: Container[int]) -> Callable[[], None
     blocks = _blocks_of(frame.f_code) if is_application(frame) else {}
     if (block := blocks.get(frame.f_lineno)) is None:
         return lambda: None
-    values = _possible_databases(frame, block) if late_commit.is_sequential() else []
+    values = late_commit.unshared(_possible_databases(frame, block))
     check = late_commit.commit_check(values, exempt)
     files = _possible_files(frame, block) if block.files is None else block.files
     block.files = files
@@ -132,9 +132,9 @@ def _possible_databases(frame: FrameType, block: _Block) -> list[object]:
 def _entered_before_item(frame: FrameType, block: _Block) -> list[object]:
     """Return the values of the names that are entered before the item.
 
-    In `with db, item:`, that is the value of `db`. The enclosing `with` statements count too. While
-    other threads or tasks are running, only these values are checked for uncommitted writes.
-    Another thread or task could have begun a transaction of its own on any other connection.
+    In `with db, item:`, that is the value of `db`. The enclosing `with` statements count too. These
+    values are checked even if other threads or tasks could share them, because their transactions
+    certainly contain the work on the item.
     """
     own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
     return [source.look_up(frame, name) for name in dict.fromkeys(block.outer + own)]

@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
-from mpqueue._checks import source
+from mpqueue._checks import source, sqlite_state
 from mpqueue._checks.call_stack import running_loop
 from mpqueue.exceptions import UnsettledItem
 
@@ -68,13 +68,27 @@ def is_database(value: object) -> bool:
 
 def is_sequential() -> bool:
     """Return whether the program runs no other thread or task that could share a connection."""
-    if threading.active_count() > 1 or running_loop() or "gevent" in sys.modules:
-        return False
+    return threading.active_count() == 1 and not _runs_tasks()
+
+
+def unshared(values: Iterable[object]) -> list[object]:
+    """Return the values on which no other thread or task could have begun a transaction."""
+    if _runs_tasks():
+        return []
+    if threading.active_count() == 1:
+        return list(values)
+    return [x for x in values if _is_instance(x, _SQLITE) and sqlite_state.is_confined(x)]
+
+
+def _runs_tasks() -> bool:
+    """Return whether the current thread can switch between asyncio, Trio or gevent tasks."""
+    if running_loop() or "gevent" in sys.modules:
+        return True
     if lowlevel := sys.modules.get("trio.lowlevel"):
         with suppress(RuntimeError):  # Trio is imported, but is not running.
             lowlevel.current_trio_token()
-            return False
-    return True
+            return True
+    return False
 
 
 def connection_of(value: Any) -> object:
@@ -99,21 +113,29 @@ def commit_check(
     databases = list({id(each): each for value in values for each in _databases_of(value)}.values())
     # Use weak references. If the block fails, check() stays registered although it never runs, and
     # it must not keep a connection and its locks alive.
-    watched = [(_weak_reference(each), _total_changes(each)) for each in databases]
+    watched = [(_weak_reference(each), _begin(each, exempt)) for each in databases]
 
     def check() -> None:
-        if any(_has_writes(reference(), changes, exempt) for reference, changes in watched):
+        if any(_has_writes(reference(), changes, exempt) for reference, (_, changes) in watched):
             raise UnsettledItem(
                 "the work on the item ended while a database transaction had uncommitted writes, "
                 "so an ack could lose the work. Nothing was acked. Commit first: use "
                 "`with item, db:`, or commit before the job returns or task_done() is called. To "
                 "commit several items together, call ack_many() or task_done() after the commit. "
-                "A write that failed or changed nothing can also cause this error, because its "
-                "transaction still holds a lock. In that case, call rollback(). If the writes may "
-                "be lost, as in a cache, call item.ack() at the end of the block"
+                "The cause can also be an earlier attempt that failed, or a write that changed "
+                "nothing but still holds a lock. In those cases, call rollback(). If the writes "
+                "may be lost, as in a cache, call item.ack() at the end of the block"
             )
+        for _, (state, _) in watched:
+            if state:
+                state.unchecked_since = None
 
     return check if databases else None
+
+
+def has_postgres_writes(connection: object) -> bool:
+    """Return whether `connection` is a PostgreSQL connection with uncommitted writes."""
+    return _is_instance(connection, _POSTGRES) and _has_writes(connection, None, ())
 
 
 def _is_instance(value: object, classes: tuple[str, ...]) -> bool:
@@ -131,11 +153,9 @@ def _is_subclass(kind: type, classes: tuple[str, ...]) -> bool:
 
 
 def _weak_reference(database: Any) -> Callable[[], object]:
-    if not _is_instance(database, _SQLITE):
-        return weakref.ref(database)
-    from mpqueue._util.sqlite_locks import weak_reference
-
-    return weak_reference(database)
+    if _is_instance(database, _SQLITE):
+        return sqlite_state.state_of(database).reference
+    return weakref.ref(database)
 
 
 def _django_atomic() -> object:
@@ -155,22 +175,31 @@ def _databases_of(value: object) -> list[Any]:
     return [value] if _is_instance(value, _DATABASES) else []
 
 
-def _total_changes(database: Any) -> int | None:
-    """Return the number of rows that a SQLite connection has changed, or None for anything else."""
+def _begin(database: Any, exempt: Container[int]) -> tuple[sqlite_state.State | None, int | None]:
+    """Note that work begins on a database. Return (None, None) unless it is a SQLite connection.
+
+    Otherwise, return its state and the number of changed rows that the check can disregard. The
+    uncommitted rows of a failed attempt cannot be disregarded. An idempotent retry would find those
+    rows, write nothing and be acked.
+    """
     if _is_instance(database, _ENGINE_CONNECTION):
         usable = database.in_transaction() and not database.invalidated
         database = usable and database.connection.dbapi_connection
     if _is_instance(database, _SQLITE):
         with suppress(database.ProgrammingError):  # The connection is closed.
-            return int(database.total_changes)
-    return None
+            state = sqlite_state.state_of(database)
+            earlier = state.unchecked_since
+            if earlier is None or not _has_writes(database, earlier, exempt):
+                state.unchecked_since = earlier = int(database.total_changes)
+            return state, earlier
+    return None, None
 
 
 def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[int]) -> bool:
     """Return whether a connection or session has uncommitted writes. Reads need no commit.
 
-    `earlier_changes` is the result of `_total_changes()` when the block began. If the connection
-    has failed, its error propagates and prevents the ack.
+    `earlier_changes` is the number that `_begin()` returned. If the connection has failed, its
+    error propagates and prevents the ack.
     """
     if id(database) in exempt:
         return False

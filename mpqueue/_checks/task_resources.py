@@ -17,10 +17,11 @@ from typing import NamedTuple
 from mpqueue._checks import buffered_output, late_commit, resources, source
 from mpqueue._checks.code_cache import code_cache
 
-# The id() of the frame that last called get() in this thread or task, and the function from
-# late_commit.commit_check() that checks the frame's connections.
-_commit_check: ContextVar[tuple[int, Callable[[], None] | None]] = ContextVar(
-    "mpqueue_commit_check", default=(0, None)
+# The id() of the frame that last called get() in this thread or task, the function from
+# late_commit.commit_check() that checks the frame's connections, and whether the program was
+# sequential at that time. If so, the function may check connections that a new thread can share.
+_commit_check: ContextVar[tuple[int, Callable[[], None] | None, bool]] = ContextVar(
+    "mpqueue_commit_check", default=(0, None, False)
 )
 
 
@@ -47,13 +48,10 @@ def begin_work(frame: FrameType) -> None:
     names.connections[:] = [
         x for x in names.connections if late_commit.connection_of(values.get(x))
     ]
-    check = None
-    # In a concurrent program, an open transaction could belong to another thread or task.
-    if late_commit.is_sequential():
-        databases = [values[name] for name in names.entered]
-        databases += [late_commit.connection_of(values[name]) for name in names.connections]
-        check = late_commit.commit_check(databases)
-    _commit_check.set((id(frame), check))
+    databases = [values[name] for name in names.entered]
+    databases += [late_commit.connection_of(values[name]) for name in names.connections]
+    check = late_commit.commit_check(late_commit.unshared(databases))
+    _commit_check.set((id(frame), check, late_commit.is_sequential()))
 
 
 def finish_work(frame: FrameType, is_last_item: bool) -> bool:
@@ -74,11 +72,11 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
         files[:] = [each for each in files if buffered_output.is_file(source.look_up(frame, each))]
         buffered_output.flush(frame, files)
     if names.entered or names.connections:
-        owner, check = _commit_check.get()
+        owner, check, was_sequential = _commit_check.get()
         if owner != id(frame):  # Another function called get(), as a comprehension can.
             names.entered.clear()
             names.connections.clear()
-        elif check and is_last_item and late_commit.is_sequential():
+        elif check and is_last_item and (not was_sequential or late_commit.is_sequential()):
             check()
     return any(names)
 

@@ -84,6 +84,7 @@ class Report(NamedTuple):
     delay: float | None = None
     errno: int | None = None
     returncode: int = 0  # The exit status of the subprocess that made the job fail, if any.
+    left_writes: bool = False  # Whether the job left a write transaction open in its worker.
 
 
 def _exit_if_closed(descriptor: int) -> None:
@@ -252,12 +253,13 @@ class WorkerEnd:
         """Send a report to the supervisor, or exit if the application has closed the socket.
 
         After a "failed" or "still_running" report, jobs() skips the rest of an ordered batch. After
-        an "unwritable" or "broken_connection" report, it skips all further jobs.
+        an "unwritable" or "broken_connection" report, or one with `left_writes`, it skips all
+        further jobs.
         """
         _exit_if_closed(self.permits.fileno())
         if report.kind in ("failed", "still_running"):
             self.failed = True
-        self.unusable |= report.kind in ("unwritable", "broken_connection")
+        self.unusable |= report.left_writes or report.kind in ("unwritable", "broken_connection")
         self.permits.sendall(json.dumps(report).encode() + b"\n")
 
 

@@ -5,10 +5,13 @@ discarded SQLAlchemy session holds its locks until it is garbage collected. A se
 connection that jobs share refuses all work after a disconnect or an aborted transaction.
 
 The worker cannot safely roll back a connection, which may belong to another thread or event loop.
-The pool replaces the worker instead. It does not do so at the first database error, but only when a
-later job finds the connection unusable. Replacing the worker earlier would often be needless,
-because many handlers reconnect by themselves. It would also be risky, because a new worker may be
-unable to start during an outage.
+The pool replaces the worker instead, in two cases:
+
+- A failed job has left a write transaction open. Its locks would block the other workers, and the
+  next job would see or commit its partial writes.
+- A later job finds the connection unusable. Replacing the worker at the first database error would
+  often be needless, because many handlers reconnect by themselves. It would also be risky, because
+  a new worker may be unable to start during an outage.
 """
 
 from __future__ import annotations
@@ -16,7 +19,11 @@ from __future__ import annotations
 import gc
 import sys
 import weakref
+from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
+
+from mpqueue._checks import late_commit
 
 _ERRORS = "psycopg.Error", "psycopg2.Error", "sqlalchemy.exc.SQLAlchemyError"
 _IN_FAILED_TRANSACTION = "25P02"  # An SQLSTATE of PostgreSQL.
@@ -62,6 +69,25 @@ def _first_database_error(error: BaseException | None, seen: set[int]) -> object
             first = next(filter(None, members), first)
         error = error.__cause__ if error.__context__ is None else error.__context__
     return first
+
+
+def has_open_writes(connections: Iterable[object]) -> bool:
+    """Return whether a failed job has left a write transaction open.
+
+    Every SQLite database is checked, but PostgreSQL is checked only through `connections`. The
+    caller must first drop the job's exception, because its traceback can keep a connection alive.
+    """
+    if "sqlite3" in sys.modules:
+        from mpqueue._util.sqlite_locks import process_has_write_lock
+
+        if process_has_write_lock():
+            gc.collect()  # A discarded connection is part of a reference cycle.
+            if process_has_write_lock():
+                return True
+    # If the connection has failed, the server has already rolled back its transaction.
+    with suppress(Exception):
+        return any(map(late_commit.has_postgres_writes, late_commit.unshared(connections)))
+    return False
 
 
 def free_discarded_sessions() -> None:

@@ -192,8 +192,7 @@ def _run_jobs(
         before = uncommitted.puts_started()
         earlier_processes = subprocesses.discarded[:]
         try:
-            watched = databases() if databases and late_commit.is_sequential() else None
-            if watched and (check := late_commit.commit_check(watched)):
+            if databases and (check := late_commit.commit_check(late_commit.unshared(databases()))):
                 uncommitted.before_ack(sys._getframe(), [check])
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
@@ -241,6 +240,8 @@ def _run_jobs(
                 cause = f"{lasting.strerror}: {lasting.filename or 'an output file'}"
                 report = Report("unwritable", position, cause, errno=lasting.errno)
             connections.free_discarded_sessions()
+            if connections.has_open_writes(databases() if databases else ()):
+                report = report._replace(left_writes=True)
         end.end_output()
         if report is not None:
             end.send(report)

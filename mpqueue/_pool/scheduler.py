@@ -266,6 +266,12 @@ class Scheduler(Supervisor):
                 self.deliveries.ack(part, worker.outputs(len(part)))
 
     def _settle(self, worker: Worker, item: Any, report: Report) -> None:
+        if report.left_writes:
+            worker.tasks_left = -math.inf
+            self.monitor.report(
+                f"replacing worker {worker.pid}, because a failed job left a database transaction "
+                "open; to avoid this, roll back when a job fails"
+            )
         if report.kind == "still_running" and worker.free_retry:
             worker.free_retry = False
             self.deliveries.postpone([item], 0, report.cause)

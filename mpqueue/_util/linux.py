@@ -404,6 +404,19 @@ def find_lock(descriptor: int, start: int, length: int) -> int | None:
     return None if kind == fcntl.F_UNLCK else int(offset)
 
 
+def own_write_locks() -> Iterator[int]:
+    """Yield the offset of each POSIX write lock that this process holds, on any file.
+
+    Nothing is yielded if /proc is unavailable.
+    """
+    for path in Path("/proc/self/fdinfo").glob("*"):
+        with contextlib.suppress(OSError):  # The descriptor has been closed.
+            # See proc_pid_fdinfo(5). An example is "lock: 1: POSIX ADVISORY WRITE 9 08:01:7 0 EOF".
+            for fields in map(bytes.split, path.read_bytes().splitlines()):
+                if fields[:1] + fields[2:5] == [b"lock:", b"POSIX", b"ADVISORY", b"WRITE"]:
+                    yield int(fields[7])
+
+
 def anonymous_file(name: str) -> int:
     """Create a file without a path, in memory, and return its descriptor."""
     # Some builds of Python, such as those of conda-forge, lack os.memfd_create().

@@ -1,4 +1,4 @@
-"""Wait for SQLite's locks, and find out whether a connection holds the write lock.
+"""Wait for SQLite's locks, and find out whether a connection or process holds a write lock.
 
 This module polls for a lock instead of using SQLite's busy handler. The busy handler backs off to
 one attempt every 100 ms, so it almost always misses the gap between the consecutive transactions of
@@ -15,13 +15,18 @@ import sqlite3
 import time
 import weakref
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
+from mpqueue._util import linux
 from mpqueue._util.deadlines import monotonic
 
 T = TypeVar("T")
 
 _POLL_S = 0.001
+# A writer locks one of these bytes: the RESERVED byte of the database file or, in WAL mode, the
+# WAL_WRITE_LOCK byte of the "-shm" file. See https://sqlite.org/walformat.html and SQLite's os.h.
+_RESERVED_BYTE = 0x4000_0001
+_WAL_WRITE_BYTE = 120
 # The calls that are waiting for a write lock, oldest first, each with the path of its database.
 _writers: dict[object, str] = {}
 os.register_at_fork(after_in_child=_writers.clear)
@@ -106,15 +111,25 @@ def _blocks_backup(connection: sqlite3.Connection, schema: str) -> bool:
     return False
 
 
-def weak_reference(connection: sqlite3.Connection) -> Callable[[], sqlite3.Connection | None]:
-    """Refer to a connection without keeping it, and therefore its write lock, alive.
+def process_has_write_lock() -> bool:
+    """Return whether any connection in this process holds the write lock of a database file."""
+    # The kernel merges adjacent locks, so a range may begin at the preceding PENDING byte.
+    starts = _WAL_WRITE_BYTE, _RESERVED_BYTE - 1, _RESERVED_BYTE
+    return any(start in starts for start in linux.own_write_locks())
 
-    A connection does not support weak references, but its statement cache does. The cache is an
-    lru_cache that wraps the connection and has the same lifetime.
+
+def statement_cache(connection: sqlite3.Connection) -> Any:
+    """Return an object that lives as long as `connection`, but supports weak references.
+
+    The statement cache is an lru_cache that wraps the connection. Return None if there is none.
     """
-    caches = weakref.WeakSet(
-        part
-        for part in gc.get_referents(connection)
-        if getattr(part, "__wrapped__", None) is connection
-    )
-    return lambda: next((cache.__wrapped__ for cache in caches), None)
+    parts = gc.get_referents(connection)
+    return next((x for x in parts if getattr(x, "__wrapped__", None) is connection), None)
+
+
+def weak_reference(connection: sqlite3.Connection) -> Callable[[], sqlite3.Connection | None]:
+    """Refer to a connection without keeping it, and therefore its write lock, alive."""
+    if (cache := statement_cache(connection)) is None:
+        return lambda: None
+    reference = weakref.ref(cache)
+    return lambda: getattr(reference(), "__wrapped__", None)

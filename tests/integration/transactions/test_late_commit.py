@@ -5,6 +5,7 @@ import gc
 import runpy
 import sqlite3
 import textwrap
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -49,6 +50,7 @@ def main(consumer, traced, db, engine):
     lock = threading.Lock()
 {}
 """
+INSERT = "INSERT INTO effects VALUES (1)"
 RESERVE = "item = consumer.reserve()\n"
 REFUSED = [
     RESERVE + "with db, item: save()",
@@ -418,6 +420,7 @@ with mpqueue.Queue({path!r}, codec="json") as q:
     print(len(q))
 db.close()
 """
+IDLE_THREAD = "import threading as t; t.Thread(target=t.Event().wait, daemon=True).start()\n"
 LOOP = "for _ in range(4):\n n = q.get()\n"
 
 
@@ -430,6 +433,7 @@ LOOP = "for _ in range(4):\n n = q.get()\n"
         (LOOP + " db.execute(INSERT, [_])\n if n < 3: db.commit()\n q.task_done()", 1),
         (LOOP + " save(_)\n if n < 3: db.commit()\n q.task_done()", 1),
         (LOOP + " with db: db.execute(INSERT, [_])\n q.task_done()", 0),
+        (IDLE_THREAD + LOOP + " save(_)\n if n < 3: db.commit()\n q.task_done()", 1),
         # The rejected duplicate leaves a transaction open, but changes nothing.
         (
             LOOP + " try: db.execute(INSERT, [n]); db.commit()\n"
@@ -459,6 +463,45 @@ def test_task_done_is_refused_only_before_the_commit(
     script.write_text(TASKS.format(body=textwrap.indent(body, "    "), **places))
     code = "import runpy, warnings; warnings.simplefilter('ignore', RuntimeWarning)\n"
     assert run_python(code + f"runpy.run_path({str(script)!r})") == f"{left}\n"
+
+
+@pytest.mark.parametrize("has_thread", [False, True])
+@pytest.mark.parametrize("rolls_back", [False, True])
+def test_a_retry_is_not_acked_on_the_uncommitted_rows_of_a_failed_attempt(
+    open_queue: OpenQueue, tmp_path: Path, has_thread: bool, rolls_back: bool
+) -> None:
+    """An unrelated thread cannot use the connection, so it must not disable the check."""
+    (q := open_queue()).put(b"job")
+    with contextlib.ExitStack() as stack:
+        db = sqlite3.connect(tmp_path / "db")
+        stack.callback(db.close)
+        db.execute("CREATE TABLE effects (n UNIQUE)")
+        if has_thread:
+            stack.enter_context(ThreadPoolExecutor()).submit(int)
+        consumer = stack.enter_context(q.consumer())
+        with pytest.raises(ConnectionError), consumer.reserve():
+            db.execute(INSERT)
+            raise ConnectionError
+        if rolls_back:
+            db.rollback()
+        with contextlib.suppress(mpqueue.UnsettledItem), consumer.reserve():
+            if db.execute("INSERT OR IGNORE INTO effects VALUES (1)").rowcount:
+                db.commit()
+        assert len(q) == (0 if rolls_back else 1)
+
+
+def test_the_transaction_of_another_thread_does_not_prevent_an_ack(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    (q := open_queue()).put(b"job")
+    db = sqlite3.connect(tmp_path / "db", check_same_thread=False)
+    db.execute("CREATE TABLE effects (n)")
+    with ThreadPoolExecutor() as threads, q.consumer() as consumer:
+        threads.submit(int)
+        with consumer.reserve():
+            threads.submit(db.execute, INSERT).result()
+    db.close()
+    assert len(q) == 0
 
 
 def test_a_duplicate_that_a_session_ignores_needs_no_commit(

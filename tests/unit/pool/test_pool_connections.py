@@ -3,6 +3,8 @@
 import functools
 import gc
 import os
+import sqlite3
+import warnings
 from contextlib import closing
 from pathlib import Path
 
@@ -17,7 +19,7 @@ from pool_rig import rig as rig
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("failure", "workers"), [("flush", 2), ("disconnect", 2), ("leak", 1), ("statement", 1)]
+    ("failure", "workers"), [("flush", 2), ("disconnect", 2), ("leak", 1), ("statement", 2)]
 )
 def test_only_the_bad_job_fails(rig: Rig, tmp_path: Path, failure: str, workers: int) -> None:
     import sqlalchemy as sa  # The import is too slow for the collection of tests.
@@ -52,6 +54,56 @@ def test_only_the_bad_job_fails(rig: Rig, tmp_path: Path, failure: str, workers:
     with shared:
         pids = shared.scalars(sa.select(Row.pid)).all()
     assert (len(pids), len(set(pids))) == (14, workers)
+
+
+@pytest.mark.parametrize("journal", ["DELETE", "WAL"])
+@pytest.mark.parametrize(("style", "workers"), [("shared", 2), ("discarded", 1), ("rollback", 1)])
+def test_a_failed_job_does_not_leave_its_sqlite_transaction_open(
+    rig: Rig, tmp_path: Path, journal: str, style: str, workers: int
+) -> None:
+    connect = functools.partial(sqlite3.connect, tmp_path / "db", timeout=0)
+    shared = functools.cache(connect)
+    with closing(connect()) as db:
+        db.executescript(f"PRAGMA journal_mode = {journal}; CREATE TABLE effects (number, pid)")
+
+    def handle(number: int) -> None:
+        gc.disable()  # A chance collection would hide a leak.
+        warnings.simplefilter("ignore", ResourceWarning)
+        db = connect() if style == "discarded" else shared()
+        db.execute("INSERT INTO effects VALUES (?, ?)", (number, os.getpid()))
+        if number == 2:
+            if style == "rollback":
+                db.rollback()
+            raise mpqueue.Reject("invalid")
+        db.commit()
+
+    rig.q.put_many(range(5))
+    summary = rig.run(handle, processes=1, start_method="fork")
+    assert (summary.done, summary.failed, summary.unclean_exits) == (4, 0, 0)
+    with closing(connect()) as db:
+        numbers, pids = zip(*db.execute("SELECT * FROM effects"), strict=True)
+    assert (sorted(numbers), len(set(pids))) == ([0, 1, 3, 4], workers)
+
+
+@pytest.mark.extended
+def test_the_writes_of_a_failed_job_are_not_committed(
+    rig: Rig, postgres: Backend
+) -> None:
+    db = None
+
+    def connect() -> None:
+        nonlocal db
+        db = postgres.connect()
+
+    def handle(number: int) -> None:
+        db.execute("INSERT INTO effects VALUES (%s)", [number])
+        if number == 2:
+            raise mpqueue.Reject("invalid")
+        db.commit()
+
+    rig.q.put_many(range(5))
+    rig.run(handle, processes=1, start_method="fork", initializer=connect)
+    assert sorted(postgres.effects()) == [0, 1, 3, 4]
 
 
 @pytest.mark.extended
