@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise, takewhile
 
-from mpqueue.forward.shell.retries import reads_batch_twice
+from mpqueue.forward.shell.retries import find_draining_program, reads_batch_twice
 from mpqueue.forward.shell.simulation import (
     DISABLES_ERREXIT,
     RUNS_EVAL,
@@ -65,6 +65,10 @@ _HIDDEN_SCRIPT = (
     "the forwarder cannot read the script of a nested shell, so a failure in it could go "
     "unnoticed. Put the script in a file, or pass it in single quotes, as in "
     "bash -e -o pipefail -O inherit_errexit -c 'SCRIPT' or su USER -c 'SCRIPT'"
+)
+_DRAINED = (
+    "{0} reads all of stdin, so the 'while read' loop would end after its first line and the rest "
+    "of the batch would be lost. Add '</dev/null' to the {0} command"
 )
 _RETRIES_WITHOUT_INPUT = (
     "the batch can be read from stdin only once, so a retry, a loop or a fallback in the command "
@@ -173,4 +177,6 @@ def find_problem(command: str) -> str | None:
         return _BACKGROUND
     if problem := next(_problems(tree), None):
         return f"{problem}. {_OPT_OUT_HINT}"
+    if program := find_draining_program(tree):
+        return _DRAINED.format(program)
     return _RETRIES_WITHOUT_INPUT if reads_batch_twice(tree) else None

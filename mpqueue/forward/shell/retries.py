@@ -1,9 +1,9 @@
-"""Find a retry or a fallback in a shell command that would receive no input.
+"""Find the places where two programs of a shell command compete for the batch on stdin.
 
 The batch arrives on a pipe, so it can be read only once. In `A || B`, A normally reads the batch
 before it fails. B then sends nothing and succeeds, and the batch is acked. A loop that retries A
 has the same flaw. Unlike the failures that `simulation` finds, this loss occurs even if the command
-checks every exit status, so `set +e` does not turn this check off.
+checks every exit status, so `set +e` does not turn these checks off.
 """
 
 from __future__ import annotations
@@ -18,11 +18,20 @@ from mpqueue.forward.shell.syntax import Node
 _LOOPS = "for", "while", "until"
 # These commands copy the batch to a file or a variable, from which it can be read several times.
 _SAVES = re.compile(
-    r"(?:tee|dd|split)\b|.*\$\( *cat *[|)]|(?!echo\b|printf\b)[^>]*>(?!&|>? ?/dev/(?!shm/))",
+    r"(?:tee|dd|split)\b|.*\$\( *cat *[|)]"
+    r"|(?!(?:date|echo|printf)\b)[^>]*>(?![&>]| ?/dev/(?!shm/))",
     re.DOTALL,
 )
 # These commands can read a part of the batch in each iteration of a loop.
-_READS_PART = re.compile(rf"{ASSIGNED}(?:read|head|dd)\b")
+_READS_PART = re.compile(
+    rf"{ASSIGNED}(?:read\b|dd\b(?!.* if=(?!/dev/))|head(?: +[-\d$\"]\S*)* *(?:$|\d?>))"
+)
+# These programs consume all of stdin by default, even if they do not use it.
+_DRAINS = re.compile(
+    rf"{ASSIGNED}(?:(?:sudo|timeout \S+) )*(?:\S*/)?"
+    r"(ssh(?!(?: .*)? -[a-zA-Z]*[nf]\w*(?!\S))|ffmpeg(?!.* -nostdin)) ",
+    re.DOTALL,
+)
 # These commands read no input, or have an input redirection.
 _NO_STDIN = re.compile(
     r"""(?:echo|printf|pg_isready|nc -\w*z\w*)\b|(?:[^'"<]|'[^']*'|"[^"]*")*<(?! */dev/stdin)"""
@@ -36,7 +45,7 @@ def reads_batch_twice(script: Node) -> bool:
     readers = [node.parts[-1] for node in script.walk() if node.kind == "|"]
     if any(each.kind == "until" for each in readers + (steps if len(steps) == 1 else [])):
         return True
-    if any(_READS_PART.match(node.text) and node not in readers for node in script.walk()):
+    if any(_reads_part(node) and node not in readers for node in script.walk()):
         return False
     definitions = (node for node in script.walk() if node.kind == "function")
     defined = {each for node in definitions for each in node.walk()}
@@ -46,6 +55,27 @@ def reads_batch_twice(script: Node) -> bool:
         if inside and (senders <= inside or _names_stdin(first)) and not _saved(script, construct):
             return True
     return False
+
+
+def find_draining_program(script: Node) -> str | None:
+    """Return a program that would consume the remaining lines of a `while read` loop, or None."""
+    for loop in (node for node in script.walk() if node.kind == "while"):
+        reads = (node.text for node in loop.parts[0].walk() if _reads_part(node))
+        if any(" -u" not in text for text in reads):
+            for node in _senders(loop) - _piped(loop):
+                if match := _DRAINS.match(node.text):
+                    return match[1]
+    return None
+
+
+def _reads_part(node: Node) -> bool:
+    """Return whether `node` is a command that reads a part of stdin, such as one line."""
+    return bool(_READS_PART.match(node.text)) and not _NO_STDIN.match(node.source)
+
+
+def _piped(node: Node) -> set[Node]:
+    """Return the commands in `node` whose input is the output of another command."""
+    return {each for pipe in node.walk() if pipe.kind == "|" for each in pipe.parts[-1].walk()}
 
 
 def _repetitions(script: Node) -> Iterator[tuple[Node, Node]]:
@@ -69,8 +99,7 @@ def _senders(node: Node) -> set[Node]:
 
 def _names_stdin(node: Node) -> bool:
     """Return whether a sender in `node` visibly reads the command's stdin, as with `curl -d @-`."""
-    piped = {each for pipe in node.walk() if pipe.kind == "|" for each in pipe.parts[-1].walk()}
-    sources = (each.source for each in _senders(node) - piped)
+    sources = (each.source for each in _senders(node) - _piped(node))
     return any(map(_NAMES_STDIN.search, sources))
 
 

@@ -551,6 +551,9 @@ def test_a_script_file_or_a_literal_script_is_accepted(command: str) -> None:
         "t=$(cat file); echo start >>log; for i in 1 2; do curl -d '@-' URL && exit; done; false",
         "while ! send | head -1; do sleep 1; done",
         "token=$(login); until curl -d @- URL; do sleep 1; done; logger sent",
+        "read -r token <file; curl -d @- A || curl -d @- B",
+        "token=$(head -n 1 file); curl -d @- A || curl -d @- B",
+        "date >stamp; uptime >>log; curl -d @- A || curl -d @- B",
     ],
 )
 def test_a_retry_or_fallback_without_input_is_refused(prefix: str, command: str) -> None:
@@ -568,6 +571,12 @@ def test_a_retry_or_fallback_without_input_is_refused(prefix: str, command: str)
         """body=$(jq -s .); for host in a b; do curl -H 'A: b' -d @- $host <<<"$body"; done""",
         "gzip >/dev/shm/f; for host in a b; do curl -H 'A: b' -d @- $host </dev/shm/f; done",
         'while IFS=" " read -r a b; do curl -d "$b" URL; done',
+        'while read -r line; do ssh -n host store "$line"; done',
+        'while read -r line; do ssh host store "$line" </dev/null; done',
+        'while read -r line; do echo "$line" | ssh host store; done',
+        'while read -r line; do ffmpeg -nostdin -i "$line" out; done',
+        'while read -r -u 3 line; do ssh host store "$line"; done 3<&0 </dev/null',
+        'while part=$(head -c 100); [ -n "$part" ]; do curl -d "$part" URL; done',
         "cat >batch; until send <batch; do sleep 1; done",
         'body=$(cat); for host in a b; do echo "$body" | curl -d @- $host; done',
         "set +e; send || { logger failed; failed=1; }; exit $failed",
@@ -575,6 +584,13 @@ def test_a_retry_or_fallback_without_input_is_refused(prefix: str, command: str)
 )
 def test_a_command_that_reads_its_input_once_is_accepted(command: str) -> None:
     assert find_problem(command) is None
+
+
+@pytest.mark.parametrize("prefix", ["", "set +e; ", "jq -r .body | "])
+@pytest.mark.parametrize("program", ["ssh -p 22 host store", "timeout 9 ssh host", "ffmpeg -i"])
+def test_a_program_that_drains_a_read_loop_is_refused(prefix: str, program: str) -> None:
+    command = f'{prefix}while read -r line; do {program} "$line"; done'
+    assert "</dev/null" in (find_problem(command) or "")
 
 
 def test_the_documented_fallback_receives_the_batch(
