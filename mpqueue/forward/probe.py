@@ -395,10 +395,8 @@ class Prober:
         uuid, name = self._queue.uuid, state.name
         sent = (*bases, Base(confirmed, uuid, state.receipt))
         sent = tuple(base._replace(name=base.name or before.name) for base in sent)
-        found = {
-            each: position_of(self._open(each, _unconfirmed(state)))
-            for each in dict.fromkeys(base.uuid for base in _without_skips(sent))
-        }
+        uuids = dict.fromkeys(base.uuid for base in _without_skips(sent))
+        found = {each: self._look_up(each, state) for each in uuids}
         if before.sink != state.sink:
             # A receipt also depends on the name and UUID, so it is comparable only if they match.
             comparable = before.name == name and not bases and before.receipt > 0
@@ -428,6 +426,15 @@ class Prober:
         if self.questions.acked == "resend":
             return self._resending(state._replace(receipt=NO_EVIDENCE), (), sent, 0)
         return Probe(*self._skip_acked(state, sent), unused=True)
+
+    def _look_up(self, uuid: str, state: State) -> Position:
+        """Return the sink's position for a UUID. A former UUID need not have a stream there."""
+        try:
+            return position_of(self._open(uuid, _unconfirmed(state)))
+        except SinkUnavailable as error:
+            if uuid == self._queue.uuid or not _is_deleted(error):
+                raise
+            return 0
 
     def _watch_forgotten(self, state: State) -> list[Watch]:
         """Return a watch for records sent under the former name that the ledger does not list.

@@ -24,6 +24,15 @@ _NAME_IN_USE = 10058
 _POLL_S = 0.2
 
 
+async def has_stream(js: Any, subject: str) -> bool:
+    """Return whether any stream stores `subject`."""
+    try:
+        await js.find_stream_name_by_subject(subject)
+    except js_errors.NotFoundError:
+        return False
+    return True
+
+
 async def create_stream(js: Any, replicas: int, version: tuple[int, ...], subject: str) -> str:
     """Create the stream that all queues share, and return its name.
 

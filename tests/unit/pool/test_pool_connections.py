@@ -86,9 +86,7 @@ def test_a_failed_job_does_not_leave_its_sqlite_transaction_open(
 
 
 @pytest.mark.extended
-def test_the_writes_of_a_failed_job_are_not_committed(
-    rig: Rig, postgres: Backend
-) -> None:
+def test_the_writes_of_a_failed_job_are_not_committed(rig: Rig, postgres: Backend) -> None:
     db = None
 
     def connect() -> None:
