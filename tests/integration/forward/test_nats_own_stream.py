@@ -29,7 +29,7 @@ def test_the_documented_move_neither_resends_nor_loses_items(
     forward_once(server.url, "--create", "--name=jobs")
     shared = server.call(lambda js: js.stream_info("mpq")).config
     server.call(lambda js: js.update_stream(shared, subjects=["mpq.jobs.>"]))
-    server.call(lambda js: js.add_stream(name="own", subjects=["mpq.jobs2.>"]))
+    server.call(lambda js: js.add_stream(name="own", subjects=[f"mpq.jobs2.{q.uuid}"]))
     q.put_many([b"new"] * 2)
     forward_once(server.url, "--name=jobs2", "--acked=skip")
     assert (count_messages(server, "mpq"), count_messages(server, "own")) == (3, 2)
