@@ -25,6 +25,7 @@ _EXPECTED_WARNINGS = re.compile(
     r"|item \d+ reached max_attempts while other items were in flight).*\n?",
     re.MULTILINE,
 )
+_PUT_COUNT = re.compile(r"mpqueue: \d+ items? (?:was|were) put before stopping\n?")
 
 
 @dataclass
@@ -132,6 +133,9 @@ class Children:
         elif not child.killed and dead.si_status and not terminated:
             self.errors.append(f"{child.name} exited with status {dead.si_status}")
         output = child.stderr.read_text() if child.stderr.exists() else ""
+        # `put` prints its count before its error, so a kill between them hides the full disk.
+        if child.kind == "cli" and self._full_disk and dead.si_status % 128 == signal.SIGKILL:
+            output = _PUT_COUNT.sub("", output)
         if unexpected := _EXPECTED_WARNINGS.sub("", output):
             self.errors.append(f"{child.name} stderr: {unexpected[-2000:]}")
         return True
