@@ -347,7 +347,10 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
         bases, _ = check_bases(found.bases, lambda base: (0, 0))
         doubted.append(gap := (end_of(bases), position_of(found.state.offset)))
         found = found._replace(bases=bases, gaps=(gap,))
-    if acked == "resend" and (questions.doubt or questions.renaming):
+    renamed = questions.renaming or (
+        questions.switching and facts.before.name != found.state.name and not found.last
+    )
+    if acked == "resend" and (questions.doubt or renamed):
         # The sink may have the missing records, because it only suspected a loss or stores them
         # under a former name. Any loss in these ranges is therefore reported as an upper bound.
         doubted += *found.overtaken, (found.position, facts.ledger.confirmed)
@@ -495,6 +498,8 @@ def _assess(
     switched = before.target != found.state.target
     new_sink = switched or (report.new_sink and ledger.sink < ledger.confirmed)
     report = report._replace(new_sink=new_sink, by_choice=in_doubt and resend)
+    if loss.lost and not found.restored:
+        report = report.overtaken()
     # The destination has changed. Also count the records that the previous sink lacked, if the new
     # one will not receive them.
     if switched:

@@ -13,7 +13,7 @@ from nats.js import errors as js_errors
 
 from mpqueue.forward.nats.errors import NO_LEADER, NO_STREAM, is_from_leader
 from mpqueue.forward.nats.retention import BATCH_OWNER
-from mpqueue.forward.sink import SinkUnavailable
+from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 
 STREAM = "mpq"
 """The name of the stream that --create sets up. All queues share it."""
@@ -22,6 +22,12 @@ _TOO_FEW_SERVERS = (10005, 10023)
 _NOT_CLUSTERED = 10074
 _NAME_IN_USE = 10058
 _POLL_S = 0.2
+
+
+def describe_missing(subject: str, is_former: bool) -> str:
+    """Return the message for a subject without a stream. The queue may no longer send to it."""
+    remedy = "create a stream for it" if is_former else "pass --create to create one"
+    return f"no stream matches the subject {subject}; {remedy}"
 
 
 async def has_stream(js: Any, subject: str) -> bool:
@@ -56,6 +62,10 @@ async def create_stream(js: Any, replicas: int, version: tuple[int, ...], subjec
             await await_leader(js, STREAM)
             if (await js.stream_info(STREAM)).config.subjects == config.subjects:
                 return STREAM  # Another queue has just created the stream, with other metadata.
+            raise SinkRefused(
+                f"cannot create the stream {STREAM}, because it exists with other subjects; "
+                f"add the subject {subject} to a stream, or create a stream for it"
+            ) from error
         if error.err_code != _NOT_CLUSTERED:
             raise
         # The server is not in a cluster after all. A single leaf node also reports a cluster name.

@@ -31,7 +31,7 @@ from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, end_of_chain
 from mpqueue.forward.nats.consumers import Baseline
-from mpqueue.forward.nats.create import await_leader, create_stream, has_stream
+from mpqueue.forward.nats.create import await_leader, create_stream, describe_missing, has_stream
 from mpqueue.forward.nats.deliveries import DeliveryCheck, Stream
 from mpqueue.forward.nats.errors import FORBIDDEN, RESTART, check_leader, check_numbers, sink_error
 from mpqueue.forward.nats.evidence import Evidence, describe_gap, list_warnings
@@ -235,7 +235,7 @@ class NatsSubject(BaseSink):
         except js_errors.NotFoundError:
             is_former = self._subject != self._sends_to
             if not self._options.create or (is_former and await has_stream(js, self._sends_to)):
-                text = f"no stream matches the subject {self._subject}; pass --create to create one"
+                text = describe_missing(self._subject, is_former)
                 raise self._refusal(text, SinkUnavailable)._with_offset(None) from None
             replicas = 3 if self._client._server_info.get("cluster") else 1
             self._stream = await create_stream(js, replicas, self._running.version, self._sends_to)

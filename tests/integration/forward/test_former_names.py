@@ -387,3 +387,27 @@ def test_a_loss_under_a_former_name_is_an_upper_bound_if_messages_follow_the_gap
     broker.call(delete)
     forward_once(broker.url, code=7)
     assert f"0 resent, {lost} by the sink" in forward_once(broker.url, "--acked=resend", code=5)
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_a_loss_is_an_upper_bound_if_the_name_changes_with_the_address(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    """The new address can lead to the same broker, which has every item under the former name."""
+    open_queue(segment_size=65536).put_many([bytes(8000)] * 100, atomic=False)
+    forward_once(broker.url)
+    alias = broker.url.replace("127.0.0.1", "localhost")
+    assert "at most" in forward_once(alias, "--name=b", "--acked=resend", code=5)
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_retain_is_not_blamed_for_items_that_later_ones_have_overtaken(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    (q := open_queue(retain=600)).put(b"1")
+    forward_once(broker.url, "--name=a")
+    q.put(b"2")
+    forward_once(broker.url, "--name=b", "--acked=skip")
+    with broker.client() as client:
+        client.delete(f"mpq:a:{q.uuid}")
+    assert "cannot be inserted before" in forward_once(broker.url, "--acked=resend", code=5)

@@ -50,3 +50,13 @@ def test_a_restored_queue_needs_no_stream_for_its_former_uuid_at_a_new_address(
     forward_once(server.url, *options, path=copy, code=7)
     forward_once(server.url, *options, "--acked=skip", path=copy)
     assert count_messages(server, "own") == 2
+
+
+def test_create_names_the_remedy_if_the_shared_stream_lacks_the_subject(
+    server: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    (q := open_queue()).put(b"item")
+    server.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.other.>"]))
+    text = forward_once(server.url, "--create", "--name=jobs", code=7)
+    assert f"add the subject mpq.jobs.{q.uuid}" in text
+    assert len(q) == 1
