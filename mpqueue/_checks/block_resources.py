@@ -31,6 +31,7 @@ class _Block:
     own: list[str]  # The names in the statement's context managers, in order.
     inner: list[str]  # Those names, and the names in the `with` statements that it contains.
     node: ast.With
+    opened: frozenset[str]  # The names in `outer` that their statements only assign with `as`.
     # The remaining fields are set when the block is first entered.
     used: resources.Resources | None = None
     files: set[str] | None = None  # The names that may refer to buffered files.
@@ -134,10 +135,20 @@ def _entered_before_item(frame: FrameType, block: _Block) -> list[object]:
 
     In `with db, item:`, that is the value of `db`. The enclosing `with` statements count too. These
     values are checked even if other threads or tasks could share them, because their transactions
-    certainly contain the work on the item.
+    contain the work on the item.
+
+    A statement such as `with connect() as db:` is an exception, because it often encloses a whole
+    program whose threads share `db`. That connection counts only if it is a PostgreSQL connection
+    on which the block executes SQL.
     """
     own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
-    return [source.look_up(frame, name) for name in dict.fromkeys(block.outer + own)]
+    used, values = _used_by(frame, block).connections, []
+    for name in dict.fromkeys(block.outer + own):
+        value = source.look_up(frame, name)
+        is_opened = name in block.opened and late_commit.connection_of(value) is not None
+        if not is_opened or (name in used and late_commit.is_postgres(value)):
+            values.append(value)
+    return values
 
 
 def _is_item(frame: FrameType, name: str) -> bool:
@@ -161,27 +172,31 @@ def _blocks_of(code: CodeType) -> dict[int, _Block]:
     if source.count_managers(code):
         lines = {line for _, _, line in code.co_lines()}
         with suppress(*source.UNREADABLE):
-            found = _blocks_in(source.definition(code), [])
+            found = _blocks_in(source.definition(code), [], frozenset())
             return {line: block for line, block in found if line in lines}
     return {}
 
 
-def _blocks_in(node: ast.AST, outer: list[str]) -> Iterator[tuple[int, _Block]]:
-    """Yield the blocks in `node` with their lines. `outer` is as in `_Block`."""
+def _blocks_in(
+    node: ast.AST, outer: list[str], opened: frozenset[str]
+) -> Iterator[tuple[int, _Block]]:
+    """Yield the blocks in `node` with their lines. `outer` and `opened` are as in `_Block`."""
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-        outer = []
+        outer, opened = [], frozenset()
     own: list[str] = []
+    assigned: set[str] = set()
     if isinstance(node, ast.With | ast.AsyncWith):
         own = [name for entry in node.items for name in late_commit.names_in(entry)]
+        assigned = {source.dotted_name(entry.optional_vars) for entry in node.items}
     children = (each for each in ast.iter_child_nodes(node) if not isinstance(each, ast.expr))
     for child in children:
-        yield from _blocks_in(child, outer + own)
+        yield from _blocks_in(child, outer + own, opened.difference(own) | assigned)
     if isinstance(node, ast.With) and any(map(_may_be_item, node.items)):
         entries = (each for each in ast.walk(node) if isinstance(each, ast.withitem))
         inner = [name for entry in entries for name in late_commit.names_in(entry)]
         # Which of these lines enters the item depends on the version of Python.
         for line in node.lineno, *(entry.context_expr.lineno for entry in node.items):
-            yield line, _Block(outer, own, inner, node)
+            yield line, _Block(outer, own, inner, node, opened.difference(own))
 
 
 def _may_be_item(entry: ast.withitem) -> bool:

@@ -38,7 +38,8 @@ _WRITTEN_TABLES = """
     AND mode = 'RowExclusiveLock' AND relkind = 'r' AND relpersistence <> 't'
 """
 _SQLITE = ("sqlite3.Connection",)
-_POSTGRES = "psycopg.Connection", "psycopg2.extensions.connection"
+_PSYCOPG = ("psycopg.Connection",)
+_POSTGRES = *_PSYCOPG, "psycopg2.extensions.connection"
 _ENGINE_CONNECTION = ("sqlalchemy.engine.Connection",)
 _SESSION = ("sqlalchemy.orm.Session",)
 _CURSORS = "sqlite3.Cursor", "psycopg.Cursor", "psycopg2.extensions.cursor"
@@ -80,9 +81,24 @@ def unshared(values: Iterable[object]) -> list[object]:
     return [x for x in values if _is_instance(x, _SQLITE) and sqlite_state.is_confined(x)]
 
 
+def job_connections(connections: Iterable[object]) -> list[object]:
+    """Return the connections of a pool's handler that can be checked.
+
+    A worker runs one job at a time, and its other threads usually belong to libraries. They are
+    therefore assumed not to use the handler's PostgreSQL connections. If that is wrong, the job is
+    only retried. A SQLite connection cannot be examined safely while another thread uses it.
+    """
+    connections = list(connections)
+    return unshared(connections) + list(filter(is_postgres, connections))
+
+
 def _runs_tasks() -> bool:
     """Return whether the current thread can switch between asyncio, Trio or gevent tasks."""
-    if running_loop() or "gevent" in sys.modules:
+    if running_loop():
+        return True
+    # Importing gevent is not enough. It creates a hub for a thread when that thread first uses it.
+    find_hub = getattr(sys.modules.get("gevent._hub_local"), "get_hub_if_exists", None)
+    if "gevent" in sys.modules and (find_hub is None or find_hub() is not None):
         return True
     if lowlevel := sys.modules.get("trio.lowlevel"):
         with suppress(RuntimeError):  # Trio is imported, but is not running.
@@ -131,11 +147,6 @@ def commit_check(
                 state.unchecked_since = None
 
     return check if databases else None
-
-
-def has_postgres_writes(connection: object) -> bool:
-    """Return whether `connection` is a PostgreSQL connection with uncommitted writes."""
-    return _is_instance(connection, _POSTGRES) and _has_writes(connection, None, ())
 
 
 def _is_instance(value: object, classes: tuple[str, ...]) -> bool:
@@ -214,18 +225,44 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
         with suppress(database.ProgrammingError):  # The connection is closed.
             if database.in_transaction and _has_changed_rows(database, earlier_changes):
                 return _writes_to_file(database)
-    if not _is_instance(database, _POSTGRES) or database.closed:
+    return is_postgres(database) and has_postgres_writes(database)
+
+
+def is_postgres(value: object) -> bool:
+    """Return whether `value` is a synchronous psycopg or psycopg2 connection."""
+    return _is_instance(value, _POSTGRES)
+
+
+def has_postgres_writes(connection: Any) -> bool:
+    """Return whether a PostgreSQL connection has uncommitted writes. Its errors propagate."""
+    if not _is_instance(connection, _PSYCOPG):
+        if not _can_query(connection):
+            return False
+        with connection.cursor() as cursor:
+            cursor.execute(_WRITTEN_TABLES)
+            return bool(cursor.rowcount > 0)
+    # Bypass psycopg's cursors. If another thread has just committed, they begin a new transaction,
+    # which would turn that thread's later transactions into savepoints that are never committed.
+    if not connection.lock.acquire(blocking=False):
+        return False  # Another thread is using the connection.
+    try:
+        if not _can_query(connection):
+            return False
+        result = connection.pgconn.exec_(_WRITTEN_TABLES.encode())
+    finally:
+        connection.lock.release()
+    if result.error_message:
+        kind = connection.OperationalError if connection.closed else connection.DatabaseError
+        raise kind(result.error_message.decode(errors="replace").strip())
+    return bool(result.ntuples)
+
+
+def _can_query(connection: Any) -> bool:
+    """Return whether a connection is in a transaction, and has no pipeline to disturb."""
+    if connection.closed:
         return False
-    # Skip a connection that has no open transaction. Also skip one in pipeline mode, because the
-    # query below would disturb the application's pipeline.
-    info = database.info
-    if info.transaction_status != _IN_TRANSACTION or getattr(info, "pipeline_status", 0):
-        return False
-    with database.cursor() as cursor:
-        # Count the rows instead of fetching them, because the application may have set a row
-        # factory.
-        cursor.execute(_WRITTEN_TABLES)
-        return bool(cursor.rowcount > 0)
+    info = connection.info
+    return info.transaction_status == _IN_TRANSACTION and not getattr(info, "pipeline_status", 0)
 
 
 def _connections_of_session(session: Any) -> set[Any]:

@@ -71,23 +71,44 @@ def _first_database_error(error: BaseException | None, seen: set[int]) -> object
     return first
 
 
-def has_open_writes(connections: Iterable[object]) -> bool:
+def has_open_writes(connections: Iterable[object], initial_writers: set[tuple[int, int]]) -> bool:
     """Return whether a failed job has left a write transaction open.
 
-    Every SQLite database is checked, but PostgreSQL is checked only through `connections`. The
-    caller must first drop the job's exception, because its traceback can keep a connection alive.
+    Every SQLite database is checked, but PostgreSQL is checked only through `connections`.
+    `initial_writers` is the result of `sqlite_writers()` before the worker's first job. The caller
+    must first drop the job's exception, because its traceback can keep a connection alive.
     """
-    if "sqlite3" in sys.modules:
-        from mpqueue._util.sqlite_locks import process_has_write_lock
-
-        if process_has_write_lock():
-            gc.collect()  # A discarded connection is part of a reference cycle.
-            if process_has_write_lock():
-                return True
+    if sqlite_writers() - initial_writers:
+        return True
     # If the connection has failed, the server has already rolled back its transaction.
     with suppress(Exception):
-        return any(map(late_commit.has_postgres_writes, late_commit.unshared(connections)))
+        postgres = filter(late_commit.is_postgres, connections)
+        return any(map(late_commit.has_postgres_writes, postgres))
     return False
+
+
+def sqlite_writers() -> set[tuple[int, int]]:
+    """Return the id() and `total_changes` of each SQLite connection that may be writing.
+
+    Discarded connections are freed first, which rolls back their transactions.
+    """
+    if "sqlite3" not in sys.modules:
+        return set()
+    import sqlite3
+
+    from mpqueue._util.sqlite_locks import process_has_write_lock
+
+    writers = set()
+    # Searching all objects is slow, so look for a lock first. A lock alone proves nothing, because
+    # a connection in the locking mode EXCLUSIVE keeps it between transactions.
+    if process_has_write_lock():
+        gc.collect()  # A discarded connection is part of a reference cycle.
+        for each in gc.get_objects() if process_has_write_lock() else ():
+            if issubclass(type(each), sqlite3.Connection):
+                with suppress(sqlite3.ProgrammingError):  # The connection is closed.
+                    if each.in_transaction:
+                        writers.add((id(each), each.total_changes))
+    return writers
 
 
 def free_discarded_sessions() -> None:

@@ -168,6 +168,7 @@ def _run_jobs(
     queue = application.queue
     pid, reported, codec = os.getpid(), "", queue._bound_codec
     has_failed, databases = False, resources.handler_connections(handler)
+    initial_writers = connections.sqlite_writers()
     for position, fields in end.jobs(loop.run_until_readable):
         value = fields[0]
         if codec is not None:
@@ -192,7 +193,8 @@ def _run_jobs(
         before = uncommitted.puts_started()
         earlier_processes = subprocesses.discarded[:]
         try:
-            if databases and (check := late_commit.commit_check(late_commit.unshared(databases()))):
+            watched = databases and late_commit.job_connections(databases())
+            if watched and (check := late_commit.commit_check(watched)):
                 uncommitted.before_ack(sys._getframe(), [check])
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
@@ -240,7 +242,7 @@ def _run_jobs(
                 cause = f"{lasting.strerror}: {lasting.filename or 'an output file'}"
                 report = Report("unwritable", position, cause, errno=lasting.errno)
             connections.free_discarded_sessions()
-            if connections.has_open_writes(databases() if databases else ()):
+            if connections.has_open_writes(databases() if databases else (), initial_writers):
                 report = report._replace(left_writes=True)
         end.end_output()
         if report is not None:

@@ -255,6 +255,12 @@ class Scheduler(Supervisor):
                 (item,) = worker.take(report.position + 1)
                 self.monitor.show_failed(worker.outputs(1))
                 self._settle(worker, item, report)
+                if report.left_writes:
+                    worker.tasks_left = -math.inf
+                    self.monitor.report(
+                        f"replacing worker {worker.pid}, because a failed job left a database "
+                        "transaction open; to avoid this, roll back when a job fails"
+                    )
 
     def _ack(self, worker: Worker, end: int) -> None:
         if items := worker.take(end):
@@ -266,12 +272,6 @@ class Scheduler(Supervisor):
                 self.deliveries.ack(part, worker.outputs(len(part)))
 
     def _settle(self, worker: Worker, item: Any, report: Report) -> None:
-        if report.left_writes:
-            worker.tasks_left = -math.inf
-            self.monitor.report(
-                f"replacing worker {worker.pid}, because a failed job left a database transaction "
-                "open; to avoid this, roll back when a job fails"
-            )
         if report.kind == "still_running" and worker.free_retry:
             worker.free_retry = False
             self.deliveries.postpone([item], 0, report.cause)

@@ -15,6 +15,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue, RunPython
 from databases import Backend
+from mpqueue._checks import late_commit
 from mpqueue._util import sqlite_locks
 from mpqueue.otel import Traced
 from mpqueue.stores import MemoryStore, StoreQueue
@@ -465,43 +466,74 @@ def test_task_done_is_refused_only_before_the_commit(
     assert run_python(code + f"runpy.run_path({str(script)!r})") == f"{left}\n"
 
 
-@pytest.mark.parametrize("has_thread", [False, True])
-@pytest.mark.parametrize("rolls_back", [False, True])
+RETRY = """
+import contextlib, mpqueue, sqlite3
+{setup}
+db = sqlite3.connect({place!r})
+db.execute("CREATE TABLE effects (n UNIQUE)")
+with mpqueue.Queue({path!r}) as q, q.consumer() as consumer:
+    q.put(b"job")
+    with contextlib.suppress(ConnectionError), consumer.reserve():
+        db.execute("INSERT INTO effects VALUES (1)")
+        raise ConnectionError
+    {cleanup}
+    with contextlib.suppress(mpqueue.UnsettledItem), consumer.reserve():
+        if db.execute("INSERT OR IGNORE INTO effects VALUES (1)").rowcount:
+            db.commit()
+    print(len(q))
+db.close()
+"""
+
+
+@pytest.mark.parametrize("setup", ["", IDLE_THREAD, "import gevent"])
+@pytest.mark.parametrize(("cleanup", "left"), [("", 1), ("db.rollback()", 0)])
 def test_a_retry_is_not_acked_on_the_uncommitted_rows_of_a_failed_attempt(
-    open_queue: OpenQueue, tmp_path: Path, has_thread: bool, rolls_back: bool
+    run_python: RunPython, tmp_path: Path, setup: str, cleanup: str, left: int
 ) -> None:
-    """An unrelated thread cannot use the connection, so it must not disable the check."""
-    (q := open_queue()).put(b"job")
-    with contextlib.ExitStack() as stack:
-        db = sqlite3.connect(tmp_path / "db")
-        stack.callback(db.close)
-        db.execute("CREATE TABLE effects (n UNIQUE)")
-        if has_thread:
-            stack.enter_context(ThreadPoolExecutor()).submit(int)
-        consumer = stack.enter_context(q.consumer())
-        with pytest.raises(ConnectionError), consumer.reserve():
-            db.execute(INSERT)
-            raise ConnectionError
-        if rolls_back:
-            db.rollback()
-        with contextlib.suppress(mpqueue.UnsettledItem), consumer.reserve():
-            if db.execute("INSERT OR IGNORE INTO effects VALUES (1)").rowcount:
-                db.commit()
-        assert len(q) == (0 if rolls_back else 1)
+    """Neither an unrelated thread nor an import can use the connection and disable the check."""
+    if "gevent" in setup:
+        pytest.importorskip("gevent")
+    places = {"place": str(tmp_path / "db"), "path": str(tmp_path / "q")}
+    script = tmp_path / "program.py"
+    script.write_text(RETRY.format(setup=setup, cleanup=cleanup, **places))
+    assert run_python(f"import runpy; runpy.run_path({str(script)!r})") == f"{left}\n"
 
 
 def test_the_transaction_of_another_thread_does_not_prevent_an_ack(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
     (q := open_queue()).put(b"job")
-    db = sqlite3.connect(tmp_path / "db", check_same_thread=False)
-    db.execute("CREATE TABLE effects (n)")
-    with ThreadPoolExecutor() as threads, q.consumer() as consumer:
-        threads.submit(int)
-        with consumer.reserve():
+    connection = sqlite3.connect(tmp_path / "db", check_same_thread=False)
+    with contextlib.closing(connection) as db, ThreadPoolExecutor() as threads:
+        threads.submit(db.execute, "CREATE TABLE effects (n)").result()
+        with q.consumer() as consumer, consumer.reserve():
             threads.submit(db.execute, INSERT).result()
-    db.close()
     assert len(q) == 0
+
+
+def test_the_check_never_begins_a_postgres_transaction(postgres: Backend) -> None:
+    """Another thread can commit between the test for a transaction and the check's query."""
+    db = postgres.connect()
+    with mock.patch.object(late_commit, "_can_query", return_value=True):
+        assert not late_commit.has_postgres_writes(db)
+    assert db.info.transaction_status.name == "IDLE"
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_a_postgres_connection_that_threads_can_share_is_checked_only_if_the_block_uses_it(
+    postgres: Backend, open_queue: OpenQueue, is_used: bool
+) -> None:
+    (q := open_queue()).put(b"job")
+    with postgres.connect() as db, ThreadPoolExecutor() as threads, q.consumer() as consumer:
+        threads.submit(db.execute, INSERT).result()
+        with contextlib.suppress(mpqueue.UnsettledItem):
+            if is_used:
+                with consumer.reserve():
+                    db.execute(INSERT)
+            else:
+                with consumer.reserve():
+                    pass
+    assert len(q) == is_used
 
 
 def test_a_duplicate_that_a_session_ignores_needs_no_commit(

@@ -4,6 +4,7 @@ import functools
 import gc
 import os
 import sqlite3
+import threading
 import warnings
 from contextlib import closing
 from pathlib import Path
@@ -56,26 +57,31 @@ def test_only_the_bad_job_fails(rig: Rig, tmp_path: Path, failure: str, workers:
     assert (len(pids), len(set(pids))) == (14, workers)
 
 
-@pytest.mark.parametrize("journal", ["DELETE", "WAL"])
+@pytest.mark.parametrize(
+    "pragma", ["journal_mode = DELETE", "journal_mode = WAL", "locking_mode = EXCLUSIVE"]
+)
 @pytest.mark.parametrize(("style", "workers"), [("shared", 2), ("discarded", 1), ("rollback", 1)])
 def test_a_failed_job_does_not_leave_its_sqlite_transaction_open(
-    rig: Rig, tmp_path: Path, journal: str, style: str, workers: int
+    rig: Rig, tmp_path: Path, pragma: str, style: str, workers: int
 ) -> None:
     connect = functools.partial(sqlite3.connect, tmp_path / "db", timeout=0)
     shared = functools.cache(connect)
     with closing(connect()) as db:
-        db.executescript(f"PRAGMA journal_mode = {journal}; CREATE TABLE effects (number, pid)")
+        db.executescript("CREATE TABLE effects (number, pid)")
 
     def handle(number: int) -> None:
         gc.disable()  # A chance collection would hide a leak.
         warnings.simplefilter("ignore", ResourceWarning)
         db = connect() if style == "discarded" else shared()
+        db.execute(f"PRAGMA {pragma}")
         db.execute("INSERT INTO effects VALUES (?, ?)", (number, os.getpid()))
         if number == 2:
             if style == "rollback":
                 db.rollback()
             raise mpqueue.Reject("invalid")
         db.commit()
+        if style == "discarded":
+            db.close()
 
     rig.q.put_many(range(5))
     summary = rig.run(handle, processes=1, start_method="fork")
@@ -92,16 +98,18 @@ def test_the_writes_of_a_failed_job_are_not_committed(rig: Rig, postgres: Backen
     def connect() -> None:
         nonlocal db
         db = postgres.connect()
+        threading.Thread(target=threading.Event().wait, daemon=True).start()  # As libraries do.
 
     def handle(number: int) -> None:
         db.execute("INSERT INTO effects VALUES (%s)", [number])
         if number == 2:
             raise mpqueue.Reject("invalid")
-        db.commit()
+        if number != 4:
+            db.commit()
 
     rig.q.put_many(range(5))
-    rig.run(handle, processes=1, start_method="fork", initializer=connect)
-    assert sorted(postgres.effects()) == [0, 1, 3, 4]
+    summary = rig.run(handle, processes=1, start_method="fork", initializer=connect, max_attempts=1)
+    assert (summary.done, sorted(postgres.effects())) == (3, [0, 1, 3])
 
 
 @pytest.mark.extended
