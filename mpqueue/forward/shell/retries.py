@@ -29,7 +29,7 @@ _READS_PART = re.compile(
 # These programs consume all of stdin by default, even if they do not use it.
 _DRAINS = re.compile(
     rf"{ASSIGNED}(?:(?:sudo|timeout \S+) )*(?:\S*/)?"
-    r"(ssh(?!(?: .*)? -[a-zA-Z]*[nf]\w*(?!\S))|ffmpeg(?!.* -nostdin)) ",
+    r"(ssh(?!(?: .*)? -\w*[nfO]\w*(?!\S)|.*StdinNull)|ffmpeg(?!.* -nostdin)) ",
     re.DOTALL,
 )
 # These commands read no input, or have an input redirection.
@@ -61,7 +61,7 @@ def find_draining_program(script: Node) -> str | None:
     """Return a program that would consume the remaining lines of a `while read` loop, or None."""
     for loop in (node for node in script.walk() if node.kind == "while"):
         reads = (node.text for node in loop.parts[0].walk() if _reads_part(node))
-        if any(" -u" not in text for text in reads):
+        if any(not re.search(r" -\w*u|<&", text) for text in reads):
             for node in _senders(loop) - _piped(loop):
                 if match := _DRAINS.match(node.text):
                     return match[1]
@@ -70,7 +70,8 @@ def find_draining_program(script: Node) -> str | None:
 
 def _reads_part(node: Node) -> bool:
     """Return whether `node` is a command that reads a part of stdin, such as one line."""
-    return bool(_READS_PART.match(node.text)) and not _NO_STDIN.match(node.source)
+    reads_file = _NO_STDIN.match(node.source) and "<&" not in node.source
+    return bool(_READS_PART.match(node.text)) and not reads_file
 
 
 def _piped(node: Node) -> set[Node]:
