@@ -11,7 +11,7 @@ import ast
 from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from itertools import takewhile
 from types import CodeType, FrameType
 
@@ -37,6 +37,11 @@ class _Block:
     files: set[str] | None = None  # The names that may refer to buffered files.
     has_databases: bool = True
 
+    @cached_property
+    def may_ack(self) -> bool:
+        """Whether the block contains an explicit ack."""
+        return any(getattr(node, "attr", "") in ("ack", "ack_many") for node in ast.walk(self.node))
+
 
 def watch_resources(frame: FrameType) -> None:
     """Make the ack of the item that `frame` is entering depend on the block's resources."""
@@ -54,7 +59,7 @@ def watch_resources(frame: FrameType) -> None:
         files = block.files = _possible_files(frame, block)
     if has_databases and not late_commit.is_sequential():
         values = _entered_before_item(frame, block) + late_commit.unshared(values)
-    check = has_databases and late_commit.commit_check(values)
+    check = has_databases and late_commit.commit_check(values, may_ack=block.may_ack)
     actions = [check] if check else []
     if files:
         actions.insert(0, partial(buffered_output.flush_in_caller, frame.f_code, files))
@@ -138,15 +143,16 @@ def _entered_before_item(frame: FrameType, block: _Block) -> list[object]:
     contain the work on the item.
 
     A statement such as `with connect() as db:` is an exception, because it often encloses a whole
-    program whose threads share `db`. That connection counts only if it is a PostgreSQL connection
-    on which the block executes SQL.
+    program whose threads share `db`. That connection counts only if the block executes SQL on it,
+    and never if it was opened with `check_same_thread=False`.
     """
     own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
-    used, values = _used_by(frame, block).connections, []
+    names, values = _used_by(frame, block).connections, []
+    used = {id(late_commit.connection_of(source.look_up(frame, name))) for name in names}
     for name in dict.fromkeys(block.outer + own):
         value = source.look_up(frame, name)
         is_opened = name in block.opened and late_commit.connection_of(value) is not None
-        if not is_opened or (name in used and late_commit.is_postgres(value)):
+        if not is_opened or (id(value) in used and not late_commit.is_explicitly_shared(value)):
             values.append(value)
     return values
 

@@ -85,8 +85,8 @@ def job_connections(connections: Iterable[object]) -> list[object]:
     """Return the connections of a pool's handler that can be checked.
 
     A worker runs one job at a time, and its other threads usually belong to libraries. They are
-    therefore assumed not to use the handler's PostgreSQL connections. If that is wrong, the job is
-    only retried. A SQLite connection cannot be examined safely while another thread uses it.
+    therefore assumed not to use the handler's PostgreSQL connections. If that is wrong, an attempt
+    can fail needlessly. A SQLite connection cannot be examined while another thread uses it.
     """
     connections = list(connections)
     return unshared(connections) + list(filter(is_postgres, connections))
@@ -119,17 +119,23 @@ def connection_of(value: Any) -> object:
 
 
 def commit_check(
-    values: Iterable[object], exempt: Container[int] = ()
+    values: Iterable[object], exempt: Container[int] = (), may_ack: bool = False
 ) -> Callable[[], None] | None:
     """Return a function that raises UnsettledItem if one of `values` has uncommitted writes.
 
     Return None if none of the values is a database connection or session. `exempt` has the id() of
-    each driver connection whose transaction will be committed before the ack.
+    each driver connection whose transaction will be committed before the ack. `may_ack` is true if
+    the work can ack explicitly, which permits it to leave uncommitted writes.
     """
     databases = list({id(each): each for value in values for each in _databases_of(value)}.values())
     # Use weak references. If the block fails, check() stays registered although it never runs, and
     # it must not keep a connection and its locks alive.
     watched = [(_weak_reference(each), _begin(each, exempt)) for each in databases]
+
+    def forget() -> None:
+        for _, (state, _) in watched:
+            if state:
+                state.unchecked_since = None
 
     def check() -> None:
         if any(_has_writes(reference(), changes, exempt) for reference, (_, changes) in watched):
@@ -142,10 +148,10 @@ def commit_check(
                 "nothing but still holds a lock. In those cases, call rollback(). If the writes "
                 "may be lost, as in a cache, call item.ack() at the end of the block"
             )
-        for _, (state, _) in watched:
-            if state:
-                state.unchecked_since = None
+        forget()
 
+    if may_ack:  # An explicit ack skips check(), and later work must not be refused for it.
+        forget()
     return check if databases else None
 
 
@@ -226,6 +232,22 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
             if database.in_transaction and _has_changed_rows(database, earlier_changes):
                 return _writes_to_file(database)
     return is_postgres(database) and has_postgres_writes(database)
+
+
+def is_writing(connection: Any) -> bool:
+    """Return whether a driver's connection has a write transaction, even one without changes."""
+    if is_postgres(connection):
+        return has_postgres_writes(connection)
+    return (
+        _is_instance(connection, _SQLITE)
+        and connection.in_transaction
+        and _writes_to_file(connection)
+    )
+
+
+def is_explicitly_shared(value: object) -> bool:
+    """Return whether `value` is a sqlite3 connection with `check_same_thread=False`."""
+    return _is_instance(value, _SQLITE) and not sqlite_state.is_confined(value)
 
 
 def is_postgres(value: object) -> bool:

@@ -8,7 +8,8 @@ The worker cannot safely roll back a connection, which may belong to another thr
 The pool replaces the worker instead, in two cases:
 
 - A failed job has left a write transaction open. Its locks would block the other workers, and the
-  next job would see or commit its partial writes.
+  next job would see or commit its partial writes. The worker is kept if that transaction might also
+  contain the writes of acked jobs.
 - A later job finds the connection unusable. Replacing the worker at the first database error would
   often be needless, because many handlers reconnect by themselves. It would also be risky, because
   a new worker may be unable to start during an outage.
@@ -19,11 +20,11 @@ from __future__ import annotations
 import gc
 import sys
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from mpqueue._checks import late_commit
+from mpqueue._checks import late_commit, resources
 
 _ERRORS = "psycopg.Error", "psycopg2.Error", "sqlalchemy.exc.SQLAlchemyError"
 _IN_FAILED_TRANSACTION = "25P02"  # An SQLSTATE of PostgreSQL.
@@ -71,44 +72,46 @@ def _first_database_error(error: BaseException | None, seen: set[int]) -> object
     return first
 
 
-def has_open_writes(connections: Iterable[object], initial_writers: set[tuple[int, int]]) -> bool:
-    """Return whether a failed job has left a write transaction open.
+class HandlerConnections:
+    """The connections on which a worker's handler executes SQL."""
 
-    Every SQLite database is checked, but PostgreSQL is checked only through `connections`.
-    `initial_writers` is the result of `sqlite_writers()` before the worker's first job. The caller
-    must first drop the job's exception, because its traceback can keep a connection alive.
+    def __init__(self, handler: object) -> None:
+        self._look_up = resources.handler_connections(handler)
+        # The id() of each connection that was checked in every job so far, or None before the first
+        # job. Only these connections are known to have no uncommitted writes of acked jobs.
+        self._always_checked: set[int] | None = None
+
+    def begin_job(self) -> Callable[[], None] | None:
+        """Return a function that raises if the job leaves uncommitted writes, or None."""
+        if self._look_up is None:
+            return None
+        checked = late_commit.job_connections(self._look_up())
+        ids, earlier = set(map(id, checked)), self._always_checked
+        self._always_checked = ids if earlier is None else ids & earlier
+        return late_commit.commit_check(checked)
+
+    def has_open_writes(self) -> bool:
+        """Return whether a failed job has left a write transaction that can be discarded."""
+        if self._look_up and self._always_checked:
+            # If a connection has failed, its transaction is already rolled back.
+            with suppress(Exception):
+                usable = late_commit.job_connections(self._look_up())
+                safe = (each for each in usable if id(each) in self._always_checked)
+                return any(map(late_commit.is_writing, safe))
+        return False
+
+
+def free_discarded_connections() -> None:
+    """Free the sqlite3 connections that a failed job has dropped with a write lock still held.
+
+    The caller must first drop the job's exception, because its traceback can keep them alive.
     """
-    if sqlite_writers() - initial_writers:
-        return True
-    # If the connection has failed, the server has already rolled back its transaction.
-    with suppress(Exception):
-        postgres = filter(late_commit.is_postgres, connections)
-        return any(map(late_commit.has_postgres_writes, postgres))
-    return False
+    if "sqlite3" in sys.modules:
+        from mpqueue._util.sqlite_locks import process_has_write_lock
 
-
-def sqlite_writers() -> set[tuple[int, int]]:
-    """Return the id() and `total_changes` of each SQLite connection that may be writing.
-
-    Discarded connections are freed first, which rolls back their transactions.
-    """
-    if "sqlite3" not in sys.modules:
-        return set()
-    import sqlite3
-
-    from mpqueue._util.sqlite_locks import process_has_write_lock
-
-    writers = set()
-    # Searching all objects is slow, so look for a lock first. A lock alone proves nothing, because
-    # a connection in the locking mode EXCLUSIVE keeps it between transactions.
-    if process_has_write_lock():
-        gc.collect()  # A discarded connection is part of a reference cycle.
-        for each in gc.get_objects() if process_has_write_lock() else ():
-            if issubclass(type(each), sqlite3.Connection):
-                with suppress(sqlite3.ProgrammingError):  # The connection is closed.
-                    if each.in_transaction:
-                        writers.add((id(each), each.total_changes))
-    return writers
+        # A connection is part of a reference cycle. Garbage collection is slow, so test first.
+        if process_has_write_lock():
+            gc.collect()
 
 
 def free_discarded_sessions() -> None:

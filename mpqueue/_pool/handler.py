@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from subprocess import CalledProcessError
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._checks import background_work, late_commit, resources, uncommitted
+from mpqueue._checks import background_work, uncommitted
 from mpqueue._core import retries, stdlib_compat
 from mpqueue._pool import (
     completion,
@@ -167,8 +167,7 @@ def _run_jobs(
 ) -> None:
     queue = application.queue
     pid, reported, codec = os.getpid(), "", queue._bound_codec
-    has_failed, databases = False, resources.handler_connections(handler)
-    initial_writers = connections.sqlite_writers()
+    has_failed, databases = False, connections.HandlerConnections(handler)
     for position, fields in end.jobs(loop.run_until_readable):
         value = fields[0]
         if codec is not None:
@@ -193,8 +192,7 @@ def _run_jobs(
         before = uncommitted.puts_started()
         earlier_processes = subprocesses.discarded[:]
         try:
-            watched = databases and late_commit.job_connections(databases())
-            if watched and (check := late_commit.commit_check(watched)):
+            if check := databases.begin_job():
                 uncommitted.before_ack(sys._getframe(), [check])
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
@@ -242,7 +240,8 @@ def _run_jobs(
                 cause = f"{lasting.strerror}: {lasting.filename or 'an output file'}"
                 report = Report("unwritable", position, cause, errno=lasting.errno)
             connections.free_discarded_sessions()
-            if connections.has_open_writes(databases() if databases else (), initial_writers):
+            connections.free_discarded_connections()
+            if databases.has_open_writes():
                 report = report._replace(left_writes=True)
         end.end_output()
         if report is not None:

@@ -499,6 +499,20 @@ def test_a_retry_is_not_acked_on_the_uncommitted_rows_of_a_failed_attempt(
     assert run_python(f"import runpy; runpy.run_path({str(script)!r})") == f"{left}\n"
 
 
+def test_the_writes_before_an_explicit_ack_do_not_prevent_later_acks(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    (q := open_queue()).put_many([b"miss", b"hit"])
+    with contextlib.closing(sqlite3.connect(tmp_path / "db")) as cache, q.consumer() as consumer:
+        cache.execute("CREATE TABLE effects (n)")
+        for item in consumer.drain():
+            with item:
+                if not cache.execute("SELECT * FROM effects").fetchall():
+                    cache.execute(INSERT)
+                    item.ack()
+    assert len(q) == 0
+
+
 def test_the_transaction_of_another_thread_does_not_prevent_an_ack(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
@@ -528,8 +542,9 @@ def test_a_postgres_connection_that_threads_can_share_is_checked_only_if_the_blo
         threads.submit(db.execute, INSERT).result()
         with contextlib.suppress(mpqueue.UnsettledItem):
             if is_used:
+                cursor = db.cursor()
                 with consumer.reserve():
-                    db.execute(INSERT)
+                    cursor.execute(INSERT)
             else:
                 with consumer.reserve():
                     pass

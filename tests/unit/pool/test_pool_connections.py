@@ -20,7 +20,7 @@ from pool_rig import rig as rig
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("failure", "workers"), [("flush", 2), ("disconnect", 2), ("leak", 1), ("statement", 2)]
+    ("failure", "workers"), [("flush", 2), ("disconnect", 2), ("leak", 1), ("statement", 1)]
 )
 def test_only_the_bad_job_fails(rig: Rig, tmp_path: Path, failure: str, workers: int) -> None:
     import sqlalchemy as sa  # The import is too slow for the collection of tests.
@@ -65,14 +65,19 @@ def test_a_failed_job_does_not_leave_its_sqlite_transaction_open(
     rig: Rig, tmp_path: Path, pragma: str, style: str, workers: int
 ) -> None:
     connect = functools.partial(sqlite3.connect, tmp_path / "db", timeout=0)
-    shared = functools.cache(connect)
+    shared = None
     with closing(connect()) as db:
         db.executescript("CREATE TABLE effects (number, pid)")
+
+    def initialize() -> None:
+        nonlocal shared
+        shared = connect()
 
     def handle(number: int) -> None:
         gc.disable()  # A chance collection would hide a leak.
         warnings.simplefilter("ignore", ResourceWarning)
-        db = connect() if style == "discarded" else shared()
+        db = connect() if style == "discarded" else shared
+        shared.execute("SELECT 1")
         db.execute(f"PRAGMA {pragma}")
         db.execute("INSERT INTO effects VALUES (?, ?)", (number, os.getpid()))
         if number == 2:
@@ -84,11 +89,33 @@ def test_a_failed_job_does_not_leave_its_sqlite_transaction_open(
             db.close()
 
     rig.q.put_many(range(5))
-    summary = rig.run(handle, processes=1, start_method="fork")
+    summary = rig.run(handle, processes=1, start_method="fork", initializer=initialize)
     assert (summary.done, summary.failed, summary.unclean_exits) == (4, 0, 0)
     with closing(connect()) as db:
         numbers, pids = zip(*db.execute("SELECT * FROM effects"), strict=True)
     assert (sorted(numbers), len(set(pids))) == ([0, 1, 3, 4], workers)
+
+
+def test_a_worker_is_kept_if_its_transaction_may_contain_acked_jobs(
+    rig: Rig, tmp_path: Path
+) -> None:
+    """The connection is opened during the first job, so that job is acked without a check."""
+    db = None
+
+    def handle(number: int) -> None:
+        nonlocal db
+        db = db or sqlite3.connect(tmp_path / "db")
+        if number == 1:
+            raise mpqueue.Reject("invalid")
+        db.execute("CREATE TABLE IF NOT EXISTS effects (number)")
+        db.execute("INSERT INTO effects VALUES (?)", [number])
+        if number == 2:
+            db.commit()
+
+    rig.q.put_many(range(3))
+    assert rig.run(handle, processes=1, start_method="fork").done == 2
+    with closing(sqlite3.connect(tmp_path / "db")) as reader:
+        assert reader.execute("SELECT * FROM effects").fetchall() == [(0,), (2,)]
 
 
 @pytest.mark.extended
