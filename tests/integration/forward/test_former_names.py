@@ -396,8 +396,9 @@ def test_a_loss_is_an_upper_bound_if_the_name_changes_with_the_address(
     """The new address can lead to the same broker, which has every item under the former name."""
     open_queue(segment_size=65536).put_many([bytes(8000)] * 100, atomic=False)
     forward_once(broker.url)
-    alias = broker.url.replace("127.0.0.1", "localhost")
-    assert "at most" in forward_once(alias, "--name=b", "--acked=resend", code=5)
+    socket = Path(broker.url.removeprefix("redis+unix://"))
+    (alias := socket.with_name("alias")).symlink_to(socket)
+    assert "at most" in forward_once(f"redis+unix://{alias}", "--name=b", "--acked=resend", code=5)
 
 
 @pytest.mark.parametrize("broker", ["redis"], indirect=True)
