@@ -8,9 +8,6 @@ alone and then replicated. Neither time includes creating the tables or the stre
 about two seconds before a queue first uses a replicated NATS stream. The forwarder's time includes
 connecting. So does that of the PostgreSQL client, for which connecting is expensive.
 
-Only one queue may send atomic batches to a replicated NATS stream. `nats-cluster` measures that
-queue, and `nats-cluster-unbatched` measures any other queue, which sends one item at a time.
-
 The speed of a disk or a virtual CPU can change from one second to the next. Within a round, the
 forwarder and the client therefore take turns of a few batches, and each is timed only during its
 own turns. The forwarder schedules its checks by the clock, so it makes about twice as many per item
@@ -55,9 +52,6 @@ class _Client(systems.System):
     def send(self, batches: Batches) -> Generator[None, None, None]:
         """Yield once after the setup, which is not timed, and then after each confirmed batch."""
         raise NotImplementedError
-
-    def admit_queue(self, queue_uuid: str) -> None:
-        """Prepare the broker for the forwarder of a new queue."""
 
 
 class _Redis(_Client):
@@ -130,14 +124,8 @@ class _Nats(_Client):
     name = "nats-py, publish_async"
     package = "nats"
 
-    def __init__(
-        self, urls: list[str], allow_batches: Callable[[str], object] | None = None
-    ) -> None:
-        self._urls, self._allow_batches = urls, allow_batches
-
-    def admit_queue(self, queue_uuid: str) -> None:
-        if self._allow_batches:
-            self._allow_batches(queue_uuid)
+    def __init__(self, urls: list[str]) -> None:
+        self._urls = urls
 
     def send(self, batches: Batches) -> Generator[None, None, None]:
         with asyncio.Runner() as runner:
@@ -207,18 +195,12 @@ def _nats_servers() -> Iterator[Deployment]:
         server.call(lambda stream: stream.add_stream(**config))
         yield "nats", server.url, _Nats([server.url])
     with _running(load("clusters").NatsCluster()) as cluster:
-        config["allow_atomic"] = load("clusters").nats_version() >= (2, 15) or None
+        config["allow_batched"] = load("clusters").nats_version() >= (2, 15) or None
         config["num_replicas"] = 3
-
-        def allow_batches(queue_uuid: str) -> None:
-            named = config | {"metadata": {"mpqueue-batches": f"mpq.queue.{queue_uuid}"}}
-            cluster.ask(cluster.nodes[0], lambda stream: stream.update_stream(**named))
-
         cluster.ask(cluster.nodes[0], lambda stream: stream.add_stream(**config))
         leader = cluster.leader()  # A random server would add a hop to only some of the runs.
         url = leader.url.replace("//", f"//{leader.credentials}@")
-        yield "nats-cluster", url, _Nats([url], allow_batches)
-        yield "nats-cluster-unbatched", url, _Nats([url])
+        yield "nats-cluster", url, _Nats([url])
 
 
 def _servers() -> Generator[Deployment, None, None]:
@@ -260,11 +242,10 @@ def _round(deployment: Deployment, batch_count: int, scratch: Path) -> tuple[flo
         contextlib.closing(client.send(batches)) as sending,
     ):
         next(sending)
-        client.admit_queue(queue.uuid)
         for batch in batches:
             queue.put_many(batch)
         # A NATS cluster before 2.15 is refused by default.
-        weak = kind.startswith("nats-cluster") and load("clusters").nats_version() < (2, 15)
+        weak = kind == "nats-cluster" and load("clusters").nats_version() < (2, 15)
         sink = forward.open_sink(url, create=True, allow_weak=weak)
         forwarder = forward.Forwarder(queue, sink, batch=BATCH)
         forwarder.check()  # Creates the tables, or waits for the replicas of a stream.

@@ -11,8 +11,8 @@ from typing import Any
 from nats.js import api
 from nats.js import errors as js_errors
 
+from mpqueue.forward.nats import fast_batch
 from mpqueue.forward.nats.errors import NO_LEADER, NO_STREAM, is_from_leader
-from mpqueue.forward.nats.retention import BATCH_OWNER
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 
 STREAM = "mpq"
@@ -42,14 +42,14 @@ async def has_stream(js: Any, subject: str) -> bool:
 async def create_stream(js: Any, replicas: int, version: tuple[int, ...], subject: str) -> str:
     """Create the stream that all queues share, and return its name.
 
-    If the server's `version` supports atomic batches, they are enabled, and the stream's metadata
-    reserves them for the queue that publishes to `subject`.
+    Fast batches are enabled if the server's `version` supports them. `subject` is the queue's
+    subject, and is used only in error messages.
     """
     config = api.StreamConfig(
         name=STREAM, subjects=["mpq.>"], discard=api.DiscardPolicy.NEW, num_replicas=replicas
     )
-    if version >= (2, 12):  # An older server may reject these settings.
-        config.allow_atomic, config.metadata = True, {BATCH_OWNER: subject}
+    if version >= fast_batch.VERSION:  # An older server may reject this setting.
+        config.allow_batched = True
     try:
         await js.add_stream(config)
     except js_errors.APIError as error:
@@ -61,7 +61,7 @@ async def create_stream(js: Any, replicas: int, version: tuple[int, ...], subjec
         if error.err_code == _NAME_IN_USE:
             await await_leader(js, STREAM)
             if (await js.stream_info(STREAM)).config.subjects == config.subjects:
-                return STREAM  # Another queue has just created the stream, with other metadata.
+                return STREAM  # Another queue has just created the stream, with other settings.
             raise SinkRefused(
                 f"cannot create the stream {STREAM}, because it exists with other subjects; "
                 f"add the subject {subject} to a stream, or create a stream for it"

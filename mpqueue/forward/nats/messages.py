@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
@@ -84,9 +84,9 @@ class Messages:
     """The messages of a queue's subject, read from the stream's leader."""
 
     def __init__(self, client: Any, stream: str, subject: str, uuid: str, timeout_s: float) -> None:
-        self._client = client
-        self._stream = stream
-        self._subject = subject
+        self.client = client
+        self.stream = stream
+        self.subject = subject
         self._uuid = uuid
         self._requests = Requests(client, stream, timeout_s)
         self._timeout_s = timeout_s
@@ -98,11 +98,11 @@ class Messages:
 
     async def last(self) -> Any:
         """Return the subject's newest message, or None if the subject is empty."""
-        if message := await self.get(last_by_subj=self._subject):
+        if message := await self.get(last_by_subj=self.subject):
             return message
         # After the newest message has been removed, NATS 2.9 can fail to find the remaining ones.
-        manager = self._client.jsm(timeout=self._timeout_s)
-        state = (await manager.stream_info(self._stream, self._subject)).state
+        manager = self.client.jsm(timeout=self._timeout_s)
+        state = (await manager.stream_info(self.stream, self.subject)).state
         end = state.last_seq + 1 if state.subjects else 0
         while not message and (link := await last_between(self.next_link, 0, end)):
             message, end = await self.get(seq=link.seq), link.seq  # A reader may have removed it.
@@ -118,11 +118,31 @@ class Messages:
         for seq in seqs:
             link = await next_link(seq)
             message = None if link and link.seq == seq else await self.get(seq=seq)
-            if message and message.subject != self._subject:
-                raise SinkRefused(
-                    f"the server stored a message for {self._subject} under the subject "
-                    f"{message.subject}; remove the mapping from the server's configuration"
-                )
+            if message and message.subject != self.subject:
+                raise self._diverted(message.subject)
+
+    async def locate(self, records: Sequence[Record], first: int, last: int) -> dict[Offset, int]:
+        """Return the stream sequence number of each record that is stored from `first` to `last`.
+
+        Raise SinkRefused if one of the records is stored under another subject in that range.
+        """
+        missing, found = {self.id_of(record, 0): record.offset for record in records}, {}
+        # Read the messages of other publishers only if the queue's subject lacks a record.
+        for subject in self.subject, ">":
+            reader, seq = self._reader(subject), first
+            while missing and seq <= last and (raw := await reader.next(seq)):
+                if offset := missing.pop(_headers(raw).get("Nats-Msg-Id", ""), None):
+                    if raw["subject"] != self.subject:
+                        raise self._diverted(raw["subject"])
+                    found[offset] = raw["seq"]
+                seq = raw["seq"] + 1
+        return found
+
+    def _diverted(self, subject: str) -> SinkRefused:
+        return SinkRefused(
+            f"the server stored a message for {self.subject} under the subject {subject}; remove "
+            "the mapping from the server's configuration"
+        )
 
     async def next_link(self, seq: int) -> Link | None:
         """Return the subject's first message at or after a sequence number."""
@@ -141,7 +161,7 @@ class Messages:
 
         The messages in `known`, whose keys are sequence numbers, are not read again.
         """
-        reader = self._reader(self._subject)
+        reader = self._reader(self.subject)
 
         async def next_link(seq: int) -> Link | None:
             return known.get(seq) or self._link(await reader.next(seq))
@@ -312,7 +332,7 @@ class Messages:
         handled.
         """
         headers = {"Nats-Expected-Last-Sequence": str(1 << 59)}
-        reply = await self._client.request(self._subject, b"", timeout_s, headers=headers)
+        reply = await self.client.request(self.subject, b"", timeout_s, headers=headers)
         if (ack := json.loads(reply.data)).get("error", {}).get("err_code") != WRONG_LAST_SEQUENCE:
             raise SinkUnavailable(describe_rejection(ack))
 
@@ -338,7 +358,7 @@ class Messages:
     def id_of(self, record: Record, salt: int) -> str:
         """Return a message id for a record. Each value of `salt` gives a different id."""
         (epoch, seq), body, _, enqueued_at = record
-        which = _native.xxh64(f"{self._subject}{enqueued_at:.3f}".encode()) ^ _native.xxh64(body)
+        which = _native.xxh64(f"{self.subject}{enqueued_at:.3f}".encode()) ^ _native.xxh64(body)
         return f"{self._uuid}:{epoch}:{seq}:{which ^ salt:x}"
 
     def offset(self, message: Any) -> Offset:
@@ -349,7 +369,7 @@ class Messages:
         uuid, *offset = headers.get("Nats-Msg-Id", "").split(":")
         if uuid != self._uuid or len(offset) not in (2, 3):
             raise SinkRefused(
-                f"subject {self._subject} has messages from another publisher; use another --name"
+                f"subject {self.subject} has messages from another publisher; use another --name"
             )
         return int(offset[0]), int(offset[1])
 
@@ -357,7 +377,7 @@ class Messages:
         """Return a message's offset, (0, 0) if it has another subject, or None for no message."""
         if message is None:
             return None
-        return self.offset(message) if message.subject == self._subject else NO_OFFSET
+        return self.offset(message) if message.subject == self.subject else NO_OFFSET
 
     def _reader(self, subject: str) -> _Reader:
         return _Reader(self._requests, subject)

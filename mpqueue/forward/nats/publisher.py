@@ -1,17 +1,17 @@
 """Publish records to a NATS stream, and find out which of them the stream has stored.
 
 During an election, a cluster can drop a message and store later ones. Records are therefore sent to
-a cluster in atomic batches, which the stream stores completely or not at all. If the stream's
-settings rule out atomic batches, records are sent one at a time. A single server, or a cluster that
-is too old for atomic batches, receives ordinary messages.
+a cluster in fast batches (`nats.fast_batch`), which end at the first dropped message. If the stream
+does not allow fast batches, records are sent one at a time. A single server, or a cluster that is
+too old for fast batches, receives ordinary messages.
 
-The server rejects an atomic batch if it has recently seen the id of any message in the batch. This
-makes it safe to retry a batch that timed out: only the first copy to arrive is stored. The server's
-other kind of batch (`allow_batched`) is unsuitable, because it silently skips a message with a
-known id even if the original was discarded.
+Only the response to an ordinary message says why the message was rejected, or that it was dropped
+as a duplicate. After an incomplete batch or a duplicate, the publisher therefore sends the next
+record as an ordinary message, and doubles the batch size after each success.
 
-Conditional publishing cannot replace atomic batches, as tests with NATS 2.15.3 show:
+The server's other mechanisms cannot replace fast batches, as tests with NATS 2.15.3 show:
 
+- Atomic batches from several publishers can make a replica discard confirmed messages.
 - `Nats-Expected-Last-Sequence` is satisfied if another publisher takes a dropped message's number.
   A stream with `republish` also copies the header, which makes the receiving stream reject the
   republished message.
@@ -19,11 +19,6 @@ Conditional publishing cannot replace atomic batches, as tests with NATS 2.15.3 
   reliably reject a late batch either, because a purge resets the subject's number to 0.
 - Each replica evaluates `Nats-Expected-Last-Msg-Id` separately, and one that has restarted can
   discard a message that the leader confirms.
-
-The rejection of a batch does not identify the record at fault. The publisher then sends the first
-record as an ordinary message, and doubles the batch size after each success.
-
-Only one queue may send atomic batches to a stream. See `retention.find_batch_obstacle()`.
 """
 
 from __future__ import annotations
@@ -31,23 +26,22 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats import retention
+from mpqueue.forward.nats import fast_batch
+from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT
 from mpqueue.forward.nats.errors import NO_RESPONDER, count_accepted
 from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, Messages
 from mpqueue.forward.nats.receipt import Receipt, hash_offset
+from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import RecordRefused, SinkRefused
 
-_ATOMIC_VERSION = (2, 15)  # The oldest version whose atomic batches were tested.
-_ATOMIC_MAX = 1000  # The server's default limit. Clients cannot read the configured one.
-_BATCH_TOO_LARGE = 10199
+T = TypeVar("T")
+
 # A write that sends its records one at a time returns after this fraction of its timeout.
 _SERIAL_SHARE = 0.1
 # The client writes to its socket only when the event loop runs. Yielding to the loop after this
@@ -88,22 +82,26 @@ def limit_resend(batch: Sequence[Record], until: Offset, is_first: bool) -> Sequ
 
 
 class Publisher:
-    """Publishes a queue's records through one connection."""
+    """Publishes a queue's records through one connection.
 
-    def __init__(self, client: Any, stream: str, subject: str, messages: Messages) -> None:
-        self._client, self._stream, self._subject = client, stream, subject
-        self._messages = messages
-        self._clustered = self._atomic = False
-        self._serial = False  # Whether the stream's settings rule out atomic batches.
-        # The maximum number of records in an atomic batch, and the limit to which it may grow.
-        self._size = self._size_max = _ATOMIC_MAX
+    `check` must raise if the stream is unavailable or no longer has the subject.
+    """
+
+    def __init__(self, messages: Messages, check: Callable[[], Awaitable[object]]) -> None:
+        self._client, self._stream = messages.client, messages.stream
+        self._subject, self._messages, self._check = messages.subject, messages, check
+        self._clustered = self._fast = False
+        self._serial = False  # Whether the stream's settings rule out fast batches.
+        self._size = GAP_SEARCH_LIMIT  # The maximum number of records in the next fast batch.
         # Whether the cluster may have rejected the next record earlier, and still remember its id.
         self._may_be_rejected = True
+        name = re.escape(self._stream.encode())
         # Matching the usual response is several times faster than parsing it as JSON.
-        self._stored = re.compile(rb'{"stream":"%b", ?"seq":(\d+)}' % re.escape(stream.encode()))
+        self._stored = re.compile(rb'{"stream":"%b", ?"seq":(\d+)}' % name)
         self._inbox = ""
         self._exchange_id = self._wanted = 0
         self._acks: dict[int, Any] = {}
+        self._batch_responses = fast_batch.Responses(0)
         self._other_stream = ""  # The name of another stream that answered the last exchange.
         self._answered = asyncio.Event()
 
@@ -111,17 +109,21 @@ class Publisher:
         """Subscribe to the server's responses."""
         self._inbox = self._client.new_inbox()
         await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
+        await self._client.subscribe(f"{self._inbox}.*.*.>", cb=self._note_batch_response)
 
     def configure(
         self, settings: Mapping[str, Any], version: tuple[int, ...], clustered: bool
     ) -> str | None:
         """Choose how to publish. Return a warning if the stream makes publishing slow."""
-        self._clustered, self._atomic = clustered, clustered and version >= _ATOMIC_VERSION
-        reason = retention.find_batch_obstacle(settings, self._subject) if self._atomic else None
-        self._serial = bool(reason)
-        return reason and (
-            "forwarding is slow, because items must be sent one at a time to stay in order: "
-            f"{reason}"
+        supported = clustered and version >= fast_batch.VERSION
+        self._clustered, self._fast = clustered, supported and bool(settings.get("allow_batched"))
+        self._serial = supported and not self._fast
+        if not self._serial:
+            return None
+        return (
+            f"forwarding is slow, because the stream {self._stream} lacks allow_batched, so items "
+            f"must be sent one at a time to stay in order; run nats stream edit {self._stream} "
+            "--allow-fast"
         )
 
     def limit(self, batch: Sequence[Record], offered: Offset) -> Sequence[Record]:
@@ -136,48 +138,66 @@ class Publisher:
         retried = self._clustered and self._may_be_rejected and batch[0].offset <= offered
         if retried:
             return batch[:1]
-        return batch[: self._size] if self._atomic else batch
+        return batch[: self._size] if self._fast else batch
+
+    def is_fast(self, batch: Sequence[Record]) -> bool:
+        """Return whether to pass these records to `send_fast()` instead of `send()`."""
+        return self._fast and len(batch) > 1
+
+    async def send_fast(self, batch: Sequence[Record], after: list[str], timeout_s: float) -> int:
+        """Send a fast batch, and return its `Responses.last_seq` when it has ended.
+
+        `after` has the `Mpq-After` header of each record. The caller must verify the batch, and
+        then call `resize()`.
+        """
+        self._may_be_rejected = False
+        return await self._await(self._send_fast(batch, after), timeout_s)
+
+    def resize(self, grow: bool) -> None:
+        """Double the size of the next fast batch, or reduce it to one record."""
+        self._size = min(2 * self._size, GAP_SEARCH_LIMIT) if grow else 1
 
     async def send(self, batch: Sequence[Record], after: list[str], timeout_s: float) -> list[Any]:
-        """Send records, and return a response for each leading one that the stream has stored.
+        """Send ordinary messages, and return a response for each leading one that was stored.
 
         `after` has the `Mpq-After` header of each record. The result is never empty. Raise
         RecordRefused if the first record is too large, and SinkUnavailable for other failures.
         """
         self._may_be_rejected = False
-        if self._serial:
-            acks = await self._send_serially(batch, after, timeout_s)
-        elif self._atomic and len(batch) > 1:
-            acks = await self._send_atomic(batch, after)
-            acks = acks or await self._send_ordinary(batch[:1], after, timeout_s)
-        else:
-            acks = await self._send_ordinary(batch, after, timeout_s)
-        self._size = min(2 * self._size, self._size_max)
-        return acks
+        self.resize(grow=True)
+        send = self._send_serially if self._serial else self._send_ordinary
+        return await self._await(send(batch, after, timeout_s), timeout_s)
 
-    @asynccontextmanager
-    async def explaining_timeout(
-        self, check: Callable[[], Awaitable[object]]
-    ) -> AsyncIterator[None]:
-        """Turn a timeout in the `with` block into SinkRefused if only another stream has responded.
+    async def _await(self, work: Awaitable[T], timeout_s: float) -> T:
+        """Await `work`. Turn its timeout into SinkRefused if only another stream has responded.
 
         That stream has then taken the messages, and a retry would publish more messages into it.
         However, a leaf node's stream can respond in addition to the expected stream, which may just
-        be down. `check` is therefore called first. It must raise if the expected stream is
-        unavailable or no longer has the subject.
+        be down. The expected stream is therefore checked first.
         """
         try:
-            yield
+            return await unless_stalled(self._client, work, timeout_s)
         except TimeoutError as error:
             if not self._other_stream or self._answered.is_set():
                 raise
-            await check()
+            await self._check()
             if self._answered.is_set():
                 raise
             raise SinkRefused(
                 f"the stream {self._other_stream} responded instead of {self._stream}; check that "
                 f"no subject mapping in the server's configuration applies to {self._subject}"
             ) from error
+
+    async def _send_fast(self, batch: Sequence[Record], after: list[str]) -> int:
+        responses = self._batch_responses = fast_batch.Responses(len(batch))
+        replies = fast_batch.reply_subjects(self._expect(0), len(batch))
+        for number, (record, reply) in enumerate(zip(batch, replies, strict=True)):
+            fields = self._headers(batch, number, after, 0)
+            await self._client.publish(self._subject, record.body, reply=reply, headers=fields)
+            if number % _CHUNK == _CHUNK - 1:
+                await asyncio.sleep(0)
+        await self._answered.wait()
+        return responses.last_seq
 
     async def _send_serially(
         self, batch: Sequence[Record], after: list[str], timeout_s: float
@@ -196,34 +216,6 @@ class Publisher:
                 break
         return acks
 
-    async def _send_atomic(self, batch: Sequence[Record], after: list[str]) -> list[Any]:
-        """Send an atomic batch. Return a response for each record, or [] if it is rejected."""
-        batch_id, count = secrets.token_hex(8), len(batch)
-        inbox = self._expect(1)
-        for number, record in enumerate(batch):
-            fields, reply = self._headers(batch, number, after, 0), ""
-            fields |= {"Nats-Batch-Id": batch_id, "Nats-Batch-Sequence": str(number + 1)}
-            # Request a response only for the last message, which commits the batch. The commit
-            # fails if any earlier message has failed.
-            if number == count - 1:
-                fields["Nats-Batch-Commit"], reply = "1", f"{inbox}.0"
-            await self._client.publish(self._subject, record.body, reply=reply, headers=fields)
-            if number % _CHUNK == _CHUNK - 1:
-                await asyncio.sleep(0)
-        await self._answered.wait()
-        ack = self._acks[0]
-        if error := ack.get("error"):
-            if error.get("err_code") == _BATCH_TOO_LARGE:
-                self._size_max = count // 2
-            self._size = 1
-            return []
-        if (ack.get("batch"), ack.get("count")) != (batch_id, count):
-            raise SinkUnavailable(
-                f"the stream {self._stream} did not confirm the whole batch; check that every "
-                "server runs NATS 2.15 or later"
-            )
-        return [{"seq": seq + 1} for seq in range(ack["seq"] - count, ack["seq"])]
-
     async def _send_ordinary(
         self, batch: Sequence[Record], after: list[str], timeout_s: float, start: int = 0
     ) -> list[Any]:
@@ -232,6 +224,8 @@ class Publisher:
         while pending:
             acks |= await self._exchange(batch, pending, after, salt)
             pending = [number for number in pending if acks[number].get("duplicate")]
+            if pending:  # A fast batch would silently skip any further duplicates.
+                self.resize(grow=False)
             unnumbered = any(not acks[number].get("seq") for number in pending)
             if unnumbered and self._clustered and not self._may_be_rejected:
                 # A duplicate has no sequence number if its original was rejected or is still
@@ -285,16 +279,25 @@ class Publisher:
 
     async def _note_ack(self, message: Any) -> None:
         _, exchange_id, index = message.subject.rsplit(".", 2)
-        if int(exchange_id) != self._exchange_id:
-            return
-        number = int(index)
-        if message.headers and message.headers.get("Status") == "503":
-            self._acks[number] = {"error": {"description": NO_RESPONDER}}
-        elif stored := self._stored.fullmatch(message.data):
-            self._acks[number] = {"seq": int(stored[1])}
-        elif ((ack := json.loads(message.data)).get("stream") or self._stream) == self._stream:
-            self._acks[number] = ack
-        else:  # Another stream's ack is no confirmation, because its settings were not checked.
-            self._other_stream = ack["stream"]
-        if len(self._acks) == self._wanted:
+        if int(exchange_id) == self._exchange_id and (ack := self._parse(message)):
+            self._acks[int(index)] = ack
+            if len(self._acks) == self._wanted:
+                self._answered.set()
+
+    async def _note_batch_response(self, message: Any) -> None:
+        is_current = message.subject.startswith(f"{self._inbox}.{self._exchange_id}.")
+        response = self._parse(message) if is_current and not self._answered.is_set() else None
+        if response and self._batch_responses.add(message.subject, response):
             self._answered.set()
+
+    def _parse(self, message: Any) -> Any:
+        """Return the server's response in a message, or None if another stream sent it."""
+        if message.headers and message.headers.get("Status") == "503":
+            return {"error": {"description": NO_RESPONDER}}
+        if stored := self._stored.fullmatch(message.data):
+            return {"seq": int(stored[1])}
+        if ((response := json.loads(message.data)).get("stream") or self._stream) == self._stream:
+            return response
+        # Another stream's ack is no confirmation, because its settings were not checked.
+        self._other_stream = response["stream"]
+        return None

@@ -19,6 +19,7 @@ from mpqueue.forward.nats.messages import Messages
 
 _STEP_MESSAGES = 2048
 _REPORT_AFTER_S, _REPORT_INTERVAL_S = 5.0, 60.0
+_Key = tuple[str, str, bool]  # The subject, the leader, and whether skipped messages are read.
 
 
 class ReadBack:
@@ -36,7 +37,7 @@ class ReadBack:
         self, owner: object, start: int, ends: list[int], warn: Callable[[str], object]
     ) -> None:
         self.owner, self.start, self.ends, self._warn = owner, start, ends, warn
-        self.next_seq = start  # The caller advances this when it has verified a step.
+        self.next_seq = start  # The first message after the verified steps.
         self._report_at = monotonic() + _REPORT_AFTER_S
 
     @property
@@ -67,3 +68,43 @@ class ReadBack:
         first, recent = max(first, self.next_seq), not self.start
         await messages.find_unreadable(first, end, stop_at, note, recent)
         return resume
+
+
+class ReadBacks:
+    """The unfinished read-backs of a sink, which outlive its connections.
+
+    For each subject and leader, there can be one read-back of the recent messages and one of the
+    messages that a consumer has skipped.
+    """
+
+    def __init__(self, warn: Callable[[str], object]) -> None:
+        self._warn = warn
+        self._scans: dict[_Key, ReadBack] = {}
+        self._furthest: dict[_Key, int] = {}  # The highest sequence number reached under each key.
+
+    @property
+    def progress(self) -> int:
+        """A number that grows whenever a read-back gets further than its predecessors."""
+        return sum(self._furthest.values())
+
+    def resume(
+        self, subject: str, leader: str, owner: object, start: int, ends: list[int]
+    ) -> ReadBack:
+        """Return the unfinished read-back with these arguments, or a new one."""
+        key = subject, leader, bool(start)
+        scan = self._scans.get(key)
+        if not scan or (scan.owner, scan.start, scan.ends) != (owner, start, ends):
+            scan = self._scans[key] = ReadBack(owner, start, ends, self._warn)
+        return scan
+
+    def advance(self, scan: ReadBack, seq: int) -> None:
+        """Record that the step of `scan` that returned `seq` has been verified."""
+        scan.next_seq = seq
+        for key, each in self._scans.items():
+            if each is scan:
+                self._furthest[key] = max(seq, self._furthest.get(key, 0))
+
+    def forget(self, subject: str, leader: str) -> None:
+        """Discard the read-backs of a check that has completed."""
+        for after_skip in False, True:
+            self._scans.pop((subject, leader, after_skip), None)

@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Any
 
 from nats import errors
+from nats.js import api
 from nats.js import errors as js_errors
 
 from mpqueue.forward.nats.timeout import unless_stalled
@@ -107,3 +108,9 @@ def _parse(data: bytes) -> Any:
             raise js_errors.APIError.from_error(response["error"])
         return None
     return response["message"]
+
+
+def parse_info(raw: Any) -> Any:
+    """Parse a copy of a stream's description, because the client modifies what it parses."""
+    copies = {name: dict(part) for name, part in raw.items() if isinstance(part, dict)}
+    return api.StreamInfo.from_response(raw | copies)

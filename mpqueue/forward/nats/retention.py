@@ -33,9 +33,6 @@ In 2.10 and 2.12, a restarted replica can apply an old purge or limit to newer m
 versions cannot sync every write.
 """
 
-BATCH_OWNER = "mpqueue-batches"
-"""The key in a stream's metadata whose value is the subject that may receive atomic batches."""
-
 _DEFAULTS: tuple[object, ...] = (None, 0, -1, "", "none", "default", [])  # 0 also matches False.
 """The values with which the server reports that a setting is unused or unlimited."""
 
@@ -50,9 +47,9 @@ _ALWAYS_SAFE = {
     *("subjects", "num_replicas"),
     # These settings can make the server reject a request, but never remove a message. `discard` has
     # no effect without a limit.
-    *("max_msg_size", "deny_delete", "deny_purge", "discard", "allow_atomic"),
+    *("max_msg_size", "deny_delete", "deny_purge", "discard", "allow_batched"),
     # These apply only to messages with headers that the sink never sets.
-    *("allow_msg_ttl", "allow_batched"),
+    *("allow_msg_ttl", "allow_atomic"),
     # If the server drops a message as a duplicate, the sink verifies that the original is stored.
     "duplicate_window",
 }
@@ -154,39 +151,6 @@ def find_obstacle(config: Mapping[str, Any], subject: str, limit: tuple[int, str
             f"each item needs up to {_OVERHEAD} bytes of overhead; raise the limit"
         )
     return None
-
-
-def find_batch_obstacle(config: Mapping[str, Any], subject: str) -> str | None:
-    """Describe why the sink cannot send atomic batches, and the remedy, or return None.
-
-    In NATS 2.15, overlapping atomic batches can make a replica discard confirmed messages. If one
-    Raft log entry contains the end of a batch and the start of another, the server can take a
-    snapshot just before that entry. A replica that loads the snapshot counts the end of the first
-    batch as rejected, and skips that many later messages. A queue waits for each batch before it
-    sends the next, so the fault cannot occur if only one queue sends batches to the stream.
-    """
-    stream, republish = config["name"], config.get("republish")
-    if republish and _matches(republish.get("src") or ">", subject):
-        return (
-            f"the stream {stream} has republish set, and another stream could discard the "
-            "republished messages of an atomic batch; use a consumer or a source instead"
-        )
-    if not config.get("allow_atomic"):
-        return (
-            f"the stream {stream} lacks allow_atomic; run nats stream edit {stream} --allow-batch"
-        )
-    # Compare the whole subject, because copies of a queue have the same UUID.
-    owner = (config.get("metadata") or {}).get(BATCH_OWNER)
-    if owner == subject or config["subjects"] == [subject]:
-        return None
-    rule = f"only one queue may send atomic batches to the stream {stream}"
-    command = f"nats stream edit {stream} --metadata {BATCH_OWNER}={subject}"
-    if not owner:
-        return f"{rule}; to choose this queue, run {command}"
-    return (
-        f"{rule}, and that queue has the subject {owner}; use a separate stream for each busy "
-        f"queue, or stop that queue's forwarder and run {command}"
-    )
 
 
 def find_weakness(

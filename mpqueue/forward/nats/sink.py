@@ -28,7 +28,7 @@ from nats.js import errors as js_errors
 
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
+from mpqueue.forward.nats import consumers, evidence, fast_batch, losses, marker, retention
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, end_of_chain
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import await_leader, create_stream, describe_missing, has_stream
@@ -40,7 +40,8 @@ from mpqueue.forward.nats.loop import LoopThread
 from mpqueue.forward.nats.messages import NO_OFFSET, Messages
 from mpqueue.forward.nats.optional import OptionalChecks
 from mpqueue.forward.nats.publisher import Publisher, limit_resend, predecessors
-from mpqueue.forward.nats.readback import ReadBack
+from mpqueue.forward.nats.readback import ReadBacks
+from mpqueue.forward.nats.reads import parse_info
 from mpqueue.forward.nats.receipt import (
     Receipt,
     count_removed,
@@ -54,7 +55,7 @@ from mpqueue.forward.nats.receipt import (
 )
 from mpqueue.forward.nats.rollout import Rollout
 from mpqueue.forward.nats.servers import Client, Servers, disconnect, leader_of, parse_url
-from mpqueue.forward.nats.timeout import unless_server_gone, unless_stalled
+from mpqueue.forward.nats.timeout import unless_server_gone
 from mpqueue.forward.nats.topology import Topology
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
@@ -89,15 +90,12 @@ class NatsSubject(BaseSink):
         self._warned: set[str] = set()
         self._in_doubt = False  # See `Source.in_doubt`.
         self._scanning = False  # Whether a long read is running, during which heartbeats are sent.
-        # The scans that read messages back to find corrupt ones. The key is (subject, leader,
-        # after_skip), where `after_skip` is true for a scan of messages that a consumer skipped.
-        self._read_backs: dict[tuple[str, str, bool], ReadBack] = {}
-        self._furthest: dict[tuple[str, str, bool], int] = {}  # The highest seq each scan reached.
+        self._read_backs = ReadBacks(self._warn_once)
         self._created = 0  # A hash of the stream's creation time on the latest connection.
         self._leader = ""  # The name and election time of the stream's leader on this connection.
         self._running: Servers
         self._limits: dict[str, int] = {}
-        self._count = 0  # The number of messages in the subject when the settings were last read.
+        self._totals = fast_batch.Totals(0, 0, 0)  # As of the last check of the settings.
         self._removed = 0  # The stream's total of removed messages, modulo REMOVED_MODULUS.
         self._stored = 0  # The number of messages in the subject when `_removed` was read.
         self._rollout = Rollout(options)
@@ -206,7 +204,7 @@ class NatsSubject(BaseSink):
 
     @property
     def _check_progress(self) -> int:
-        return sum(self._furthest.values())
+        return self._read_backs.progress
 
     # ---- Methods that run in the event loop
 
@@ -243,7 +241,7 @@ class NatsSubject(BaseSink):
         self._messages = Messages(
             self._client, self._stream, self._subject, self._uuid, self._options.timeout_s
         )
-        self._publisher = Publisher(self._client, self._stream, self._subject, self._messages)
+        self._publisher = Publisher(self._messages, self._check_settings)
         await self._publisher.subscribe()
         await self._check_settings()
 
@@ -259,8 +257,8 @@ class NatsSubject(BaseSink):
         raw = await self._describe(subjects_filter=self._subject)
         checked_before = bool(self._leader)
         self._created, self._leader = hash_created(raw["created"]), leader_of(raw)
-        found, settings = _parse_info(raw), raw["config"]
-        self._count = sum((raw["state"].get("subjects") or {}).values())
+        found, settings = parse_info(raw), raw["config"]
+        self._totals = fast_batch.Totals.of(raw)
         if not retention.stores_subject(settings, self._subject):
             raise SinkUnavailable(f"the subject was removed from the stream {self._stream}")
         self.receipt = for_stream(self.receipt, self._created)
@@ -330,7 +328,7 @@ class NatsSubject(BaseSink):
         messages. The stream's counters show this fault only until the next publish by any client.
         Each connection therefore reads back the first message that it sends.
         """
-        first, count, seq = self._state.first_seq, self._count, min(seqs)
+        first, count, seq = self._state.first_seq, self._totals.in_subject, min(seqs)
         readable = self._has_written or await self._messages.get(seq=seq)
         self._has_written = True
         await self._check_settings()
@@ -338,7 +336,8 @@ class NatsSubject(BaseSink):
         if seq < first or (not readable and seq in stored and len(stored) == self._state.messages):
             text = f"the stream {self._stream} confirmed message {seq} but cannot read it"
             raise self._refusal(f"{text}; {RESTART}")
-        if self._count < count + len(seqs) and self._settings["subjects"] != [self._subject]:
+        is_shared = self._settings["subjects"] != [self._subject]
+        if is_shared and self._totals.in_subject < count + len(seqs):
             await self._messages.check_not_diverted(seqs)
 
     async def _request(self, operation: str, consumer: str = "", **arguments: Any) -> Any:
@@ -482,8 +481,7 @@ class NatsSubject(BaseSink):
 
     def _end_check(self, baseline: Baseline, gaps: list[Gap]) -> None:
         """Keep `baseline` for the next check, and clear the state of the search for corruption."""
-        for after_skip in False, True:
-            self._read_backs.pop((self._subject, self._running.leader, after_skip), None)
+        self._read_backs.forget(self._subject, self._running.leader)
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
         self._baselines[self._subject] = baseline._replace(leader=leader, group=self._running.group)
         self._amend(reason="", missed=0, unreadable=(), corrupt=False)
@@ -514,7 +512,7 @@ class NatsSubject(BaseSink):
         while True:
             listing = changed and losses.can_list(self._state)
             raw = await self._describe(subjects_filter=self._subject, deleted_details=listing)
-            self._state, self._times = _parse_info(raw).state, retention.message_times(raw)
+            self._state, self._times = parse_info(raw).state, retention.message_times(raw)
             self._removed = count_removed(self._state)
             self._stored = (raw["state"].get("subjects") or {}).get(self._subject, 0)
             if changed:
@@ -574,7 +572,7 @@ class NatsSubject(BaseSink):
         return listed
 
     async def _read_state(self) -> Any:
-        return _parse_info(await self._describe()).state
+        return parse_info(await self._describe()).state
 
     def _amend(self, **fields: Any) -> None:
         self._baselines[self._subject] = self._baselines[self._subject]._replace(**fields)
@@ -600,17 +598,14 @@ class NatsSubject(BaseSink):
 
     async def _scan(self, start: int, ends: list[int]) -> None:
         """Run or resume a `ReadBack`, and record any corruption in the baseline."""
-        key = self._subject, self._running.leader, bool(start)
         owner = self._running.leader_id or object(), self._created  # An unknown id never matches.
-        scan = self._read_backs.get(key)
-        if not scan or (scan.owner, scan.start, scan.ends) != (owner, start, ends):
-            scan = self._read_backs[key] = ReadBack(owner, start, ends, self._warn_once)
+        scan = self._read_backs.resume(self._subject, self._running.leader, owner, start, ends)
         while not scan.finished:
             resume = await scan.step(self._messages, self._state.first_seq, self._note_unreadable)
             # Raise if the leader has changed. Also refresh the count of removed messages.
             await self._check_settings()
             await self._judge_unreadable()
-            scan.next_seq, self._furthest[key] = resume, max(resume, self._furthest.get(key, 0))
+            self._read_backs.advance(scan, resume)
 
     def _note_unreadable(self, numbers: range) -> None:
         if not self._removals.has_listed(numbers):
@@ -775,10 +770,11 @@ class NatsSubject(BaseSink):
         """Send records, and return the number of leading ones that the stream has stored."""
         resent = batch[0].offset <= max(self._resend_until, self._repair_until)
         after = predecessors(batch, self._last, self.receipt, self._state.last_seq, resent)
-        work = self._publisher.send(batch, after, self.write_timeout)
-        async with self._publisher.explaining_timeout(self._check_settings):
-            acks = await unless_stalled(self._client, work, self.write_timeout)
-        await self._check_nothing_discarded([ack["seq"] for ack in acks])
+        if not self._publisher.is_fast(batch):
+            acks = await self._publisher.send(batch, after, self.write_timeout)
+            await self._check_nothing_discarded([ack["seq"] for ack in acks])
+        elif not (acks := await self._send_fast(batch, after, resent)):
+            return await self._send(batch[:1])
         fresh = sum(not ack.get("duplicate") for ack in acks)
         self._baselines[self._subject] = self._baselines[self._subject].after_send(fresh)
         self._last = self._confirmed = batch[len(acks) - 1].offset
@@ -787,11 +783,15 @@ class NatsSubject(BaseSink):
         self.receipt = self._receipt_after(earlier, seq, self._last)
         return len(acks)
 
-
-def _parse_info(raw: Any) -> Any:
-    """Parse a copy of a stream's description, because the client modifies what it parses."""
-    copies = {name: dict(part) for name, part in raw.items() if isinstance(part, dict)}
-    return api.StreamInfo.from_response(raw | copies)
+    async def _send_fast(self, batch: Sequence[Record], after: list[str], resent: bool) -> Any:
+        """Send a fast batch, and return a response for each leading record that was stored."""
+        before = self._totals
+        last_seq = await self._publisher.send_fast(batch, after, self.write_timeout)
+        await self._check_settings()
+        totals = before, self._totals
+        seqs = await fast_batch.verify(self._messages, batch, last_seq, *totals, resent)
+        self._publisher.resize(grow=len(seqs) == len(batch))
+        return [{"seq": seq} for seq in seqs]
 
 
 make = NatsSubject

@@ -1,13 +1,12 @@
-"""The NATS sink keeps items in order when a cluster drops or rejects a part of a batch.
+"""The NATS sink keeps items in order when a cluster drops, skips or rejects a part of a batch.
 
-A single server stands in for the cluster. If it is older than NATS 2.15, the tests imitate its
-handling of atomic batches.
+A single server stands in for the cluster.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -16,10 +15,11 @@ import pytest
 
 import mpqueue
 from brokers import Nats
-from clusters import nats_version
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.forward import Forwarder, open_sink
+from test_failover import require_recent_nats
+from test_nats_mappings import MappingServer
 from test_nats_removals import clustered, create_stream, nats
 
 pytestmark = pytest.mark.exhaustive
@@ -27,91 +27,70 @@ pytestmark = pytest.mark.exhaustive
 __all__ = ["clustered", "forward_once", "nats"]  # fixtures
 
 ITEMS = [b"%d" % number for number in range(10)]
-BATCH_MAX = 20
 NO_RETRY = "--retry-timeout", "0s"
-
-
-class SmallBatches(Nats):
-    def start(self) -> None:
-        if nats_version() >= (2, 15):
-            self.settings = f"jetstream {{limits {{batch {{max_msgs: {BATCH_MAX}}}}}}}"
-        super().start()
+Hook = Callable[[Any], Awaitable[object]]
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Nats]:
-    yield from run_server("nats", SmallBatches)
+    require_recent_nats()
+    yield from run_server("nats", MappingServer)
 
 
 class Network:
-    """Intercepts the messages that the sink publishes."""
+    """Holds back each fast batch until it is complete, so that a test can interfere with it."""
 
     def __init__(self, publish: Any) -> None:
         self.drop = b""  # The next message with this body finds no leader.
-        self.on_commit: Any = None  # A coroutine function that runs before the next commit.
-        self.commits: list[int] = []  # The size of each atomic batch.
-        self.settings: dict[str, Any] = {}
-        self._publish, self._imitate = publish, nats_version() < (2, 15)
-        self._staged: dict[str, list[Any]] = {}
-        self._ids: set[str] = set()
+        self.before: Hook | None = None  # Called with the client before the next batch is sent.
+        self.after: Hook | None = None  # Called when the server has answered that batch.
+        self.sizes: list[int] = []  # The size of each fast batch.
+        self.batch: list[tuple[str, bytes, Any]] = []  # The messages of the latest batch.
+        self._publish = publish
 
     async def publish(self, client: Any, subject: str, body: bytes, **options: Any) -> None:
-        headers, reply = options.get("headers") or {}, options.get("reply")
-        if ".STREAM.CREATE." in subject or ".STREAM.UPDATE." in subject:
-            self.settings = json.loads(body)
-        if "Nats-Batch-Commit" in headers:
-            self.commits.append(int(headers["Nats-Batch-Sequence"]))
-            if hook := self.on_commit:
-                self.on_commit = None
-                await hook(client, subject, body, options)
-        if headers and body == self.drop:
-            self.drop, response = b"", {"error": {"description": "no leader"}}
-        elif self._imitate and "Nats-Batch-Id" in headers:
-            response = await self._stage(client, subject, body, headers)
-        else:
-            self._ids.add(headers.get("Nats-Msg-Id", ""))
-            await self._publish(client, subject, body, **options)
+        if not (reply := options.get("reply", "")).endswith(".$FI"):
+            await self.send(client, [(subject, body, options)])
             return
-        if reply:
-            await self._publish(client, reply, json.dumps(response).encode())
+        self.batch = [*([] if reply.endswith(".0.$FI") else self.batch), (subject, body, options)]
+        if reply.endswith(".2.$FI"):
+            self.sizes.append(len(self.batch))
+            before, after, self.before, self.after = self.before, self.after, None, None
+            if before:
+                await before(client)
+            await self.send(client, self.batch)
+            if after:
+                await self.store(client, "mpq.other", b"", {})  # This message follows the batch.
+                await after(client)
 
-    async def _stage(self, client: Any, subject: str, body: bytes, headers: Any) -> Any:
-        name, count = headers["Nats-Batch-Id"], int(headers["Nats-Batch-Sequence"])
-        staged = self._staged.setdefault(name, [])
-        staged.append((body, {k: v for k, v in headers.items() if "Batch" not in k}))
-        if "Nats-Batch-Commit" not in headers:
-            return None
-        size_max = self.settings.get("max_msg_size", -1)
-        failures = {
-            10174: not self.settings.get("allow_atomic"),
-            10199: count > BATCH_MAX,
-            10176: count != sum(size_max < 0 or len(b) < size_max for b, _ in staged),
-            10201: any(fields["Nats-Msg-Id"] in self._ids for _, fields in staged),
-        }
-        for code in filter(failures.get, failures):
-            return {"error": {"err_code": code}}
-        for data, fields in staged:
-            ack = await client.jetstream(timeout=60).publish(subject, data, headers=fields)
-        return {"seq": ack.seq, "batch": name, "count": count}
+    async def send(self, client: Any, messages: list[tuple[str, bytes, Any]]) -> None:
+        for subject, body, options in messages:
+            if options.get("headers") and body == self.drop:
+                self.drop, response = b"", {"error": {"description": "no leader"}}
+                await self._publish(client, options["reply"], json.dumps(response).encode())
+            else:
+                await self._publish(client, subject, body, **options)
+
+    async def store(self, client: Any, subject: str, body: bytes, options: Any) -> int:
+        """Store an ordinary copy of a message, and return its stream sequence number."""
+        ack = await client.jetstream(timeout=60).publish(
+            subject, body, headers=options.get("headers")
+        )
+        return int(ack.seq)
+
+    async def remember(self, client: Any, index: int) -> None:
+        """Make the server remember the id of a message in the batch, without keeping it."""
+        seq = await self.store(client, *self.batch[index])
+        await client.jsm(timeout=60).delete_msg("mpq", seq)
 
 
 @pytest.fixture
 def network(nats: Nats, clustered: None, monkeypatch: pytest.MonkeyPatch) -> Network:
     from nats.aio.client import Client
 
-    from mpqueue.forward.nats.sink import NatsSubject
-
-    async def request(sink: Any, operation: str, **arguments: Any) -> Any:
-        response = await original(sink, operation, **arguments)
-        if operation == "STREAM.INFO":
-            for name in "allow_atomic", "metadata":
-                response["config"].setdefault(name, network.settings.get(name))
-        return response
-
-    original, network = NatsSubject._request, Network(Client.publish)
-    monkeypatch.setattr(NatsSubject, "_request", request)
+    network = Network(Client.publish)
     monkeypatch.setattr(Client, "publish", lambda *args, **kwargs: network.publish(*args, **kwargs))
-    monkeypatch.setattr("mpqueue.forward.nats.publisher._ATOMIC_VERSION", (2, 15))
+    monkeypatch.setattr("mpqueue.forward.nats.fast_batch.VERSION", (2, 15))
     return network
 
 
@@ -122,29 +101,55 @@ def q(open_queue: OpenQueue) -> mpqueue.Queue:
     return queue
 
 
+def unordered(nats: Nats, q: mpqueue.Queue) -> list[bytes]:
+    """Return the sorted bodies in a subject that has received a resent message."""
+    return sorted(each.body for each in nats.stored(q.uuid))
+
+
 @pytest.mark.parametrize("dropped", [0, 4, 8])
 def test_a_message_that_an_election_drops_is_not_overtaken(
     nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, dropped: int
 ) -> None:
+    q.put_many(ITEMS)
     network.drop = ITEMS[dropped]
-    forward_once(nats.url, "--create")
-    assert bodies(nats, q) == ITEMS
-    assert network.commits[0] == 9
-    assert network.commits[1:]
+    forward_once(nats.url, "--create", "--batch", 10, *NO_RETRY)
+    assert bodies(nats, q) == ITEMS * 2
+    assert network.sizes[0] == 9
+    assert network.sizes[1:]
 
 
-@pytest.mark.parametrize("remedy", ["--allow-batch", "use a consumer or a source"])
-def test_items_are_sent_one_at_a_time_if_atomic_batches_cannot_be_used(
-    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, remedy: str
+def test_every_queue_sends_fast_batches_to_a_shared_stream(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    with mpqueue.Queue(tmp_path / "other") as other:
+        other.put_many(ITEMS)
+        for each in q, other:
+            assert "slow" not in forward_once(nats.url, "--create", *NO_RETRY, path=each.path)
+            assert bodies(nats, each) == ITEMS
+    assert network.sizes == [9, 9]
+
+
+def test_a_second_stream_stores_the_republished_messages_of_a_batch(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
     from nats.js.api import RePublish
 
-    republishing = {"allow_atomic": True, "republish": RePublish("mpq.>", "copy.>")}
-    create_stream(nats, **({} if remedy == "--allow-batch" else republishing))
+    create_stream(nats, allow_batched=True, republish=RePublish("mpq.>", "copy.>"))
+    nats.call(lambda js: js.add_stream(name="copy", subjects=["copy.>"]))
+    forward_once(nats.url, *NO_RETRY)
+    last = nats.call(lambda js: js.publish("copy.end", b""))
+    nats.call(lambda js: js.delete_stream("copy"))
+    assert (last.seq, network.sizes) == (len(ITEMS) + 1, [9])
+
+
+def test_items_are_sent_one_at_a_time_if_the_stream_does_not_allow_fast_batches(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    create_stream(nats)
     network.drop = ITEMS[4]
     text = forward_once(nats.url)
     assert bodies(nats, q) == ITEMS
-    assert (text.count(remedy), network.commits) == (1, [])
+    assert (text.count("nats stream edit mpq --allow-fast"), network.sizes) == (1, [])
 
 
 @pytest.mark.parametrize(("share", "writes"), [(1000, 1), (0, len(ITEMS) - 1)])
@@ -172,91 +177,114 @@ def test_only_the_rejected_one_of_several_single_items_is_dead_lettered(
     assert [letter.body for letter in q.dead] == [bytes(2000)]
 
 
-def test_a_late_commit_of_an_abandoned_batch_adds_no_duplicates(
-    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
+@pytest.mark.parametrize("arrived", [1, 5, 9])
+def test_the_late_arrival_of_an_abandoned_batch_adds_no_duplicates(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, arrived: int
 ) -> None:
-    async def abandon(_: Any, subject: str, body: bytes, options: Any) -> None:
-        network.on_commit = lambda client, *_: client.publish(subject, body, **options)
+    async def abandon(_: Any) -> None:
+        late = network.batch[:arrived]
+        network.before = lambda client: network.send(client, late)
         raise TimeoutError
 
-    network.on_commit = abandon
+    network.before = abandon
     forward_once(nats.url, "--create")
-    assert (bodies(nats, q), network.on_commit) == (ITEMS, None)
+    assert (bodies(nats, q), network.before) == (ITEMS, None)
+    q.put(b"last")
+    assert "1 sent, 0 skipped, 0 resent" in forward_once(nats.url, *NO_RETRY)
 
 
 def test_discarded_messages_whose_ids_the_server_remembers_are_resent_in_order(
     nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
-    async def store_and_purge(client: Any, subject: str, body: bytes, options: Any) -> None:
-        await client.request(subject, body, 60, headers=options["headers"])
-        await client.jsm(timeout=60).purge_stream("mpq")
+    async def store_and_purge(client: Any) -> None:
+        for index in range(5):
+            await network.remember(client, index)
         raise TimeoutError
 
-    network.on_commit = store_and_purge
+    network.before = store_and_purge
     forward_once(nats.url, "--create")
-    assert (bodies(nats, q), network.on_commit) == (ITEMS, None)
+    assert (bodies(nats, q), network.before) == (ITEMS, None)
 
 
-@pytest.mark.parametrize("change", [{"allow_atomic": False}, {"max_msg_size": 1000}], ids=str)
+@pytest.mark.parametrize("skipped", [0, 4, 8])
+def test_a_message_that_the_server_skips_is_not_confirmed(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, skipped: int
+) -> None:
+    async def abandon(client: Any) -> None:
+        await network.remember(client, skipped)
+        raise TimeoutError
+
+    network.before = abandon
+    with mock.patch("mpqueue.forward.nats.publisher.Publisher.limit", lambda _, batch, __: batch):
+        forward_once(nats.url, "--create")
+    assert unordered(nats, q) == ITEMS
+    assert "0 resent, 0 lost" in forward_once(nats.url, *NO_RETRY)
+
+
+def test_a_purge_by_a_reader_does_not_hide_a_skipped_message_in_a_resend(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    from mpqueue.forward.nats.sink import NatsSubject
+
+    def resending(sink: Any, source: Any) -> None:
+        original(sink, source)
+        sink._resend_until = source.confirmed[0], 1000
+
+    forward_once(nats.url, "--create")
+    q.put_many(more := [b"more %d" % number for number in range(10)])
+    original, network.before = NatsSubject.open, lambda client: network.remember(client, 4)
+    with mock.patch.object(NatsSubject, "open", resending):
+        forward_once(nats.url)
+    assert unordered(nats, q) == ITEMS + more
+
+
+def test_messages_that_a_reader_removes_at_once_are_not_sent_again(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    network.after = lambda client: client.jsm(timeout=60).purge_stream("mpq")
+    forward_once(nats.url, "--create", *NO_RETRY)
+    assert (bodies(nats, q), network.after) == (ITEMS[-1:], None)
+
+
+def test_a_removal_does_not_excuse_a_batch_that_ended_early(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    create_stream(nats, others=20, allow_batched=True)
+    network.drop = ITEMS[4]
+    network.after = lambda client: client.jsm(timeout=60).purge_stream("mpq", subject="mpq.other")
+    forward_once(nats.url, *NO_RETRY)
+    assert (bodies(nats, q), network.after) == (ITEMS, None)
+
+
+@pytest.mark.parametrize("purged", [False, True])
+def test_the_items_of_a_partly_diverted_batch_stay_queued(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, purged: bool
+) -> None:
+    async def divert(client: Any) -> None:
+        network.batch[4] = f"mpq.all.{q.uuid}", *network.batch[4][1:]
+        if purged:
+            await client.jsm(timeout=60).purge_stream("mpq")
+
+    create_stream(nats, others=5, allow_batched=True)
+    network.before = divert
+    assert f"under the subject mpq.other.{q.uuid}; remove" in forward_once(nats.url, code=7)
+    assert len(q) == len(ITEMS)
+
+
+@pytest.mark.parametrize("change", [{"allow_batched": False}, {"max_msg_size": 1000}], ids=str)
 def test_a_setting_can_change_during_a_batch(
     nats: Nats, network: Network, q: mpqueue.Queue, change: Any
 ) -> None:
-    async def edit(client: Any, *_: Any) -> None:
-        settings = json.dumps(network.settings | change).encode()
-        await client.request("$JS.API.STREAM.UPDATE.mpq", settings, 60)
+    async def edit(client: Any) -> None:
+        manager = client.jsm(timeout=60)
+        await manager.update_stream((await manager.stream_info("mpq")).config, **change)
 
-    network.on_commit, large = edit, [bytes(2000)]
+    network.before, large = edit, [bytes(2000)]
     q.put_many([*large, b"last"])
     Forwarder(q, open_sink(nats.url, create=True), retry_timeout=0).run(once=True)
     kept, dead = ([], large) if "max_msg_size" in change else (large, [])
     assert bodies(nats, q) == [*ITEMS, *kept, b"last"]
     assert [letter.body for letter in q.dead] == dead
-
-
-def test_batches_stay_below_the_limit_of_the_server(
-    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
-) -> None:
-    q.put_many(ITEMS * 7)
-    forward_once(nats.url, "--create", "--batch", 40, *NO_RETRY)
-    assert bodies(nats, q) == ITEMS * 8
-    assert [size for size in network.commits if size > BATCH_MAX] == [39]
-
-
-def test_only_the_queue_that_created_a_stream_sends_it_atomic_batches(
-    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, tmp_path: Path
-) -> None:
-    """Overlapping batches can make a replica discard confirmed messages."""
-    assert "slow" not in forward_once(nats.url, "--create", *NO_RETRY)
-    assert network.commits == [9]
-    warnings: list[str] = []
-    with mpqueue.Queue(tmp_path / "other") as other:
-        other.put_many(ITEMS)
-        network.drop = ITEMS[4]
-        Forwarder(other, open_sink(nats.url, create=True, on_warning=warnings.append)).run(
-            once=True
-        )
-        assert (bodies(nats, other), network.commits) == (ITEMS, [9])
-    assert sum(f"that queue has the subject mpq.spool.{q.uuid}" in text for text in warnings) == 1
-
-
-@pytest.mark.parametrize(
-    "stream", ["shared", "shared with a copy", "named in metadata", "separate"]
-)
-def test_a_shared_stream_receives_atomic_batches_only_if_its_metadata_names_the_queue(
-    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, stream: str
-) -> None:
-    subject = f"mpq.spool.{q.uuid}"
-    config = {
-        "shared": {},
-        "named in metadata": {"metadata": {"mpqueue-batches": subject}},
-        "separate": {"subjects": [subject]},
-        "shared with a copy": {"metadata": {"mpqueue-batches": f"mpq.copy.{q.uuid}"}},
-    }[stream]
-    create_stream(nats, allow_atomic=True, **config)
-    text = forward_once(nats.url, *NO_RETRY)
-    assert bodies(nats, q) == ITEMS
-    assert network.commits == ([] if "shared" in stream else [9])
-    assert (f"--metadata mpqueue-batches={subject}" in text) == ("shared" in stream)
 
 
 def test_a_queue_uses_the_stream_that_another_queue_has_just_created(
@@ -272,18 +300,7 @@ def test_a_queue_uses_the_stream_that_another_queue_has_just_created(
     assert bodies(nats, q) == ITEMS
 
 
-def test_an_ordinary_response_does_not_confirm_a_batch(
-    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
-) -> None:
-    async def ignore_batch(client: Any, subject: str, body: bytes, options: Any) -> None:
-        del options["headers"]["Nats-Batch-Id"]
-
-    network.on_commit = ignore_batch
-    assert "the whole batch" in forward_once(nats.url, "--create", *NO_RETRY, code=74)
-    assert len(q) == len(ITEMS)
-
-
-def test_a_cluster_without_atomic_batches_receives_each_batch_in_one_write(
+def test_a_cluster_without_fast_batches_receives_each_batch_in_one_write(
     nats: Nats, clustered: None, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     from nats.aio.transport import TcpTransport
@@ -297,37 +314,13 @@ def test_a_cluster_without_atomic_batches_receives_each_batch_in_one_write(
     assert list(filter(None, sizes)) == [299, 1]  # The last record is always sent separately.
 
 
-@pytest.mark.parametrize("change", ["renamed", "restored"])
-def test_a_former_name_or_uuid_does_not_become_the_sender_of_batches(
-    nats: Nats,
-    network: Network,
-    q: mpqueue.Queue,
-    forward_once: ForwardOnce,
-    tmp_path: Path,
-    change: str,
-) -> None:
-    """The forwarder first connects under the former name or UUID, which creates the stream."""
-    forward_once(nats.url, "--create")
-    path = Path(q.path)
-    if change == "renamed":
-        forward_once(nats.url, "--name", "new", "--acked", "skip")
-    else:
-        mpqueue.backup(q.path, path := tmp_path / "copy")
-        forward_once(nats.url, "--trust-backup", path=path)
-    nats.call(lambda js: js.delete_stream("mpq"))
-    network.commits.clear()
-    with mpqueue.Queue(path) as current:
-        current.put_many([b"new %d" % number for number in range(10)])
-    code = 5 if change == "restored" else 0  # A backup omits the acked items.
-    assert "slow" not in forward_once(nats.url, "--create", path=path, code=code)
-    assert network.commits
-
-
 def test_a_former_name_causes_no_warning_about_slow_forwarding(
     nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
-    create_stream(nats, allow_atomic=True, metadata={"mpqueue-batches": f"mpq.new.{q.uuid}"})
+    create_stream(nats, subjects=["mpq.spool.>"])
+    nats.call(lambda js: js.add_stream(name="new", subjects=["mpq.new.>"], allow_batched=True))
     assert "slow" in forward_once(nats.url)
     q.put_many(ITEMS)
-    assert "slow" not in forward_once(nats.url, "--name", "new", "--acked", "skip")
-    assert network.commits == [9]
+    text = forward_once(nats.url, "--name", "new", "--acked", "skip")
+    nats.call(lambda js: js.delete_stream("new"))
+    assert ("slow" in text, network.sizes) == (False, [9])

@@ -510,8 +510,8 @@ def clustered(monkeypatch: pytest.MonkeyPatch) -> None:
     original = NatsSubject._request
     monkeypatch.setattr(NatsSubject, "_request", request)
     monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.version", (2, 15))
-    # The installed server may not support atomic batches.
-    monkeypatch.setattr("mpqueue.forward.nats.publisher._ATOMIC_VERSION", (math.inf,))
+    # The installed server may not support fast batches.
+    monkeypatch.setattr("mpqueue.forward.nats.fast_batch.VERSION", (math.inf,))
 
 
 def interleave(nats: Nats, q: mpqueue.Queue, items: int) -> None:
@@ -553,7 +553,7 @@ def test_a_purge_during_the_search_for_gaps_is_not_a_gap(
 
     async def next_link(messages: Any, seq: int) -> Any:
         found = await original(messages, seq)
-        await messages._client.jsm().purge_stream("mpq", seq=7)
+        await messages.client.jsm().purge_stream("mpq", seq=7)
         return found
 
     original = Messages.next_link
