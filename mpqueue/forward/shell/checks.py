@@ -177,7 +177,6 @@ def find_problem(command: str) -> str | None:
         return _BACKGROUND
     if problem := next(_problems(tree), None):
         return f"{problem}. {_OPT_OUT_HINT}"
-    # The tree omits the redirections of compound commands, such as `{ ssh HOST; } </dev/null`.
-    if not re.search("< */dev/null", command) and (program := find_draining_program(tree)):
+    if program := find_draining_program(tree):
         return _DRAINED.format(program)
     return _RETRIES_WITHOUT_INPUT if reads_batch_twice(tree) else None

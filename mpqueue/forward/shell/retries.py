@@ -62,7 +62,9 @@ def find_draining_program(script: Node) -> str | None:
     for loop in (node for node in script.walk() if node.kind == "while"):
         reads = (node.text for node in loop.parts[0].walk() if _reads_part(node))
         if any(not re.search(r" -\w*u|<&", text) for text in reads):
-            for node in _senders(loop) - _piped(loop):
+            groups = (each for part in loop.parts for each in part.walk() if each.has_own_input)
+            redirected = {each for group in groups for each in group.walk()}
+            for node in _senders(loop) - _piped(loop) - redirected:
                 if match := _DRAINS.match(node.text):
                     return match[1]
     return None

@@ -39,6 +39,7 @@ _UNQUOTED_PART = r"\\.|\$\{[^{}]*\}|\$'(?:\\.|[^'\\])*'|'[^']*'|[<>][&|]|&>|[^ \
 _PARENTHESES = r"\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)"
 _ARITHMETIC = rf"\({_PARENTHESES}\)"
 _ASSIGNMENTS = r"""(?:local (?=\w+="?\$[?1]))?(?:\w+\+?=(?>(?:"(?:\\.|[^"\\])*"|[^ "])*) *)+"""
+_REDIRECTS_STDIN = re.compile(r"(?<![1-9<])<(?! */dev/stdin|&0|\()")
 _CLOSERS = {"{": "}", "(": ")", "if": "fi", "for": "done", "while": "done", "until": "done"}
 
 
@@ -68,6 +69,7 @@ class Node:
     source: str = ""
     only_assigns: bool = False
     hides_script: bool = False
+    has_own_input: bool = False  # Whether a compound command or a call redirects its stdin.
 
     def walk(self) -> Iterator[Node]:
         """Yield this node and all of its descendants."""
@@ -136,7 +138,8 @@ class _Parser:
             node = self._words()
             name, argument, *_ = *node.text.replace('"', "").split(" "), ""
             body = self._functions.get(name)
-            return Node("call", [body], argument) if body else node
+            redirects = bool(_REDIRECTS_STDIN.search(node.text))
+            return Node("call", [body], argument, has_own_input=redirects) if body else node
         if node.kind == "case":
             node.parts.append(parse("true " + self._token(rf"(?:{_PARENTHESES}|.)*?\sin\s")))
             while pattern := self._token(r"(?!\s*esac\b)[^)]*\)"):
@@ -151,8 +154,9 @@ class _Parser:
             node.parts.append(self.sequence())
             while self._take(_LIST_END) not in ("", _CLOSERS[node.kind]):
                 node.parts.append(self.sequence())
-        redirections = self._words().parts
-        return Node("redirected", [node, *redirections]) if redirections else node
+        redirections = self._words()
+        node.has_own_input = bool(_REDIRECTS_STDIN.search(redirections.text))
+        return Node("redirected", [node, *redirections.parts]) if redirections.parts else node
 
     def _words(self) -> Node:
         """Parse a simple command."""

@@ -576,6 +576,7 @@ def test_a_retry_or_fallback_without_input_is_refused(prefix: str, command: str)
         'while read -r line; do echo "$line" | ssh host store; done',
         'while read -r line; do { ssh host store "$line"; } </dev/null; done',
         'while read -r line <&3; do ssh host store "$line"; done 3<&0 </dev/null',
+        'store() { ssh host store "$1"; }; while read -r l; do store "$l" </dev/null; done',
         'while read -r line; do ssh -4n host store "$line"; done',
         'while read -r line; do ffmpeg -nostdin -i "$line" out; done',
         'while read -r -u 3 line; do ssh host store "$line"; done 3<&0 </dev/null',
@@ -589,7 +590,7 @@ def test_a_command_that_reads_its_input_once_is_accepted(command: str) -> None:
     assert find_problem(command) is None
 
 
-@pytest.mark.parametrize("prefix", ["", "set +e; ", "jq -r .body | "])
+@pytest.mark.parametrize("prefix", ["", "set +e; ", "jq -r .body | ", "ping host </dev/null; "])
 @pytest.mark.parametrize("program", ["ssh -p 22 host store", "timeout 9 ssh host", "ffmpeg -i"])
 def test_a_program_that_drains_a_read_loop_is_refused(prefix: str, program: str) -> None:
     command = f'{prefix}while read -r line; do {program} "$line"; done'
