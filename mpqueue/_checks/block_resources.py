@@ -55,17 +55,21 @@ def watch_resources(frame: FrameType) -> None:
     # may have ended by the next time that this block is entered.
     has_databases = any(map(late_commit.is_database, values))
     if (files := block.files) is None:
-        block.has_databases = has_databases
+        # A name without a value may refer to a connection that the block opens.
+        names = _used_by(frame, block).connections
+        block.has_databases = has_databases or any(source.look_up(frame, x) is None for x in names)
         files = block.files = _possible_files(frame, block)
     if has_databases and not late_commit.is_sequential():
         values = _entered_before_item(frame, block) + late_commit.unshared(values)
-    check = has_databases and late_commit.commit_check(values, may_ack=block.may_ack)
+    check = block.has_databases and late_commit.commit_check(
+        values, may_ack=block.may_ack, find_at_end=_finder(frame, block)
+    )
     actions = [check] if check else []
     if files:
         actions.insert(0, partial(buffered_output.flush_in_caller, frame.f_code, files))
     if actions:
         uncommitted.before_ack(frame, actions)
-    if actions or has_databases:
+    if actions or block.has_databases:
         return
     # This block uses no file or database. Looking up the names is slow, so do not check it again.
     # Also stop checking the blocks around and inside it that use no other outputs or connections,
@@ -91,7 +95,7 @@ def before_commit(frame: FrameType, exempt: Container[int]) -> Callable[[], None
     if (block := blocks.get(frame.f_lineno)) is None:
         return lambda: None
     values = late_commit.unshared(_possible_databases(frame, block))
-    check = late_commit.commit_check(values, exempt)
+    check = late_commit.commit_check(values, exempt, find_at_end=_finder(frame, block))
     files = _possible_files(frame, block) if block.files is None else block.files
     block.files = files
 
@@ -101,6 +105,12 @@ def before_commit(frame: FrameType, exempt: Container[int]) -> Callable[[], None
             check()
 
     return finish
+
+
+def _finder(frame: FrameType, block: _Block) -> Callable[[], list[object]] | None:
+    """Return a function that finds the block's connections when it ends, or None without any."""
+    names = _used_by(frame, block).connections
+    return partial(late_commit.connections_in_caller, frame.f_code, names) if names else None
 
 
 def _used_by(frame: FrameType, block: _Block) -> resources.Resources:

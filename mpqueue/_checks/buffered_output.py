@@ -22,12 +22,12 @@ import sys
 import threading
 from collections.abc import Iterable
 from contextlib import suppress
-from traceback import walk_stack
 from types import CodeType, FrameType
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from mpqueue._checks import source
+from mpqueue._checks.call_stack import frame_of
 
 _METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
 STDOUT = "<stdout>"  # The output of print(). This cannot be the name of a variable.
@@ -66,8 +66,7 @@ def is_file(value: object) -> bool:
 
 def flush_in_caller(code: CodeType, outputs: Iterable[str]) -> None:
     """Flush the outputs of the innermost running call of `code`. Raise OSError if that fails."""
-    frames = (frame for frame, _ in walk_stack(sys._getframe()) if frame.f_code is code)
-    if frame := next(frames, None):
+    if frame := frame_of(code):
         flush(frame, outputs)
 
 

@@ -243,6 +243,14 @@ def _package(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
+def frame_of(code: CodeType) -> FrameType | None:
+    """Return the frame of the innermost running call of `code`, or None."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame and frame.f_code is not code:
+        frame = frame.f_back
+    return frame
+
+
 def running_loop() -> Any:
     """Return the event loop that is running in this thread, or None, without importing asyncio."""
     asyncio: Any = sys.modules.get("asyncio")

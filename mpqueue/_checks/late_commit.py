@@ -8,6 +8,9 @@ transaction is already open, because psycopg then creates only a savepoint.
 `block_resources` and `task_resources` find the connections that the work uses. The ack is refused
 if one of them has uncommitted writes when the work ends. SQLite and PostgreSQL are supported,
 directly or through SQLAlchemy or Django.
+
+If other threads or tasks may share a connection, its open transaction could be theirs. The ack then
+waits briefly for that transaction to end, and is refused only if the transaction stays open.
 """
 
 from __future__ import annotations
@@ -16,26 +19,33 @@ import ast
 import os
 import sys
 import threading
+import time
 import weakref
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
+from types import CodeType
 from typing import Any
 
 from mpqueue._checks import source, sqlite_state
-from mpqueue._checks.call_stack import running_loop
+from mpqueue._checks.call_stack import frame_of, running_loop
 from mpqueue.exceptions import UnsettledItem
 
+RunTasks = Callable[[float], bool]
+"""A function that runs the thread's other tasks for some seconds, or returns False without any."""
+
+_SHARED_WAIT_S, _SHARED_POLL_S = 1.0, 0.002
 _EXECUTE_METHODS = frozenset({"cursor", "execute", "executemany"})
 _IN_TRANSACTION = 2  # This is PQTRANS_INTRANS in libpq.
 # This query returns a row for each table that the current PostgreSQL transaction has written to,
 # except for temporary tables. Testing only for a transaction ID would not be enough. Row locks,
 # sequences and temporary tables also need an ID, and so does a write that was rolled back to a
-# savepoint.
+# savepoint. TRUNCATE, CREATE and ALTER take an AccessExclusiveLock instead of a RowExclusiveLock.
 _WRITTEN_TABLES = """
     SELECT FROM pg_locks JOIN pg_class ON pg_class.oid = relation
     WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg_backend_pid()
-    AND mode = 'RowExclusiveLock' AND relkind = 'r' AND relpersistence <> 't'
+    AND relpersistence <> 't'
+    AND (mode = 'AccessExclusiveLock' OR mode = 'RowExclusiveLock' AND relkind IN ('r', 'm'))
 """
 _SQLITE = ("sqlite3.Connection",)
 _PSYCOPG = ("psycopg.Connection",)
@@ -84,9 +94,9 @@ def unshared(values: Iterable[object]) -> list[object]:
 def job_connections(connections: Iterable[object]) -> list[object]:
     """Return the connections of a pool's handler that can be checked.
 
-    A worker runs one job at a time, and its other threads usually belong to libraries. They are
-    therefore assumed not to use the handler's PostgreSQL connections. If that is wrong, an attempt
-    can fail needlessly. A SQLite connection cannot be examined while another thread uses it.
+    A worker runs one job at a time, and its other threads usually belong to libraries. Its
+    PostgreSQL connections are therefore always checked. A SQLite connection cannot be examined
+    while another thread uses it.
     """
     connections = list(connections)
     return unshared(connections) + list(filter(is_postgres, connections))
@@ -118,14 +128,32 @@ def connection_of(value: Any) -> object:
     return value if _is_instance(value, _SQLITE + _POSTGRES) else None
 
 
-def commit_check(
-    values: Iterable[object], exempt: Container[int] = (), may_ack: bool = False
-) -> Callable[[], None] | None:
-    """Return a function that raises UnsettledItem if one of `values` has uncommitted writes.
+def connections_in_caller(code: CodeType, names: Iterable[str]) -> list[object]:
+    """Return the unshared connections that `names` now refer to in the running call of `code`."""
+    frame = frame_of(code)
+    values = (connection_of(source.look_up(frame, name)) for name in names) if frame else ()
+    # unshared() is slow for a new SQLite connection, so skip those that have nothing to check.
+    return unshared(filter(_in_transaction, values))
 
-    Return None if none of the values is a database connection or session. `exempt` has the id() of
-    each driver connection whose transaction will be committed before the ack. `may_ack` is true if
-    the work can ack explicitly, which permits it to leave uncommitted writes.
+
+def commit_check(
+    values: Iterable[object],
+    exempt: Container[int] = (),
+    may_ack: bool = False,
+    find_at_end: Callable[[], Iterable[object]] | None = None,
+    run_tasks: RunTasks | None = None,
+) -> Callable[[], None] | None:
+    """Return a function that raises UnsettledItem if a database has uncommitted writes.
+
+    Return None if there is nothing to check.
+
+    Args:
+        values: The objects that the work may use, of which only connections and sessions count.
+        exempt: The id() of each driver connection that will be committed before the ack.
+        may_ack: Whether the work can ack explicitly, which permits it to leave uncommitted writes.
+        find_at_end: Returns the driver connections when the work has ended. The work may have
+            opened some of them.
+        run_tasks: Lets the tasks of an event loop that is not running end their transactions.
     """
     databases = list({id(each): each for value in values for each in _databases_of(value)}.values())
     # Use weak references. If the block fails, check() stays registered although it never runs, and
@@ -137,8 +165,16 @@ def commit_check(
             if state:
                 state.unchecked_since = None
 
+    def unfinished() -> Iterator[bool]:
+        for each in find_at_end() if find_at_end else ():
+            if not any(reference() is each for reference, _ in watched):
+                watched.append((_weak_reference(each), _begin_late(each)))
+        for reference, (_, changes) in watched:
+            has_writes = partial(_has_writes, database := reference(), changes, exempt)
+            yield _persists(has_writes, database, run_tasks)
+
     def check() -> None:
-        if any(_has_writes(reference(), changes, exempt) for reference, (_, changes) in watched):
+        if any(unfinished()):
             raise UnsettledItem(
                 "the work on the item ended while a database transaction had uncommitted writes, "
                 "so an ack could lose the work. Nothing was acked. Commit first: use "
@@ -152,7 +188,20 @@ def commit_check(
 
     if may_ack:  # An explicit ack skips check(), and later work must not be refused for it.
         forget()
-    return check if databases else None
+    return check if databases or find_at_end else None
+
+
+def _persists(has_writes: Callable[[], bool], database: object, run_tasks: RunTasks | None) -> bool:
+    """Return whether `has_writes()` stays true while other threads and tasks get time to commit."""
+    deadline = time.monotonic() + _SHARED_WAIT_S
+    while has_writes():
+        if time.monotonic() >= deadline:
+            return True
+        if not (run_tasks and run_tasks(_SHARED_POLL_S)):
+            if connection_of(database) is None or unshared([database]):
+                return True
+            time.sleep(_SHARED_POLL_S)
+    return False
 
 
 def _is_instance(value: object, classes: tuple[str, ...]) -> bool:
@@ -212,6 +261,23 @@ def _begin(database: Any, exempt: Container[int]) -> tuple[sqlite_state.State | 
     return None, None
 
 
+def _begin_late(connection: Any) -> tuple[sqlite_state.State | None, int | None]:
+    """Like `_begin()`, but for a connection that was found only after the work had used it."""
+    if not _is_instance(connection, _SQLITE):
+        return None, None
+    state = sqlite_state.state_of(connection)
+    state.unchecked_since = 0
+    return state, 0
+
+
+def _in_transaction(connection: Any) -> bool:
+    if not _is_instance(connection, _SQLITE):
+        return is_postgres(connection) and _can_query(connection)
+    with suppress(connection.ProgrammingError):  # The connection is closed.
+        return bool(connection.in_transaction)
+    return False
+
+
 def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[int]) -> bool:
     """Return whether a connection or session has uncommitted writes. Reads need no commit.
 
@@ -234,15 +300,15 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
     return is_postgres(database) and has_postgres_writes(database)
 
 
-def is_writing(connection: Any) -> bool:
-    """Return whether a driver's connection has a write transaction, even one without changes."""
-    if is_postgres(connection):
-        return has_postgres_writes(connection)
-    return (
-        _is_instance(connection, _SQLITE)
-        and connection.in_transaction
-        and _writes_to_file(connection)
-    )
+def is_writing(connection: Any, run_tasks: RunTasks) -> bool:
+    """Return whether a driver's connection keeps a write transaction, even one without changes."""
+
+    def has_writes() -> bool:
+        if is_postgres(connection):
+            return has_postgres_writes(connection)
+        return _in_transaction(connection) and _writes_to_file(connection)
+
+    return _persists(has_writes, connection, run_tasks)
 
 
 def is_explicitly_shared(value: object) -> bool:
@@ -258,11 +324,7 @@ def is_postgres(value: object) -> bool:
 def has_postgres_writes(connection: Any) -> bool:
     """Return whether a PostgreSQL connection has uncommitted writes. Its errors propagate."""
     if not _is_instance(connection, _PSYCOPG):
-        if not _can_query(connection):
-            return False
-        with connection.cursor() as cursor:
-            cursor.execute(_WRITTEN_TABLES)
-            return bool(cursor.rowcount > 0)
+        return _can_query(connection) and _query_psycopg2(connection)
     # Bypass psycopg's cursors. If another thread has just committed, they begin a new transaction,
     # which would turn that thread's later transactions into savepoints that are never committed.
     if not connection.lock.acquire(blocking=False):
@@ -277,6 +339,22 @@ def has_postgres_writes(connection: Any) -> bool:
         kind = connection.OperationalError if connection.closed else connection.DatabaseError
         raise kind(result.error_message.decode(errors="replace").strip())
     return bool(result.ntuples)
+
+
+def _query_psycopg2(connection: Any) -> bool:
+    # Under gevent, a wait callback would let another greenlet use the connection during the query.
+    # That greenlet would block the whole thread on the connection's mutex.
+    extensions = sys.modules["psycopg2.extensions"]
+    callback = extensions.get_wait_callback()
+    try:
+        if callback:
+            extensions.set_wait_callback(None)
+        with connection.cursor() as cursor:
+            cursor.execute(_WRITTEN_TABLES)
+            return bool(cursor.rowcount > 0)
+    finally:
+        if callback:
+            extensions.set_wait_callback(callback)
 
 
 def _can_query(connection: Any) -> bool:

@@ -45,12 +45,14 @@ def begin_work(frame: FrameType) -> None:
         return
     values = {name: source.look_up(frame, name) for name in names.entered + names.connections}
     names.entered[:] = [x for x in names.entered if late_commit.is_database(values.get(x))]
+    # Keep a name without a value, because the work may open a connection.
     names.connections[:] = [
-        x for x in names.connections if late_commit.connection_of(values.get(x))
+        x for x in names.connections if values[x] is None or late_commit.connection_of(values[x])
     ]
     databases = [values[name] for name in names.entered]
     databases += [late_commit.connection_of(values[name]) for name in names.connections]
-    check = late_commit.commit_check(late_commit.unshared(databases))
+    find_at_end = partial(late_commit.connections_in_caller, frame.f_code, names.connections)
+    check = late_commit.commit_check(late_commit.unshared(databases), find_at_end=find_at_end)
     _commit_check.set((id(frame), check, late_commit.is_sequential()))
 
 

@@ -75,30 +75,32 @@ def _first_database_error(error: BaseException | None, seen: set[int]) -> object
 class HandlerConnections:
     """The connections on which a worker's handler executes SQL."""
 
-    def __init__(self, handler: object) -> None:
-        self._look_up = resources.handler_connections(handler)
-        # The id() of each connection that was checked in every job so far, or None before the first
-        # job. Only these connections are known to have no uncommitted writes of acked jobs.
-        self._always_checked: set[int] | None = None
+    def __init__(self, handler: object, run_tasks: late_commit.RunTasks) -> None:
+        self._look_up, self._run_tasks = resources.handler_connections(handler), run_tasks
+        # The id() of each connection that some job has used without a check. Such a connection may
+        # have uncommitted writes of acked jobs.
+        self._unchecked: set[int] = set()
 
     def begin_job(self) -> Callable[[], None] | None:
         """Return a function that raises if the job leaves uncommitted writes, or None."""
-        if self._look_up is None:
-            return None
-        checked = late_commit.job_connections(self._look_up())
-        ids, earlier = set(map(id, checked)), self._always_checked
-        self._always_checked = ids if earlier is None else ids & earlier
-        return late_commit.commit_check(checked)
+        return self._look_up and late_commit.commit_check(
+            self._checkable(), find_at_end=self._checkable, run_tasks=self._run_tasks
+        )
 
     def has_open_writes(self) -> bool:
         """Return whether a failed job has left a write transaction that can be discarded."""
-        if self._look_up and self._always_checked:
-            # If a connection has failed, its transaction is already rolled back.
-            with suppress(Exception):
-                usable = late_commit.job_connections(self._look_up())
-                safe = (each for each in usable if id(each) in self._always_checked)
-                return any(map(late_commit.is_writing, safe))
+        # If a connection has failed, its transaction is already rolled back.
+        with suppress(Exception):
+            safe = (each for each in self._checkable() if id(each) not in self._unchecked)
+            return any(late_commit.is_writing(each, self._run_tasks) for each in safe)
         return False
+
+    def _checkable(self) -> list[object]:
+        """Return the current connections that can be checked, and remember the others."""
+        found = [each for each in self._look_up() if each is not None] if self._look_up else []
+        checkable = late_commit.job_connections(found)
+        self._unchecked |= set(map(id, found)).difference(map(id, checkable))
+        return checkable
 
 
 def free_discarded_connections() -> None:

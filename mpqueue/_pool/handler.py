@@ -167,7 +167,7 @@ def _run_jobs(
 ) -> None:
     queue = application.queue
     pid, reported, codec = os.getpid(), "", queue._bound_codec
-    has_failed, databases = False, connections.HandlerConnections(handler)
+    has_failed, databases = False, connections.HandlerConnections(handler, loop.run_tasks)
     for position, fields in end.jobs(loop.run_until_readable):
         value = fields[0]
         if codec is not None:
@@ -376,6 +376,18 @@ class _Loop:
                     with contextlib.suppress(BaseException):
                         loop.run_until_complete(task)
             raise
+
+    def run_tasks(self, seconds: float) -> bool:
+        """Run the background tasks for `seconds`. Return False at once if there are none."""
+        if self._runner is None:
+            return False
+        import asyncio
+
+        loop = self._runner.get_loop()
+        if loop.is_closed() or loop.is_running() or not asyncio.all_tasks(loop):
+            return False
+        self.run(asyncio.sleep(seconds))
+        return True
 
     def run_until_readable(self, descriptor: int) -> None:
         """Run background tasks until `descriptor` is readable. Do nothing if there is no loop.

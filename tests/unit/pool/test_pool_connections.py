@@ -1,5 +1,6 @@
 """The database connection of a failed job does not make the worker's other jobs fail."""
 
+import asyncio
 import functools
 import gc
 import os
@@ -8,6 +9,7 @@ import threading
 import warnings
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -96,16 +98,64 @@ def test_a_failed_job_does_not_leave_its_sqlite_transaction_open(
     assert (sorted(numbers), len(set(pids))) == ([0, 1, 3, 4], workers)
 
 
-def test_a_worker_is_kept_if_its_transaction_may_contain_acked_jobs(
-    rig: Rig, tmp_path: Path
+def test_a_connection_that_the_first_job_opens_is_checked_and_rolled_back(
+    rig: Rig, backend: Backend
 ) -> None:
-    """The connection is opened during the first job, so that job is acked without a check."""
-    db = None
+    db: Any = None
 
     def handle(number: int) -> None:
         nonlocal db
-        db = db or sqlite3.connect(tmp_path / "db")
+        db = db or backend.connect()
+        db.execute(f"INSERT INTO effects VALUES ({number})")
+        if number:
+            db.commit()
+
+    rig.q.put_many(range(3))
+    summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
+    assert (summary.done, backend.effects()) == (2, [1, 2])
+
+
+def test_the_transaction_of_a_background_task_does_not_fail_a_job(
+    rig: Rig, backend: Backend
+) -> None:
+    db: Any = None
+    tasks = []
+
+    async def write(begun: asyncio.Event) -> None:
+        db.execute("INSERT INTO effects VALUES (9)")
+        begun.set()
+        for _ in range(20):  # The job ends after fewer iterations of the loop.
+            await asyncio.sleep(0)
+        db.commit()
+
+    async def handle(number: int) -> None:
+        nonlocal db
+        db = db or backend.connect()
+        db.execute(f"INSERT INTO effects VALUES ({number})")
+        db.commit()
+        tasks.append(asyncio.create_task(write(begun := asyncio.Event())))
+        await begun.wait()
+
+    rig.q.put_many(range(2))
+    summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
+    assert (summary.done, backend.effects()) == (2, [0, 1, 9, 9])
+
+
+def test_a_worker_is_kept_if_its_transaction_may_contain_acked_jobs(
+    rig: Rig, tmp_path: Path
+) -> None:
+    """A thread could share the connection during the first job, so that job is not checked."""
+    db, stop = None, threading.Event()
+    thread = threading.Thread(target=stop.wait)
+
+    def handle(number: int) -> None:
+        nonlocal db
+        if number == 0:
+            db = sqlite3.connect(tmp_path / "db", check_same_thread=False)
+            thread.start()
         if number == 1:
+            stop.set()
+            thread.join()
             raise mpqueue.Reject("invalid")
         db.execute("CREATE TABLE IF NOT EXISTS effects (number)")
         db.execute("INSERT INTO effects VALUES (?)", [number])
