@@ -306,7 +306,7 @@ class Prober:
         # propagate, so that --acked skip does not abandon the former name by mistake.
         self._open(self._queue.uuid, _unconfirmed(state))
         error._problem = problem
-        if self._choice(problem) != "skip":
+        if self.questions.acked != "skip" or not self._choice(problem):
             raise error
 
     def _check_bases(self, state: State, saved: Bases) -> tuple[Bases, Bases, list[Range]]:

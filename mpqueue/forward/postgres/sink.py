@@ -511,6 +511,8 @@ class PostgresTables(BaseSink):
             if resend and epoch and (self._table, self._location) != before:
                 raise SinkUnavailable("mpq_message was replaced or rewritten while it was read")
         self._offset, self._in_doubt = (epoch, next_seq), False
+        # If mpq_source alone was reset, mpq_message may still have the items after its offset.
+        self._offset_is_exact = self._newest_row <= (last if epoch else (0, 0))
         return last if epoch else None
 
     def write(self, batch: Sequence[Record]) -> int:

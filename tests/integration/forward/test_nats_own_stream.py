@@ -35,6 +35,8 @@ def test_the_documented_move_neither_resends_nor_loses_items(
     assert (count_messages(server, "mpq"), count_messages(server, "own")) == (3, 2)
     server.call(lambda js: js.delete_stream("mpq"))
     assert "jobs" in forward_once(server.url, code=74)
+    text = forward_once(server.url, "--acked=resend", code=74)
+    assert ("resend applies" in text, "--acked skip" in text) == (False, True)
 
 
 @pytest.mark.parametrize("options", [[], ["--create"]])

@@ -53,6 +53,17 @@ def test_restored_rows_are_not_counted_as_lost(
     forward_once(url, "--acked=resend", code=5)
 
 
+def test_a_reset_of_the_offset_alone_gives_only_an_upper_bound_on_the_loss(
+    small_segments: mpqueue.Queue, schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    q.put_many([b"x" * 20_000] * 100, atomic=False)
+    forward_once(url)
+    client.execute("DELETE FROM mpq_source")
+    assert "at most" in forward_once(url, code=5)
+    assert client.execute("SELECT count(*) FROM mpq_message").fetchone() == (100,)
+
+
 @pytest.mark.parametrize(
     ("change", "verified"),
     [
