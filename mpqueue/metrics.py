@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import mpqueue
 from mpqueue import reader
-from mpqueue._model import forward_file
+from mpqueue._model.forwarding import forward_file
 from mpqueue._model.stats import NATIVE_NAMES, Histogram, buckets
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute

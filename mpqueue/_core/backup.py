@@ -40,7 +40,8 @@ from mpqueue._core.dead_letters import DIRECTORY
 from mpqueue._core.queue import Path as AnyPath
 from mpqueue._core.queue import Queue
 from mpqueue._core.salvage import intact_meta_slots, pack_meta_slot
-from mpqueue._model import forward_file, layout, mark
+from mpqueue._model import layout, mark
+from mpqueue._model.forwarding import forward_file
 from mpqueue._model.stats import Backup
 from mpqueue._native import xxh64
 from mpqueue._util import descriptors, linux, log, progress

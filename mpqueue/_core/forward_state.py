@@ -50,7 +50,8 @@ from pathlib import Path
 from typing import Any
 
 from mpqueue._core.queue import Queue
-from mpqueue._model.forward_file import (
+from mpqueue._model.forwarding.bases import Base, Bases, Departures, Watch
+from mpqueue._model.forwarding.forward_file import (
     NAME,
     PLACEHOLDER,
     PROGRESS_NAME,
@@ -67,17 +68,8 @@ from mpqueue._model.forward_file import (
     read_progress,
     salvage,
 )
-from mpqueue._model.ledger import (
-    Base,
-    Bases,
-    Change,
-    Departures,
-    Ledger,
-    Position,
-    Reboots,
-    Watch,
-    position_of,
-)
+from mpqueue._model.forwarding.ledger import Change, Ledger, Position, position_of
+from mpqueue._model.forwarding.omissions import Reboots
 from mpqueue._native import xxh64
 from mpqueue._util import descriptors, sector_record
 from mpqueue.exceptions import MpqueueError

@@ -1,7 +1,7 @@
 """Reconstruct missing entries in the ledger, the list of the items that were forwarded.
 
 A power cut or a full disk can lose the newest entries. This module infers them from the queue's
-items and acks. See `mpqueue._model.ledger` for the terms.
+items and acks. See `_model.forwarding.ledger` for the terms.
 """
 
 from __future__ import annotations
@@ -14,9 +14,18 @@ from typing import TYPE_CHECKING, Any
 
 from mpqueue import reader
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model import forward_file, layout
-from mpqueue._model.forward_file import State
-from mpqueue._model.ledger import Change, Kind, Ledger, Position, Span, offset_of, position_of
+from mpqueue._model import layout
+from mpqueue._model.forwarding import forward_file
+from mpqueue._model.forwarding.forward_file import State
+from mpqueue._model.forwarding.ledger import (
+    Change,
+    Kind,
+    Ledger,
+    Position,
+    Span,
+    offset_of,
+    position_of,
+)
 from mpqueue.exceptions import MpqueueError
 from mpqueue.reader.inspect import UnfinishedPuts
 from mpqueue.reader.segment import read_rolls

@@ -52,7 +52,7 @@ def sparing_retained(queue: Queue[Any]) -> AbstractContextManager[None]:
     It has an effect only if the queue has a `forward` or `logd` file. A forwarder or logd may then
     still need to write those items again.
     """
-    from mpqueue._model.forward_file import NAMES  # Keep `import mpqueue` fast.
+    from mpqueue._model.forwarding.forward_file import NAMES  # Keep `import mpqueue` fast.
 
     forwarded = any(os.path.exists(os.path.join(queue.path, name)) for name in NAMES)
     return _suspend_expiry(queue) if forwarded else nullcontext()

@@ -31,7 +31,7 @@ from collections.abc import Sequence
 from io import FileIO
 
 from mpqueue import _native
-from mpqueue._model.ledger import offset_of, position_of
+from mpqueue._model.forwarding.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._util import child_status, linux
 from mpqueue._util.process_reaper import ProcessReaper

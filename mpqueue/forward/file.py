@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from mpqueue._model.forward_messages import Doubt
+from mpqueue._model.forwarding.messages import Doubt
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import source_uuid
 from mpqueue._sinks.files.deletion import DeletionWatch

@@ -2,8 +2,8 @@
 
 Every item is confirmed by the sink, still queued, a dead letter, or counted in `Forwarder.lost` or
 `Forwarder.missing`. The ledger is the forwarder's record of the items that it has sent.
-`mpqueue._model.ledger` explains how the forwarder uses it to keep this guarantee when the forwarder
-or the sink crashes.
+`_model.forwarding.ledger` explains how the forwarder uses it to keep this guarantee when the
+forwarder or the sink crashes.
 
 I1  An item is acked only after the ledger shows that it was sent and that the sink has stored it.
 I2  After an error, unconfirmed items are released without counting a delivery attempt, and the next
@@ -39,8 +39,8 @@ from mpqueue._core.consumer import Item
 from mpqueue._core.forward_state import SYNC_S, StateFile
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._core.retention import NEVER_CHECKED_NS, forwarder_consumer
-from mpqueue._model.forward_messages import EXTENT_SEPARATOR
-from mpqueue._model.ledger import offset_of, position_of
+from mpqueue._model.forwarding.ledger import offset_of, position_of
+from mpqueue._model.forwarding.messages import EXTENT_SEPARATOR
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets, Sequencer
 from mpqueue._util import log

@@ -1,7 +1,7 @@
 """Read what the queue's files still show about items that were forwarded.
 
 A position is an item's epoch and sequence number, packed into one integer. The ledger is the
-forwarder's record of the positions that it has sent. See `mpqueue._model.ledger`.
+forwarder's record of the positions that it has sent. See `_model.forwarding.ledger`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from mpqueue import reader
 from mpqueue._core.ledger_recovery import resolved_in_place
 from mpqueue._core.queue import Queue
 from mpqueue._model import layout
-from mpqueue._model.ledger import Kind, Ledger, Position, Span, offset_of, position_of
+from mpqueue._model.forwarding.ledger import Kind, Ledger, Position, Span, offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue.codecs.registry import decode_body
 from mpqueue.exceptions import CodecError

@@ -47,8 +47,9 @@ from mpqueue._core.consumer import Item
 from mpqueue._core.forward_state import StateFile, name_of
 from mpqueue._core.ledger_recovery import possibly_sent
 from mpqueue._core.queue import Queue
-from mpqueue._model.forward_file import LOGD_NAME
-from mpqueue._model.ledger import Change, Ledger, Omissions, Position, offset_of, position_of
+from mpqueue._model.forwarding.forward_file import LOGD_NAME
+from mpqueue._model.forwarding.ledger import Change, Ledger, Position, offset_of, position_of
+from mpqueue._model.forwarding.omissions import Omissions
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.files.checkpoint import read_rotated
 from mpqueue._sinks.files.deletion import DeletionWatch

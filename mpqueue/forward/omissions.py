@@ -1,6 +1,6 @@
 """Read and update the list of the items that a sink lacks although it has later ones.
 
-The list is stored in the sink. See `mpqueue._model.ledger.Omissions`.
+The list is stored in the sink. See `_model.forwarding.omissions.Omissions`.
 
 If the queue is rolled back to a snapshot, an item can be queued again and appear in the ledger as
 sent, although the sink never stored it and a later batch passed over it. Only the sink's list then
@@ -27,19 +27,11 @@ from typing import Any
 
 from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
-from mpqueue._model.forward_file import NAME
-from mpqueue._model.ledger import (
-    MAX_OMISSIONS,
-    Kind,
-    Ledger,
-    Omissions,
-    Position,
-    Span,
-    count_possible,
-    end_of,
-    offset_of,
-)
-from mpqueue._model.reconciliation import Range
+from mpqueue._model.forwarding.bases import end_of
+from mpqueue._model.forwarding.forward_file import NAME
+from mpqueue._model.forwarding.ledger import Kind, Ledger, Position, Span, count_possible, offset_of
+from mpqueue._model.forwarding.omissions import MAX_OMISSIONS, Omissions
+from mpqueue._model.forwarding.reconciliation import Range
 from mpqueue._model.stats import Stats
 from mpqueue.exceptions import MpqueueError
 from mpqueue.forward import history

@@ -1,4 +1,4 @@
-"""Gather the observations on which `mpqueue._model.reconciliation.decide()` bases its decision.
+"""Gather the observations on which `_model.forwarding.reconciliation.decide()` bases its decision.
 
 A probe opens the sink and reads its offset. A position is an offset (epoch and sequence number)
 packed into one integer. A receipt is a value in which the sink describes its own state. The
@@ -18,7 +18,7 @@ the table or stream that it has opened.
 
 A question is a possible loss that stops the forwarder until the operator passes --acked. In the
 code, `problem` is usually the one-line summary that identifies a question.
-`mpqueue._model.reconciliation` has the rules that determine which questions --acked answers.
+`_model.forwarding.questions` has the rules that determine which questions --acked answers.
 """
 
 from __future__ import annotations
@@ -34,39 +34,38 @@ from mpqueue import _native
 from mpqueue._core.forward_state import StateFile, name_of
 from mpqueue._core.ledger_recovery import possibly_sent
 from mpqueue._core.queue import Queue
-from mpqueue._model import forward_messages as messages
-from mpqueue._model import reconciliation
-from mpqueue._model.forward_file import ALL_NAMES, NAME, LastReceipt, State, scope_of
-from mpqueue._model.forward_messages import Doubt, Problem, Reason
-from mpqueue._model.ledger import (
-    NO_EVIDENCE,
+from mpqueue._model.forwarding import messages, reconciliation
+from mpqueue._model.forwarding.bases import (
     Base,
     Bases,
     Departures,
-    Kind,
-    Ledger,
-    Omissions,
-    Position,
-    Span,
     Watch,
-    at_new_address,
     check_bases,
     checked,
-    count_certain,
-    count_possible,
     depart,
     end_of,
+    skip_until,
+    without_skips,
+)
+from mpqueue._model.forwarding.destination import Plan, Switch, after_restore, unconfirmed
+from mpqueue._model.forwarding.forward_file import ALL_NAMES, NAME, LastReceipt, State, scope_of
+from mpqueue._model.forwarding.ledger import (
+    NO_EVIDENCE,
+    Kind,
+    Ledger,
+    Position,
+    Span,
+    count_certain,
+    count_possible,
     invalidated,
     offset_of,
     position_of,
-    recall,
-    relative_to,
-    resume,
-    skip_until,
-    watches_for,
 )
+from mpqueue._model.forwarding.messages import Doubt, Problem, Reason
+from mpqueue._model.forwarding.omissions import Omissions
+from mpqueue._model.forwarding.questions import Questions
+from mpqueue._model.forwarding.reconciliation import Facts, Probe, Range
 from mpqueue._model.offset import Offset
-from mpqueue._model.reconciliation import Facts, Probe, Questions, Range
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util import descriptors
 from mpqueue.forward import history
@@ -191,7 +190,7 @@ class Prober:
             # The operator once passed --acked skip for a sink that lacked the early items. This
             # sink has some of those items, so it must be a different sink that the queue used
             # before. That --acked skip does not apply to this sink.
-            _, bases, gaps = self._check_bases(state, _without_skips(saved))
+            _, bases, gaps = self._check_bases(state, without_skips(saved))
             last = self._open(queue.uuid, own, (end_of(bases), _NO_END))
         stats = queue._counter_stats()
         found = found._replace(
@@ -277,7 +276,7 @@ class Prober:
         ):
             return watch, None
         epoch, seq = offset_of(watch.until)
-        inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=watch.receipt)
+        inherited = unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=watch.receipt)
         unknown = Ledger(watch.until)  # Tell the sink that it may have any of the earlier items.
         unknown.spans = [Span(1, watch.until, seq, Kind.SUMMARY)]
         sent = partial(unknown.between_seqs, 0, watch.until)
@@ -304,7 +303,7 @@ class Prober:
             raise error
         # Try the current name too. If that also fails, the whole sink is down. Let the new error
         # propagate, so that --acked skip does not abandon the former name by mistake.
-        self._open(self._queue.uuid, _unconfirmed(state))
+        self._open(self._queue.uuid, unconfirmed(state))
         error._problem = problem
         if self.questions.acked != "skip" or not self._choice(problem):
             raise error
@@ -333,7 +332,7 @@ class Prober:
                 # look for the newest confirmed record, and not only for the original's last one. If
                 # the newest is missing, the original's records may be missing too.
                 epoch, seq = state.epoch, state.seq
-            inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
+            inherited = unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
             share = end_of(saved[: saved.index(base)]), base.position
             try:
                 position = position_of(self._open(base.uuid, inherited, share, base.name))
@@ -377,60 +376,43 @@ class Prober:
         state = before._replace(sink=address, name=name, origin=offsets.first_epoch)
         if not confirmed:
             return Probe(state, ())
-        if before.origin < state.origin:
-            # A restored backup has a new UUID. Its earlier records are under the original's UUID.
-            state = state._replace(receipt=NO_EVIDENCE)
-            if confirmed > end_of(bases):
-                uuids = (uuid for uuid, epoch in offsets.ancestors if epoch >= before.origin)
-                bases += (Base(confirmed, next(uuids), before.receipt),)
-        return Probe(state, bases) if before.target == state.target else self._switch(state, bases)
+        plan = Plan(state, bases)
+        plan = after_restore(before.origin, plan, confirmed, before.receipt, offsets.ancestors)
+        return _probe_for(plan) if before.target == state.target else self._switch(plan)
 
-    def _switch(self, state: State, bases: Bases) -> Probe:
-        """Find out where to resume after the sink's address or the queue's name has changed.
+    def _switch(self, plan: Plan) -> Probe:
+        """Find out what the new destination has, after the address or the name has changed.
 
         The result is as for `_destination()`.
         """
-        before, confirmed = self._file.state, self._ledger.confirmed
+        before, state, rejects = self._file.state, plan.state, self._sink._rejects_receipt
         self.questions = self.questions._replace(switching=bool(before.sink))
-        uuid, name = self._queue.uuid, state.name
-        sent = (*bases, Base(confirmed, uuid, state.receipt))
-        sent = tuple(base._replace(name=base.name or before.name) for base in sent)
-        uuids = dict.fromkeys(base.uuid for base in _without_skips(sent))
-        found = {each: self._look_up(each, state) for each in uuids}
-        if before.sink != state.sink:
-            # A receipt also depends on the name and UUID, so it is comparable only if they match.
-            comparable = before.name == name and not bases and before.receipt > 0
-            self._is_elsewhere = comparable and self._sink._rejects_receipt(before.receipt)
-            # The records under other names are looked up later, by _check_bases().
-            sent = tuple(
-                at_new_address(base, found.get(base.uuid, 0) if base.name == name else confirmed)
-                for base in sent
-            )
-        if stored := max(found.values()):
-            # An earlier --acked skip applied only to the previous destination.
-            bases, receipt = resume(_without_skips(sent), uuid, name, stored)
-            if self._sink._rejects_receipt(receipt):
-                # Later records were sent through another address. They may have been stored in a
-                # partition that the remembered receipt does not describe.
-                last = self._file.last_receipts.get(self._key(state.target))
-                covers = last and found[uuid] <= last.position
-                receipt = invalidated(last.receipt) if last and covers else NO_EVIDENCE
-            bases = recall(self._departures(), state.sink, bases, Base(stored, uuid, name=name))
-            return self._resending(state._replace(receipt=receipt), bases, sent, stored)
-        self.questions = self.questions._replace(renaming=before.sink == state.sink)
-        if self.questions.acked is None:
-            renaming = self.questions.renaming
-            gaps = self._check_bases(*self._skip_acked(state, sent))[2] if renaming else []
-            return Probe(state, (), gaps=gaps, unused=True)
-        self._run.on_choice(reconciliation.unused_sink(before, state).summary)
-        if self.questions.acked == "resend":
-            return self._resending(state._replace(receipt=NO_EVIDENCE), (), sent, 0)
-        return Probe(*self._skip_acked(state, sent), unused=True)
+        switch = Switch.begin(before, plan, self._ledger, self._queue.uuid)
+        found = {uuid: self._look_up(uuid, state) for uuid in switch.uuids}
+        switch = switch.observing(found)
+        # A receipt also depends on the name and UUID, so it is comparable only if they match.
+        if before.name == state.name and not plan.bases and before.receipt > 0:
+            self._is_elsewhere = rejects(before.receipt)
+        if any(found.values()):
+            last = self._file.last_receipts.get(self._key(state.target))
+            return _probe_for(switch.resume(found, self._departures(), last, rejects))
+        self.questions = self.questions._replace(renaming=switch.keeps_address)
+        if (acked := self.questions.acked) is None and not switch.keeps_address:
+            return Probe(state, (), unused=True)
+        if acked:
+            self._run.on_choice(reconciliation.unused_sink(before, state).summary)
+        if acked == "resend":
+            return _probe_for(switch.resend())
+        plan = switch.skip(history.next_to_send(self._queue, state.rejected), self._has_records)
+        if acked == "skip":
+            return _probe_for(plan)
+        # The run will stop and ask for --acked. Check the former name, so that it reports any loss.
+        return Probe(state, (), gaps=self._check_bases(plan.state, plan.bases)[2], unused=True)
 
     def _look_up(self, uuid: str, state: State) -> Position:
         """Return the sink's position for a UUID. A former UUID need not have a stream there."""
         try:
-            return position_of(self._open(uuid, _unconfirmed(state)))
+            return position_of(self._open(uuid, unconfirmed(state)))
         except SinkUnavailable as error:
             if uuid == self._queue.uuid or not _is_deleted(error):
                 raise
@@ -447,7 +429,7 @@ class Prober:
         if before.name in ("", state.name):
             return []
         try:
-            last = position_of(self._open(uuid, _unconfirmed(state), former_name=before.name))
+            last = position_of(self._open(uuid, unconfirmed(state), former_name=before.name))
         except SinkError as error:
             # Handle only a temporary error here. If the stream is missing or access is denied, the
             # check of the old name's records in the ledger reports that.
@@ -464,22 +446,6 @@ class Prober:
         if epoch > current:  # Leave the queue's new items out of the range.
             after = position_of((epoch, offset_of(after)[1]))
         return [Watch(after, last, records, state.sink, uuid, before.name)]
-
-    def _resending(self, state: State, bases: Bases, sent: Bases, stored: Position) -> Probe:
-        """Return the `Probe` for a new destination, which must receive the records after `stored`.
-
-        `bases` has the earlier ranges that still count as sent. `sent` has every range that was
-        sent, with the UUID and name that were used. The result has a `Watch` for each range after
-        `stored` that was sent under another name, so that later checks notice if those copies are
-        lost.
-        """
-        # Clear the receipts, so that the sink creates new ones when the ranges are checked. With an
-        # old receipt, the sink might report an earlier possible loss again. The records would then
-        # count as gone, although the sink may still have them.
-        sent = tuple(base._replace(receipt=0) for base in sent)
-        watches = watches_for(self._ledger, sent, stored, state.sink)
-        watched = [(each, each.until) for each in watches if each.name != state.name]
-        return Probe(state, bases, unused=not stored, watched=watched)
 
     def _departures(self) -> Departures:
         """Return the bases of every destination used so far, including that of the last run."""
@@ -519,34 +485,10 @@ class Prober:
         """Return the value of `LastReceipt.destination` for an address and a name."""
         return " ".join([*target, self._queue.uuid])
 
-    def _skip_acked(self, state: State, sent: Bases) -> tuple[State, Bases]:
-        """Apply --acked skip to a new destination, so that it receives only the queued items.
-
-        `sent` has every range that was sent, with the UUID and name that were used. Return the new
-        state, and the bases of the new destination.
-        """
-        uuid, name = self._queue.uuid, state.name
-        skipped = min(self._ledger.confirmed, history.next_to_send(self._queue, state.rejected) - 1)
-        epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)
-        state = _unconfirmed(state)._replace(epoch=epoch, seq=seq)
-        if not (skipped := position_of(state.offset)):
-            return state, ()
-        bases = tuple(base for base in sent[:-1] if base.position <= skipped)
-        if skipped > end_of(bases):
-            bases += (sent[-1]._replace(position=skipped),)
-        # Decide whether later connections must check that the sink has the earlier records. If only
-        # the name has changed, they must, because this same sink received the records. At a new
-        # address, they must only if the last range was sent under a former name and the sink has
-        # some of the earlier records. In all other cases, mark the records as skipped.
-        found = (self._has_records(state, base) for base in checked(bases))
-        if not self.questions.renaming and (bases[-1].name == name or not any(found)):
-            bases = skip_until(bases, skipped, uuid)
-        return state, relative_to(bases, name)
-
     def _has_records(self, state: State, base: Base) -> bool:
         with suppress(SinkError):
-            return bool(self._open(base.uuid, _unconfirmed(state), former_name=base.name))
-        self._open(self._queue.uuid, _unconfirmed(state))  # This raises if the whole sink is down.
+            return bool(self._open(base.uuid, unconfirmed(state), former_name=base.name))
+        self._open(self._queue.uuid, unconfirmed(state))  # This raises if the whole sink is down.
         return False
 
     def _choice(self, problem: str) -> str | None:
@@ -763,8 +705,9 @@ class Prober:
         return stored + count_certain(spans) - count_certain(rejected)
 
 
-def _unconfirmed(state: State) -> State:
-    return state._replace(epoch=0, seq=0, receipt=0, offered_epoch=0, offered_seq=0)
+def _probe_for(plan: Plan) -> Probe:
+    watched = [(each, each.until) for each in plan.watches]
+    return Probe(plan.state, plan.bases, unused=plan.unused, watched=watched)
 
 
 def _is_deleted(error: SinkError) -> bool:
@@ -775,7 +718,3 @@ def _is_deleted(error: SinkError) -> bool:
 def _places(bases: Bases) -> set[tuple[str, str]]:
     """Return the UUIDs and names under which the sink is expected to have earlier records."""
     return {(base.uuid, base.name) for base in checked(bases)}
-
-
-def _without_skips(bases: Bases) -> Bases:
-    return tuple(base for base in bases if base.uuid)

@@ -1,8 +1,8 @@
-"""Keep the ledger, the queue and a sink consistent. See `mpqueue._model.ledger` for the invariant.
+"""Keep the ledger, the queue and a sink consistent.
 
 The ledger is the list of the items that were sent to the sink. The reconciler updates it at each of
 the steps below, and saves the result before the forwarder continues. The decisions themselves are
-made in `mpqueue._model.ledger` and `mpqueue._model.reconciliation`.
+made in the package `_model.forwarding`, whose module `ledger` states the invariant.
 
 - On every connection, it reads the sink offset. It refuses the sink if the offset is beyond the
   newest item that was put in this queue. It also refuses the sink if the offset identifies an item
@@ -28,25 +28,24 @@ from copy import copy
 from functools import partial
 
 from mpqueue._core import ledger_recovery
-from mpqueue._model import reconciliation
-from mpqueue._model.forward_file import Resend, join_scopes
-from mpqueue._model.forward_messages import Problem, Reason, Report
-from mpqueue._model.ledger import (
+from mpqueue._model.forwarding import reconciliation
+from mpqueue._model.forwarding.bases import checked, end_of
+from mpqueue._model.forwarding.forward_file import Resend, join_scopes
+from mpqueue._model.forwarding.ledger import (
     Change,
     Kind,
     Ledger,
     Position,
-    Reboots,
     Span,
-    checked,
-    end_of,
     invalidated,
     offset_of,
     position_of,
     spans_of,
 )
+from mpqueue._model.forwarding.messages import Problem, Reason, Report
+from mpqueue._model.forwarding.omissions import Reboots
+from mpqueue._model.forwarding.reconciliation import Action, Options, Outcome, Probe, Range
 from mpqueue._model.offset import Offset
-from mpqueue._model.reconciliation import Action, Options, Outcome, Probe, Range
 from mpqueue._util.plural import count
 from mpqueue.exceptions import CodecError, KeyMismatch
 from mpqueue.forward import history
@@ -142,7 +141,7 @@ class Reconciler:
         server may lack some of them although it has later ones. This method first arranges for
         those queued items to be sent under new offsets. The epoch that it then stores tells later
         connections that they need not repeat this step for this server.
-        `mpqueue._model.ledger.Reboots` has the details.
+        `_model.forwarding.omissions.Reboots` has the details.
 
         Return a copy of `found` whose `state` is the one to save in the state file.
         """

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from mpqueue._core.consumer import Item
 from mpqueue._core.queue import Queue
-from mpqueue._model import ledger
+from mpqueue._model.forwarding import ledger
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
 from mpqueue.codecs.encrypted import FORMAT_VERSION, HEAD

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from mpqueue._model.forward_file import (
+from mpqueue._model.forwarding.forward_file import (
     LOGD_NAME,
     NAME,
     NAMES,

@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 
 import mpqueue
-from mpqueue._model import forward_file
+from mpqueue._model.forwarding import forward_file
 from mpqueue._sinks.files import rotated_names
 from mpqueue.cli import main
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay

@@ -4,8 +4,8 @@ A checkpoint records how far the data file F has been written. The checkpoint fi
 each of which stores one checkpoint.
 
 The slots may be followed by the omissions, which list the items that F lacks because they were lost
-or dead-lettered (see `mpqueue._model.ledger.Omissions`). Each version of that list is appended with
-a checksum, and the last valid version is current.
+or dead-lettered (see `_model.forwarding.omissions`). Each version of that list is appended with a
+checksum, and the last valid version is current.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from typing import BinaryIO, NamedTuple
 
-from mpqueue._model.forward_file import journal_line
+from mpqueue._model.forwarding.forward_file import journal_line
 from mpqueue._native import xxh64
 from mpqueue._sinks.files import line_files
 from mpqueue._util import descriptors, sector_record

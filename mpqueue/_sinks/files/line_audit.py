@@ -30,7 +30,7 @@ from operator import itemgetter
 from typing import BinaryIO
 
 from mpqueue import _native
-from mpqueue._model.ledger import Kind, Span, offset_of
+from mpqueue._model.forwarding.ledger import Kind, Span, offset_of
 from mpqueue._sinks.files import line_files
 from mpqueue._sinks.files.checkpoint import Checkpoint
 from mpqueue._util.descriptors import stat_first

@@ -25,7 +25,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from mpqueue._model.ledger import Kind, Sent, offset_of
+from mpqueue._model.forwarding.ledger import Kind, Sent, offset_of
 from mpqueue._model.offset import Offset
 
 GAP_SEARCH_LIMIT = 8192

@@ -30,7 +30,7 @@ from bisect import bisect
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from mpqueue._model.ledger import count_certain
+from mpqueue._model.forwarding.ledger import count_certain
 from mpqueue.forward.nats import marker
 from mpqueue.forward.nats.retention import stores_subject
 from mpqueue.forward.record import Source

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from mpqueue._model.ledger import count_certain
+from mpqueue._model.forwarding.ledger import count_certain
 from mpqueue._util.plural import count
 from mpqueue.forward.nats import consumers, retention
 from mpqueue.forward.nats.chain import locate_removal

@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from mpqueue._model.forward_messages import Doubt
-from mpqueue._model.ledger import NO_EVIDENCE, Span, count_possible, offset_of
+from mpqueue._model.forwarding.ledger import NO_EVIDENCE, Span, count_possible, offset_of
+from mpqueue._model.forwarding.messages import Doubt
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link, find_break, last_between

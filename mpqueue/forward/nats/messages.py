@@ -21,7 +21,7 @@ from typing import Any
 from nats.js import api
 
 from mpqueue import _native
-from mpqueue._model.ledger import Sent
+from mpqueue._model.forwarding.ledger import Sent
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats.chain import (
     GAP_SEARCH_LIMIT,

@@ -28,7 +28,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from mpqueue import _native
-from mpqueue._model.ledger import NO_EVIDENCE
+from mpqueue._model.forwarding.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 
 REMOVED_MODULUS = (1 << 23) - 15

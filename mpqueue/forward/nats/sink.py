@@ -26,7 +26,7 @@ from nats import errors
 from nats.js import api
 from nats.js import errors as js_errors
 
-from mpqueue._model.ledger import NO_EVIDENCE
+from mpqueue._model.forwarding.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import consumers, evidence, fast_batch, losses, marker, retention
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, end_of_chain

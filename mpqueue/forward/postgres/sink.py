@@ -50,8 +50,8 @@ from typing import Any
 import psycopg
 from psycopg import errors, sql
 
-from mpqueue._model.forward_messages import Doubt
-from mpqueue._model.ledger import Position, offset_of
+from mpqueue._model.forwarding.ledger import Position, offset_of
+from mpqueue._model.forwarding.messages import Doubt
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.sql.database import WeakDurability
 from mpqueue._sinks.sql.database import text as as_text

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from io import BytesIO
 from typing import NamedTuple
 
-from mpqueue._model.ledger import Sent, Span, count_certain, count_possible, offset_of
+from mpqueue._model.forwarding.ledger import Sent, Span, count_certain, count_possible, offset_of
 
 MODULUS = 1 << 16
 OUTGROWN = MODULUS - 1

@@ -18,8 +18,8 @@ from typing import Any
 from redis import exceptions as errors
 
 from mpqueue import _native
-from mpqueue._model.forward_messages import Doubt
-from mpqueue._model.ledger import Kind, Sent, count_certain, offset_of
+from mpqueue._model.forwarding.ledger import Kind, Sent, count_certain, offset_of
+from mpqueue._model.forwarding.messages import Doubt
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source

@@ -11,7 +11,7 @@ import pytest
 from conftest import OpenQueue
 from mpqueue import forward
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model import forward_file
+from mpqueue._model.forwarding import forward_file
 from test_forwarder import MemorySink, run
 
 BODIES = [b"%d" % number for number in range(10)]

@@ -13,8 +13,8 @@ from brokers import Nats
 from clusters import PostgresPair
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
-from mpqueue._model import forward_file
-from mpqueue._model.ledger import Ledger, spans_of
+from mpqueue._model.forwarding import forward_file
+from mpqueue._model.forwarding.ledger import Ledger, spans_of
 from mpqueue.cli import main
 from mpqueue.forward import SinkRefused
 from mpqueue.forward.redis.receipt import Receipt

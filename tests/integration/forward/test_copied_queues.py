@@ -14,7 +14,7 @@ import pytest
 
 import mpqueue
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model.ledger import Change, Kind, Ledger, Span, position_of
+from mpqueue._model.forwarding.ledger import Change, Kind, Ledger, Span, position_of
 from mpqueue.forward import Forwarder, Record, SinkRefused, Source
 from test_forward_model import simulation
 

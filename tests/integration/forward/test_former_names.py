@@ -17,7 +17,8 @@ from brokers import Nats, Redis
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, broker, forward_once
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model.ledger import Base, position_of
+from mpqueue._model.forwarding.bases import Base
+from mpqueue._model.forwarding.ledger import position_of
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 from mpqueue.forward.postgres import sink as postgres_sink

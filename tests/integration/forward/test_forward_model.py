@@ -26,7 +26,7 @@ from instruments import exhaustive, size
 from mpqueue import reader
 from mpqueue._core import forward_state
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model import forward_file
+from mpqueue._model.forwarding import forward_file
 from mpqueue._util.backoff import Backoff
 from mpqueue.forward import (
     Forwarder,

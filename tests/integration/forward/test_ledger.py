@@ -14,22 +14,21 @@ from hypothesis import strategies as st
 from conftest import OpenQueue
 from mpqueue._core import forward_state
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model import reconciliation
-from mpqueue._model.forward_file import ALL_NAMES, State, _decode, scope_of
-from mpqueue._model.forward_messages import Doubt, Report
-from mpqueue._model.ledger import (
-    Base,
+from mpqueue._model.forwarding import reconciliation
+from mpqueue._model.forwarding.bases import Base, check_bases, watches_for
+from mpqueue._model.forwarding.forward_file import ALL_NAMES, State, _decode, scope_of
+from mpqueue._model.forwarding.ledger import (
     Change,
     Kind,
     Ledger,
     Span,
-    check_bases,
     offset_of,
     position_of,
     spans_of,
-    watches_for,
 )
-from mpqueue._model.reconciliation import Action, Facts, Options, Outcome, Probe, Questions
+from mpqueue._model.forwarding.messages import Doubt, Report
+from mpqueue._model.forwarding.questions import Questions
+from mpqueue._model.forwarding.reconciliation import Action, Facts, Options, Outcome, Probe
 from mpqueue._util import sector_record
 from mpqueue.cli import main
 

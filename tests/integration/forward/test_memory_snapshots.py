@@ -18,7 +18,8 @@ from brokers import Broker
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model.ledger import Omissions, position_of
+from mpqueue._model.forwarding.ledger import position_of
+from mpqueue._model.forwarding.omissions import Omissions
 from mpqueue._sinks.offsets import Sequencer
 from mpqueue.cli.support.exit_codes import DEAD_LETTERS
 from mpqueue.forward import Forwarder, Record, SinkRefused, SinkUnavailable, open_sink

@@ -16,7 +16,7 @@ import mpqueue
 from conftest import OpenQueue
 from forward_rig import Forward, ForwardOnce, forward, forward_once, run_server, wait_for_exit
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model.ledger import Change, Kind, Ledger, Sent, Span
+from mpqueue._model.forwarding.ledger import Change, Kind, Ledger, Sent, Span
 from mpqueue.forward import RecordRefused, open_sink
 from mpqueue.forward.redis.receipt import Receipt
 

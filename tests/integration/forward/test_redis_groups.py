@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from brokers import hides_skips
 from forward_rig import run_server
 from instruments import size
-from mpqueue._model.ledger import Kind
+from mpqueue._model.forwarding.ledger import Kind
 from mpqueue.forward import open_sink
 from mpqueue.forward.record import Source
 from mpqueue.forward.sink import SinkRefused

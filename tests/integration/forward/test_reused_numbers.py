@@ -13,7 +13,7 @@ import mpqueue
 from brokers import Broker, Redis
 from conftest import roll_back
 from forward_rig import ForwardOnce, broker, forward_once, run_server
-from mpqueue._model.ledger import Ledger, Span, count_possible, position_of
+from mpqueue._model.forwarding.ledger import Ledger, Span, count_possible, position_of
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, Record, SinkUnavailable, Source
 

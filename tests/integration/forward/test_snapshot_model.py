@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from forward_rig import snapshot_before_an_ack
 from instruments import size
 from mpqueue import Consumer, Full
-from mpqueue._model.ledger import MAX_OMISSIONS
+from mpqueue._model.forwarding.omissions import MAX_OMISSIONS
 from mpqueue.forward import Forwarder, Record, SinkLost, SinkRefused
 from mpqueue.forward.sink import BaseSink
 from test_forward_model import (

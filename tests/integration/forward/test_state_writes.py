@@ -12,7 +12,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model import forward_file
+from mpqueue._model.forwarding import forward_file
 from mpqueue.forward import RecordRefused, history
 from test_forwarder import MemorySink, run
 

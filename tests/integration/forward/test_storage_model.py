@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 import mpqueue
 from instruments import size
-from mpqueue._model.forward_messages import Doubt
+from mpqueue._model.forwarding.messages import Doubt
 from mpqueue.forward import Forwarder, Record, SinkRefused, Source
 from mpqueue.forward.postgres.receipt import after_write, renew
 from mpqueue.forward.sink import BaseSink

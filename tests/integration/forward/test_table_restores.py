@@ -11,7 +11,7 @@ import databases
 import mpqueue
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once
-from mpqueue._model.ledger import offset_of
+from mpqueue._model.forwarding.ledger import offset_of
 from mpqueue.cli import main
 from test_refusals import Schema, postgres, schema
 

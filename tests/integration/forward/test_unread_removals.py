@@ -14,7 +14,7 @@ from brokers import Redis, hides_skips
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, broker, forward_once
 from mpqueue._core.forward_state import StateFile
-from mpqueue._model.ledger import Change, Kind, Span
+from mpqueue._model.forwarding.ledger import Change, Kind, Span
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused
 from test_final_checks import after_the_first_batch

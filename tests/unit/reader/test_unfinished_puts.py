@@ -15,8 +15,8 @@ from conftest import OpenQueue
 from forked_cli import run_cli
 from mpqueue._core.ledger_recovery import reconstruct
 from mpqueue._model import layout
-from mpqueue._model.forward_file import State
-from mpqueue._model.ledger import Ledger, position_of
+from mpqueue._model.forwarding.forward_file import State
+from mpqueue._model.forwarding.ledger import Ledger, position_of
 from mpqueue.forward import history
 from mpqueue.reader import inspect, segment_scan
 

@@ -1,4 +1,4 @@
-"""The messages for the refusals and losses that `mpqueue._model.reconciliation` decides on.
+"""The messages for the refusals and losses that `reconciliation` decides on.
 
 `mpqueue logd` also reports its losses with these messages. The messages that logd can print must
 not mention a sink or a forwarder, because logd's users have configured neither.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 from typing import NamedTuple
 
-from mpqueue._model.ledger import Change
+from mpqueue._model.forwarding.ledger import Change
 from mpqueue._util.plural import count
 
 _UNKNOWN_OFFSET = (

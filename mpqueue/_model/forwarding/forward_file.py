@@ -9,7 +9,9 @@ from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue._model.ledger import Base, Bases, Change, Departures, Position, Reboots, Span, Watch
+from mpqueue._model.forwarding.bases import Base, Bases, Departures, Watch
+from mpqueue._model.forwarding.ledger import Change, Position, Span
+from mpqueue._model.forwarding.omissions import Reboots
 from mpqueue._model.offset import Offset
 from mpqueue._native import xxh64
 from mpqueue._util import sector_record

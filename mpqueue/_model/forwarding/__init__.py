@@ -1,0 +1,12 @@
+"""The decisions of `forward` and `logd` about what a sink has stored.
+
+- `ledger` states the invariant, and records which items were sent.
+- `reconciliation` compares the ledger with a sink, and decides how to continue.
+- `questions` decides which possible losses the option --acked answers.
+- `destination` decides where to resume after the address, the name or the UUID has changed.
+- `bases` tracks the records that were sent before such a change.
+- `omissions` describes the items that a sink lacks although it has later ones.
+- `messages` has the texts for refusals and losses.
+
+Those modules perform no I/O. `forward_file` encodes and reads the file that stores their state.
+"""

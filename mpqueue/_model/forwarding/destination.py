@@ -1,0 +1,171 @@
+"""Decide where to resume after the sink's address, or the queue's name or UUID, has changed.
+
+A *destination* is an address together with a name. The functions in this module perform no I/O.
+Each result is a `Plan`, whose ranges `mpqueue.forward.probe` then checks in the sink.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from mpqueue._model.forwarding.bases import (
+    Base,
+    Bases,
+    Departures,
+    Watch,
+    at_new_address,
+    checked,
+    end_of,
+    recall,
+    relative_to,
+    resume,
+    skip_until,
+    watches_for,
+    without_skips,
+)
+from mpqueue._model.forwarding.forward_file import LastReceipt, State
+from mpqueue._model.forwarding.ledger import (
+    NO_EVIDENCE,
+    Ledger,
+    Position,
+    invalidated,
+    offset_of,
+    position_of,
+)
+
+
+class Plan(NamedTuple):
+    """What a destination is expected to have. The fields are as in `reconciliation.Probe`."""
+
+    state: State
+    bases: Bases
+    unused: bool = False
+    watches: Sequence[Watch] = ()
+
+
+def unconfirmed(state: State) -> State:
+    """Return `state` for a destination that has not confirmed any record."""
+    return state._replace(epoch=0, seq=0, receipt=0, offered_epoch=0, offered_seq=0)
+
+
+def after_restore(
+    origin: int, plan: Plan, confirmed: Position, receipt: int, ancestors: Iterable[tuple[str, int]]
+) -> Plan:
+    """Adapt `plan` if the queue was restored from a backup, and therefore has a new UUID.
+
+    The records up to `confirmed` are then stored under the UUID of the original queue. `origin` and
+    `receipt` are from the saved state. `ancestors` has the UUID and first epoch of each earlier
+    queue.
+    """
+    state, bases = plan.state, plan.bases
+    if origin >= state.origin:
+        return plan
+    if confirmed > end_of(bases):
+        uuid = next(uuid for uuid, epoch in ancestors if epoch >= origin)
+        bases += (Base(confirmed, uuid, receipt),)
+    return Plan(state._replace(receipt=NO_EVIDENCE), bases)
+
+
+class Switch(NamedTuple):
+    """A change from the destination in the state `before` to the one in `state`."""
+
+    before: State
+    state: State
+    ledger: Ledger
+    uuid: str  # The queue's current UUID.
+    sent: Bases  # Every range that was sent, with the UUID and name that were used.
+
+    @classmethod
+    def begin(cls, before: State, plan: Plan, ledger: Ledger, uuid: str) -> Switch:
+        """Describe the change to the destination of `plan`."""
+        sent = (*plan.bases, Base(ledger.confirmed, uuid, plan.state.receipt))
+        sent = tuple(base._replace(name=base.name or before.name) for base in sent)
+        return cls(before, plan.state, ledger, uuid, sent)
+
+    @property
+    def uuids(self) -> list[str]:
+        """The UUIDs under which the new destination may have records."""
+        return list(dict.fromkeys(base.uuid for base in without_skips(self.sent)))
+
+    @property
+    def keeps_address(self) -> bool:
+        """Whether only the name changes."""
+        return self.before.sink == self.state.sink
+
+    def observing(self, found: Mapping[str, Position]) -> Switch:
+        """Return a copy that reflects `found`, the position of the last record for each UUID."""
+        if self.keeps_address:
+            return self
+        # The records under other names are assumed to exist until their ranges are checked.
+        name, confirmed = self.state.name, self.ledger.confirmed
+        ends = (found.get(base.uuid, 0) if base.name == name else confirmed for base in self.sent)
+        return self._replace(sent=tuple(map(at_new_address, self.sent, ends)))
+
+    def resume(
+        self,
+        found: Mapping[str, Position],
+        departures: Departures,
+        last: LastReceipt | None,
+        is_rejected: Callable[[int], bool],
+    ) -> Plan:
+        """Return the plan for a destination that already has some of the queue's records.
+
+        Args:
+            found: The position of the destination's last record for each UUID.
+            departures: The bases of every destination that has been used.
+            last: The receipt that was saved when the forwarder last left this destination.
+            is_rejected: Returns whether a receipt describes other storage than the destination's.
+        """
+        state, uuid, stored = self.state, self.uuid, max(found.values())
+        # An earlier --acked skip applied only to the previous destination.
+        bases, receipt = resume(without_skips(self.sent), uuid, state.name, stored)
+        if is_rejected(receipt):
+            # Later records were sent through another address. They may have been stored in a
+            # partition that the remembered receipt does not describe.
+            covers = last and found[uuid] <= last.position
+            receipt = invalidated(last.receipt) if last and covers else NO_EVIDENCE
+        bases = recall(departures, state.sink, bases, Base(stored, uuid, name=state.name))
+        return self._resending(receipt, bases, stored)
+
+    def resend(self) -> Plan:
+        """Return the plan for --acked resend, if the destination has none of the records."""
+        return self._resending(NO_EVIDENCE, (), 0)
+
+    def skip(self, next_to_send: Position, has_records: Callable[[State, Base], bool]) -> Plan:
+        """Return the plan for --acked skip, with which the destination gets only the queued items.
+
+        `has_records` returns whether the new address has any record under a base's UUID and name.
+        """
+        sent, name = self.sent, self.state.name
+        skipped = min(self.ledger.confirmed, next_to_send - 1)
+        epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)
+        state = unconfirmed(self.state)._replace(epoch=epoch, seq=seq)
+        if not (skipped := position_of(state.offset)):
+            return Plan(state, (), unused=True)
+        bases = tuple(base for base in sent[:-1] if base.position <= skipped)
+        if skipped > end_of(bases):
+            bases += (sent[-1]._replace(position=skipped),)
+        # Decide whether later connections must check that the sink has the earlier records. If only
+        # the name has changed, they must, because this same sink received the records. At a new
+        # address, they must only if the last range was sent under a former name and the sink has
+        # some of the earlier records. In all other cases, mark the records as skipped.
+        found = (has_records(state, base) for base in checked(bases))
+        if not self.keeps_address and (bases[-1].name == name or not any(found)):
+            bases = skip_until(bases, skipped, self.uuid)
+        return Plan(state, relative_to(bases, name), unused=True)
+
+    def _resending(self, receipt: int, bases: Bases, stored: Position) -> Plan:
+        """Return the plan for a destination that must receive the records after `stored`.
+
+        `bases` has the earlier ranges that still count as sent. The result has a `Watch` for each
+        range after `stored` that was sent under another name, so that later checks notice if those
+        copies are lost.
+        """
+        # Clear the receipts, so that the sink creates new ones when the ranges are checked. With an
+        # old receipt, the sink might report an earlier possible loss again. The records would then
+        # count as gone, although the sink may still have them.
+        sent = tuple(base._replace(receipt=0) for base in self.sent)
+        watches = watches_for(self.ledger, sent, stored, self.state.sink)
+        watches = [each for each in watches if each.name != self.state.name]
+        return Plan(self.state._replace(receipt=receipt), bases, not stored, watches)

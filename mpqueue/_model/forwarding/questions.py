@@ -1,0 +1,115 @@
+"""Decide which possible losses the option --acked answers.
+
+A question is a possible loss that stops the forwarder until the operator answers it with `--acked
+resend` or `--acked skip`. "resend" answers every question, because the items are then sent again or
+counted as lost. "skip" can hide a loss, so its scope is limited:
+
+I1  "skip" answers the questions that earlier runs have reported for this address and name since the
+    last successful connection. `StateFile.questions` lists them.
+I2  If the address or name has changed, "skip" also means that the new destination does not need the
+    acked items. If neither has changed and no question has been reported, "skip" answers the first
+    question that arises.
+I3  In a run that switches to an unused name, "skip" never dismisses a loss that the sink reports.
+I4  If the ledger is missing, every error that asks for --acked also mentions the missing ledger, so
+    that one "skip" can answer both questions.
+I5  If a sink describes the extent of a loss, a different extent is a different question.
+
+A sink can report a possible loss (a `Doubt`) while it is being opened, and needs the
+operator's answer at once. `Questions.ask_for_sink()` decides on that answer.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from mpqueue._model.forwarding.forward_file import ALL_NAMES, join_scopes, scope_of
+from mpqueue._model.forwarding.messages import EXTENT_SEPARATOR, Doubt, Problem, Reason
+from mpqueue._native import xxh64
+
+
+class Questions(NamedTuple):
+    """The value of --acked, and the facts that determine which possible losses it applies to.
+
+    Each possible loss is called a question, and is identified by a one-line summary.
+    """
+
+    acked: str | None = None  # The value of --acked, or None after the first connection.
+    target: tuple[str, str] = ("", "")  # The address and the name that this run uses.
+    # The hashes of the questions that "skip" answers, or None if it answers all of them. The value
+    # is None for logd, which has no --acked option and always skips, because logd counts lost lines
+    # itself.
+    skippable: frozenset[int] | None = frozenset()
+    switching: bool = False  # Whether the address or name has changed since items were sent.
+    # Whether the address is unchanged, but the name is new and the sink has no items under it.
+    renaming: bool = False
+    # Nonzero if the sink has reported a possible loss. The value identifies the affected name in
+    # the same way as `State.in_doubt`.
+    doubt: int = 0
+
+    def hash_of(self, summary: str) -> int:
+        """Return the hash under which the state file records a question."""
+        return xxh64(" ".join([*self.target, summary]).encode())
+
+    def hashes_for(self, summary: str) -> frozenset[int]:
+        """Return the hashes to save in the state file when the question `summary` is reported.
+
+        They are the hashes of `summary` with and without its extent (the description of which items
+        may be lost). "skip" must answer both forms. In a later run, the sink may be unable to tell
+        which items were affected, and it then repeats its question without the extent.
+        """
+        return frozenset(map(self.hash_of, (summary, summary.partition(EXTENT_SEPARATOR)[0])))
+
+    def answer(self, summary: str) -> str | None:
+        """Return the value of --acked if it answers the question `summary`, or else None.
+
+        Unlike `ask()`, this method never lets "skip" answer a question that is not in `skippable`.
+        """
+        allowed = self.skippable is None or self.hash_of(summary) in self.skippable
+        return self.acked if allowed or self.acked != "skip" else None
+
+    def ask(self, summary: str) -> tuple[Questions, str | None]:
+        """Return an updated copy of this object, and the --acked value that answers a question.
+
+        The value is None if --acked does not apply. "resend" answers every question. "skip"
+        answers:
+
+        - The questions that earlier runs have reported.
+        - The first question of this run, if earlier runs have reported none and the address and
+          name are unchanged. The copy remembers which question that was.
+        """
+        asked = self._reserving(summary) if self.acked == "skip" and not self.switching else self
+        return asked, asked.answer(summary)
+
+    def ask_for_sink(
+        self, doubt: Doubt, uuid: str, name: str, has_ledger: bool, extent: str = ""
+    ) -> tuple[Questions, str | None]:
+        """Return an updated copy of this object, and the --acked value that answers a sink.
+
+        The sink has reported that it may have lost records that were sent under the queue's `uuid`
+        and `name`. The returned value is None if --acked does not apply to that loss. The rules of
+        `ask()` decide, with the additional limits on "skip" in I3 and I4. The copy records the
+        possible loss in its `doubt` field, unless the kind of loss is `Doubt.FORMER_PRIMARY`.
+
+        `has_ledger` is false if the ledger is missing or incomplete. `extent` describes which items
+        may be lost, if the sink knows that (I5).
+        """
+        summary = doubt.summary(name, uuid, extent)
+        # A former primary's offset shows exactly which records it lacks, so require --acked but do
+        # not set `doubt`.
+        if doubt is Doubt.FORMER_PRIMARY:
+            return self.ask(summary)
+        scope = ALL_NAMES if doubt is Doubt.STORAGE else scope_of(uuid, name)
+        asked = self._replace(doubt=join_scopes(self.doubt, scope))
+        # "skip" cannot dismiss a loss in a run that switches to an unused name.
+        if self.renaming and self.acked == "skip":
+            return asked, None
+        if not has_ledger:
+            # There are two questions: the ledger is missing, and the sink reports a loss. If
+            # earlier runs have reported nothing, "skip" may answer only one question. Use it for
+            # the missing ledger, so that the run stops and shows the loss to the operator.
+            asked = asked._reserving(Problem(Reason.NO_LEDGER).summary)
+        return asked.ask(summary)
+
+    def _reserving(self, summary: str) -> Questions:
+        first = self.skippable == frozenset()
+        return self._replace(skippable=self.hashes_for(summary)) if first else self
