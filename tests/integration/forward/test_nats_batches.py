@@ -193,6 +193,32 @@ def test_the_late_arrival_of_an_abandoned_batch_adds_no_duplicates(
     assert "1 sent, 0 skipped, 0 resent" in forward_once(nats.url, *NO_RETRY)
 
 
+def test_the_receipt_is_exact_if_a_late_copy_completes_a_batch(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    async def interleave(client: Any) -> None:
+        first, network.batch = network.batch[:5], network.batch[5:]
+        await network.send(client, first)
+        for message in network.batch:
+            await network.store(client, *message)
+
+    network.before = interleave
+    sink = open_sink(nats.url, create=True)
+    with mock.patch.object(sink, "_receipt_after", wraps=sink._receipt_after) as receipt:
+        Forwarder(q, sink, retry_timeout=0).run(once=True)
+    assert bodies(nats, q) == ITEMS
+    assert [call.args[1] for call in receipt.call_args_list[:2]] == [9, 10]
+
+
+def test_a_batch_is_not_confirmed_if_the_server_could_not_store_one_of_its_messages() -> None:
+    from mpqueue.forward.nats.fast_batch import Responses, reply_subjects
+
+    responses, replies = Responses(3), reply_subjects("inbox", 3)
+    assert not responses.add(replies[1], {"error": {"description": "disk error"}})
+    assert responses.add(replies[2], {"seq": 2, "batch": "id", "count": 3})
+    assert responses.last_seq == 0
+
+
 def test_discarded_messages_whose_ids_the_server_remembers_are_resent_in_order(
     nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:

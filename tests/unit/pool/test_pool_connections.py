@@ -119,25 +119,30 @@ def test_the_transaction_of_a_background_task_does_not_fail_a_job(
     rig: Rig, backend: Backend
 ) -> None:
     db: Any = None
+    requests: asyncio.Queue[asyncio.Event] = asyncio.Queue()
     tasks = []
 
-    async def write(begun: asyncio.Event) -> None:
-        db.execute("INSERT INTO effects VALUES (9)")
-        begun.set()
-        for _ in range(20):  # The job ends after fewer iterations of the loop.
-            await asyncio.sleep(0)
-        db.commit()
+    async def write() -> None:
+        while begun := await requests.get():
+            db.execute("INSERT INTO effects VALUES (9)")
+            begun.set()
+            for _ in range(20):  # The job ends after fewer iterations of the loop.
+                await asyncio.sleep(0)
+            db.commit()
+
+    async def start() -> None:
+        nonlocal db
+        db = backend.connect()
+        tasks.append(asyncio.create_task(write()))
 
     async def handle(number: int) -> None:
-        nonlocal db
-        db = db or backend.connect()
         db.execute(f"INSERT INTO effects VALUES ({number})")
         db.commit()
-        tasks.append(asyncio.create_task(write(begun := asyncio.Event())))
+        requests.put_nowait(begun := asyncio.Event())
         await begun.wait()
 
     rig.q.put_many(range(2))
-    summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
+    summary = rig.run(handle, processes=1, start_method="fork", initializer=start, max_attempts=1)
     assert (summary.done, backend.effects()) == (2, [0, 1, 9, 9])
 
 
