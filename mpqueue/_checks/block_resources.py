@@ -10,7 +10,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import takewhile
 from types import CodeType, FrameType
@@ -36,6 +36,8 @@ class _Block:
     used: resources.Resources | None = None
     files: set[str] | None = None  # The names that may refer to buffered files.
     has_databases: bool = True
+    # The names that may refer to a connection when the block ends. The block may open it.
+    connections: list[str] = field(default_factory=list)
 
     @cached_property
     def may_ack(self) -> bool:
@@ -49,21 +51,20 @@ def watch_resources(frame: FrameType) -> None:
         return
     if (block := blocks.get(line := frame.f_lineno)) is None:
         return
-    values = _possible_databases(frame, block) if block.has_databases else []
+    values = _possible_databases(frame, block) if block.has_databases or block.connections else []
     # While other threads or tasks are running, only some of the names are checked. Compute
     # `has_databases` from all the names anyway, because it is cached. The other threads or tasks
     # may have ended by the next time that this block is entered.
     has_databases = any(map(late_commit.is_database, values))
     if (files := block.files) is None:
-        # A name without a value may refer to a connection that the block opens.
-        names = _used_by(frame, block).connections
-        block.has_databases = has_databases or any(source.look_up(frame, x) is None for x in names)
+        block.has_databases, block.connections = has_databases, _possible_connections(frame, block)
         files = block.files = _possible_files(frame, block)
     if has_databases and not late_commit.is_sequential():
         values = _entered_before_item(frame, block) + late_commit.unshared(values)
-    check = block.has_databases and late_commit.commit_check(
-        values, may_ack=block.may_ack, find_at_end=_finder(frame, block)
-    )
+    check = None
+    if has_databases or block.connections:
+        find_at_end = _finder(frame, block.connections)
+        check = late_commit.commit_check(values, may_ack=block.may_ack, find_at_end=find_at_end)
     actions = [check] if check else []
     if files:
         actions.insert(0, partial(buffered_output.flush_in_caller, frame.f_code, files))
@@ -95,7 +96,8 @@ def before_commit(frame: FrameType, exempt: Container[int]) -> Callable[[], None
     if (block := blocks.get(frame.f_lineno)) is None:
         return lambda: None
     values = late_commit.unshared(_possible_databases(frame, block))
-    check = late_commit.commit_check(values, exempt, find_at_end=_finder(frame, block))
+    find_at_end = _finder(frame, _possible_connections(frame, block))
+    check = late_commit.commit_check(values, exempt, find_at_end=find_at_end)
     files = _possible_files(frame, block) if block.files is None else block.files
     block.files = files
 
@@ -107,9 +109,13 @@ def before_commit(frame: FrameType, exempt: Container[int]) -> Callable[[], None
     return finish
 
 
-def _finder(frame: FrameType, block: _Block) -> Callable[[], list[object]] | None:
-    """Return a function that finds the block's connections when it ends, or None without any."""
+def _possible_connections(frame: FrameType, block: _Block) -> list[str]:
     names = _used_by(frame, block).connections
+    return [name for name in names if late_commit.may_be_connection(source.look_up(frame, name))]
+
+
+def _finder(frame: FrameType, names: list[str]) -> Callable[[], list[object]] | None:
+    """Return a function that looks up connections when the block ends, or None without `names`."""
     return partial(late_commit.connections_in_caller, frame.f_code, names) if names else None
 
 

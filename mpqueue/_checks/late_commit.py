@@ -9,8 +9,8 @@ transaction is already open, because psycopg then creates only a savepoint.
 if one of them has uncommitted writes when the work ends. SQLite and PostgreSQL are supported,
 directly or through SQLAlchemy or Django.
 
-If other threads or tasks may share a connection, its open transaction could be theirs. The ack then
-waits briefly for that transaction to end, and is refused only if the transaction stays open.
+If other threads or tasks may share a psycopg connection, its open transaction could be theirs. The
+ack then waits briefly, and is allowed if that transaction is committed in the meantime.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import lru_cache
 from types import CodeType
 from typing import Any
 
-from mpqueue._checks import source, sqlite_state
+from mpqueue._checks import postgres_state, source, sqlite_state
 from mpqueue._checks.call_stack import frame_of, running_loop
 from mpqueue.exceptions import UnsettledItem
 
@@ -36,17 +36,6 @@ RunTasks = Callable[[float], bool]
 
 _SHARED_WAIT_S, _SHARED_POLL_S = 1.0, 0.002
 _EXECUTE_METHODS = frozenset({"cursor", "execute", "executemany"})
-_IN_TRANSACTION = 2  # This is PQTRANS_INTRANS in libpq.
-# This query returns a row for each table that the current PostgreSQL transaction has written to,
-# except for temporary tables. Testing only for a transaction ID would not be enough. Row locks,
-# sequences and temporary tables also need an ID, and so does a write that was rolled back to a
-# savepoint. TRUNCATE, CREATE and ALTER take an AccessExclusiveLock instead of a RowExclusiveLock.
-_WRITTEN_TABLES = """
-    SELECT FROM pg_locks JOIN pg_class ON pg_class.oid = relation
-    WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg_backend_pid()
-    AND relpersistence <> 't'
-    AND (mode = 'AccessExclusiveLock' OR mode = 'RowExclusiveLock' AND relkind IN ('r', 'm'))
-"""
 _SQLITE = ("sqlite3.Connection",)
 _PSYCOPG = ("psycopg.Connection",)
 _POSTGRES = *_PSYCOPG, "psycopg2.extensions.connection"
@@ -88,7 +77,7 @@ def unshared(values: Iterable[object]) -> list[object]:
         return []
     if threading.active_count() == 1:
         return list(values)
-    return [x for x in values if _is_instance(x, _SQLITE) and sqlite_state.is_confined(x)]
+    return [x for x in values if _is_open_sqlite(x) and sqlite_state.is_confined(x)]
 
 
 def job_connections(connections: Iterable[object]) -> list[object]:
@@ -128,12 +117,22 @@ def connection_of(value: Any) -> object:
     return value if _is_instance(value, _SQLITE + _POSTGRES) else None
 
 
-def connections_in_caller(code: CodeType, names: Iterable[str]) -> list[object]:
-    """Return the unshared connections that `names` now refer to in the running call of `code`."""
-    frame = frame_of(code)
-    values = (connection_of(source.look_up(frame, name)) for name in names) if frame else ()
+def connections_in_caller(code: CodeType, names: list[str]) -> list[object]:
+    """Return the unshared connections that `names` now refer to in the running call of `code`.
+
+    A name that refers to another kind of object is removed from `names`.
+    """
+    if (frame := frame_of(code)) is None:
+        return []
+    values = {name: source.look_up(frame, name) for name in names.copy()}
+    names[:] = [name for name, value in values.items() if may_be_connection(value)]
     # unshared() is slow for a new SQLite connection, so skip those that have nothing to check.
-    return unshared(filter(_in_transaction, values))
+    return unshared(filter(_in_transaction, map(connection_of, values.values())))
+
+
+def may_be_connection(value: object) -> bool:
+    """Return whether a variable with this value has a connection or cursor, or may get one."""
+    return value is None or connection_of(value) is not None
 
 
 def commit_check(
@@ -165,16 +164,12 @@ def commit_check(
             if state:
                 state.unchecked_since = None
 
-    def unfinished() -> Iterator[bool]:
+    def check() -> None:
         for each in find_at_end() if find_at_end else ():
             if not any(reference() is each for reference, _ in watched):
-                watched.append((_weak_reference(each), _begin_late(each)))
-        for reference, (_, changes) in watched:
-            has_writes = partial(_has_writes, database := reference(), changes, exempt)
-            yield _persists(has_writes, database, run_tasks)
-
-    def check() -> None:
-        if any(unfinished()):
+                watched.append((_weak_reference(each), _begin_late(each, exempt)))
+        found = ((reference(), changes) for reference, (_, changes) in watched)
+        if any(_keeps_writes(each, changes, exempt, run_tasks) for each, changes in found):
             raise UnsettledItem(
                 "the work on the item ended while a database transaction had uncommitted writes, "
                 "so an ack could lose the work. Nothing was acked. Commit first: use "
@@ -191,16 +186,33 @@ def commit_check(
     return check if databases or find_at_end else None
 
 
-def _persists(has_writes: Callable[[], bool], database: object, run_tasks: RunTasks | None) -> bool:
-    """Return whether `has_writes()` stays true while other threads and tasks get time to commit."""
-    deadline = time.monotonic() + _SHARED_WAIT_S
-    while has_writes():
+def _keeps_writes(
+    database: Any, changes: int | None, exempt: Container[int], run_tasks: RunTasks | None
+) -> bool:
+    """Like `_has_writes()`, but give other threads and tasks time to commit their transaction."""
+
+    def pause(may_sleep: bool) -> bool:
+        """Let the other threads or tasks run. Return False if waiting for them is useless."""
         if time.monotonic() >= deadline:
+            return False
+        if run_tasks and run_tasks(_SHARED_POLL_S):
             return True
-        if not (run_tasks and run_tasks(_SHARED_POLL_S)):
-            if connection_of(database) is None or unshared([database]):
-                return True
+        if may_sleep := may_sleep and not is_sequential() and not running_loop():
             time.sleep(_SHARED_POLL_S)
+        return may_sleep
+
+    deadline = time.monotonic() + _SHARED_WAIT_S
+    if _is_instance(database, _PSYCOPG) and id(database) not in exempt:
+        if not (transaction := postgres_state.writing_transaction(database)):
+            return False
+        committed = None
+        while committed is None and pause(may_sleep=True):
+            committed = postgres_state.outcome(database, transaction)
+        return not committed
+    while _has_writes(database, changes, exempt):
+        # SQLite does not reveal how a transaction ended, so wait only for the tasks of a worker.
+        if not (_is_instance(database, _SQLITE) and pause(may_sleep=False)):
+            return True
     return False
 
 
@@ -261,20 +273,28 @@ def _begin(database: Any, exempt: Container[int]) -> tuple[sqlite_state.State | 
     return None, None
 
 
-def _begin_late(connection: Any) -> tuple[sqlite_state.State | None, int | None]:
+def _begin_late(
+    connection: Any, exempt: Container[int]
+) -> tuple[sqlite_state.State | None, int | None]:
     """Like `_begin()`, but for a connection that was found only after the work had used it."""
     if not _is_instance(connection, _SQLITE):
         return None, None
     state = sqlite_state.state_of(connection)
-    state.unchecked_since = 0
-    return state, 0
+    if state.unchecked_since is None and _has_writes(connection, None, exempt):
+        state.unchecked_since = 0  # Refuse a retry too, unless these writes are rolled back.
+    return state, state.unchecked_since
 
 
 def _in_transaction(connection: Any) -> bool:
-    if not _is_instance(connection, _SQLITE):
-        return is_postgres(connection) and _can_query(connection)
-    with suppress(connection.ProgrammingError):  # The connection is closed.
-        return bool(connection.in_transaction)
+    if is_postgres(connection):
+        return postgres_state.in_transaction(connection)
+    return _is_open_sqlite(connection) and connection.in_transaction
+
+
+def _is_open_sqlite(value: Any) -> bool:
+    if _is_instance(value, _SQLITE):
+        with suppress(value.ProgrammingError):  # The connection is closed.
+            return value.total_changes is not None
     return False
 
 
@@ -297,18 +317,14 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
         with suppress(database.ProgrammingError):  # The connection is closed.
             if database.in_transaction and _has_changed_rows(database, earlier_changes):
                 return _writes_to_file(database)
-    return is_postgres(database) and has_postgres_writes(database)
+    return is_postgres(database) and _has_postgres_writes(database)
 
 
-def is_writing(connection: Any, run_tasks: RunTasks) -> bool:
-    """Return whether a driver's connection keeps a write transaction, even one without changes."""
-
-    def has_writes() -> bool:
-        if is_postgres(connection):
-            return has_postgres_writes(connection)
-        return _in_transaction(connection) and _writes_to_file(connection)
-
-    return _persists(has_writes, connection, run_tasks)
+def is_writing(connection: Any) -> bool:
+    """Return whether a driver's connection has a write transaction, even one without changes."""
+    if is_postgres(connection):
+        return _has_postgres_writes(connection)
+    return _in_transaction(connection) and _writes_to_file(connection)
 
 
 def is_explicitly_shared(value: object) -> bool:
@@ -321,48 +337,14 @@ def is_postgres(value: object) -> bool:
     return _is_instance(value, _POSTGRES)
 
 
-def has_postgres_writes(connection: Any) -> bool:
-    """Return whether a PostgreSQL connection has uncommitted writes. Its errors propagate."""
-    if not _is_instance(connection, _PSYCOPG):
-        return _can_query(connection) and _query_psycopg2(connection)
-    # Bypass psycopg's cursors. If another thread has just committed, they begin a new transaction,
-    # which would turn that thread's later transactions into savepoints that are never committed.
-    if not connection.lock.acquire(blocking=False):
-        return False  # Another thread is using the connection.
-    try:
-        if not _can_query(connection):
-            return False
-        result = connection.pgconn.exec_(_WRITTEN_TABLES.encode())
-    finally:
-        connection.lock.release()
-    if result.error_message:
-        kind = connection.OperationalError if connection.closed else connection.DatabaseError
-        raise kind(result.error_message.decode(errors="replace").strip())
-    return bool(result.ntuples)
-
-
-def _query_psycopg2(connection: Any) -> bool:
-    # Under gevent, a wait callback would let another greenlet use the connection during the query.
-    # That greenlet would block the whole thread on the connection's mutex.
-    extensions = sys.modules["psycopg2.extensions"]
-    callback = extensions.get_wait_callback()
-    try:
-        if callback:
-            extensions.set_wait_callback(None)
-        with connection.cursor() as cursor:
-            cursor.execute(_WRITTEN_TABLES)
-            return bool(cursor.rowcount > 0)
-    finally:
-        if callback:
-            extensions.set_wait_callback(callback)
-
-
-def _can_query(connection: Any) -> bool:
-    """Return whether a connection is in a transaction, and has no pipeline to disturb."""
-    if connection.closed:
+def _has_postgres_writes(connection: Any) -> bool:
+    if _is_instance(connection, _PSYCOPG):
+        return bool(postgres_state.writing_transaction(connection))
+    # Under gevent, psycopg2's wait callback would let another greenlet use the connection during
+    # the query. That greenlet would block the whole thread on the connection's mutex.
+    if sys.modules["psycopg2.extensions"].get_wait_callback() and _runs_tasks():
         return False
-    info = connection.info
-    return info.transaction_status == _IN_TRANSACTION and not getattr(info, "pipeline_status", 0)
+    return postgres_state.has_psycopg2_writes(connection)
 
 
 def _connections_of_session(session: Any) -> set[Any]:

@@ -45,9 +45,8 @@ def begin_work(frame: FrameType) -> None:
         return
     values = {name: source.look_up(frame, name) for name in names.entered + names.connections}
     names.entered[:] = [x for x in names.entered if late_commit.is_database(values.get(x))]
-    # Keep a name without a value, because the work may open a connection.
     names.connections[:] = [
-        x for x in names.connections if values[x] is None or late_commit.connection_of(values[x])
+        x for x in names.connections if late_commit.may_be_connection(values.get(x))
     ]
     databases = [values[name] for name in names.entered]
     databases += [late_commit.connection_of(values[name]) for name in names.connections]

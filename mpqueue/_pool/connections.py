@@ -77,30 +77,41 @@ class HandlerConnections:
 
     def __init__(self, handler: object, run_tasks: late_commit.RunTasks) -> None:
         self._look_up, self._run_tasks = resources.handler_connections(handler), run_tasks
-        # The id() of each connection that some job has used without a check. Such a connection may
-        # have uncommitted writes of acked jobs.
-        self._unchecked: set[int] = set()
+        # The id() of each connection that was checked in every successful job, or None before the
+        # first one. Only these connections are known to have no uncommitted writes of acked jobs.
+        self._always_checked: set[int] | None = None
 
     def begin_job(self) -> Callable[[], None] | None:
         """Return a function that raises if the job leaves uncommitted writes, or None."""
-        return self._look_up and late_commit.commit_check(
-            self._checkable(), find_at_end=self._checkable, run_tasks=self._run_tasks
-        )
+        if self._look_up is None:
+            return None
+        checked: set[int] = set()
+
+        def find() -> list[object]:
+            checked.update(map(id, found := self._checkable()))
+            return found
+
+        def finish() -> None:
+            if check:
+                check()
+            earlier = self._always_checked
+            self._always_checked = checked if earlier is None else checked & earlier
+
+        check = late_commit.commit_check(find(), find_at_end=find, run_tasks=self._run_tasks)
+        return finish
 
     def has_open_writes(self) -> bool:
         """Return whether a failed job has left a write transaction that can be discarded."""
         # If a connection has failed, its transaction is already rolled back.
         with suppress(Exception):
-            safe = (each for each in self._checkable() if id(each) not in self._unchecked)
-            return any(late_commit.is_writing(each, self._run_tasks) for each in safe)
+            checked = self._always_checked
+            safe = (each for each in self._checkable() if checked is None or id(each) in checked)
+            return any(map(late_commit.is_writing, safe))
         return False
 
     def _checkable(self) -> list[object]:
-        """Return the current connections that can be checked, and remember the others."""
-        found = [each for each in self._look_up() if each is not None] if self._look_up else []
-        checkable = late_commit.job_connections(found)
-        self._unchecked |= set(map(id, found)).difference(map(id, checkable))
-        return checkable
+        found = (each for each in self._look_up() if each is not None) if self._look_up else ()
+        return late_commit.job_connections(found)
 
 
 def free_discarded_connections() -> None:

@@ -15,7 +15,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue, RunPython
 from databases import Backend
-from mpqueue._checks import late_commit
+from mpqueue._checks import late_commit, postgres_state
 from mpqueue._util import sqlite_locks
 from mpqueue.otel import Traced
 from mpqueue.stores import MemoryStore, StoreQueue
@@ -528,8 +528,8 @@ def test_the_transaction_of_another_thread_does_not_prevent_an_ack(
 def test_the_check_never_begins_a_postgres_transaction(postgres: Backend) -> None:
     """Another thread can commit between the test for a transaction and the check's query."""
     db = postgres.connect()
-    with mock.patch.object(late_commit, "_can_query", return_value=True):
-        assert not late_commit.has_postgres_writes(db)
+    with mock.patch.object(postgres_state, "_status", return_value=2):
+        assert not late_commit.is_writing(db)
     assert db.info.transaction_status.name == "IDLE"
 
 

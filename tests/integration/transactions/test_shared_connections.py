@@ -4,7 +4,6 @@ import contextlib
 import functools
 import sqlite3
 import sys
-import threading
 import types
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -76,6 +75,7 @@ def test_a_connection_that_the_work_opens_is_checked(
         ("REFRESH MATERIALIZED VIEW totals", True),
         ("CREATE TEMPORARY TABLE scratch (n text PRIMARY KEY); TRUNCATE scratch", False),
         ("SELECT txid_current() FROM totals", False),
+        ("LOCK TABLE effects", False),
     ],
 )
 def test_uncommitted_changes_to_a_postgres_schema_prevent_the_ack(
@@ -98,36 +98,60 @@ def other_thread() -> Iterator[ThreadPoolExecutor]:
         yield executor
 
 
-def test_the_ack_waits_for_another_thread_to_end_its_transaction(
-    postgres: Backend, open_queue: OpenQueue, other_thread: ThreadPoolExecutor
+@pytest.mark.parametrize(("action", "left"), [("commit", 0), ("rollback", 1), ("stay busy", 1)])
+def test_the_ack_waits_for_another_thread_to_commit(
+    postgres: Backend,
+    open_queue: OpenQueue,
+    other_thread: ThreadPoolExecutor,
+    action: str,
+    left: int,
 ) -> None:
-    def commit(_: float) -> None:
-        other_thread.submit(db.commit).result()
+    def sleep(_: float) -> None:
+        clock.now += 1
+        other_thread.submit(db.lock.acquire if busy else getattr(db, action)).result()
 
     (q := open_queue()).put(b"job")
-    clock = types.SimpleNamespace(monotonic=lambda: 0, sleep=commit)
-    other_thread.submit(threading.get_ident).result()
+    busy, clock = action == "stay busy", types.SimpleNamespace(now=0, sleep=sleep)
+    clock.monotonic = lambda: clock.now
     with postgres.connect() as db, mock.patch.object(late_commit, "time", clock):
-        with q.consumer() as consumer, consumer.reserve():
-            db.execute(INSERT)
-            db.commit()
-            other_thread.submit(db.execute, INSERT).result()
-        assert (len(q), postgres.effects()) == (0, [1, 1])
+        other_thread.submit(db.execute, INSERT).result()
+        with q.consumer() as consumer:
+            item = consumer.reserve()
+            with contextlib.suppress(mpqueue.UnsettledItem), item:
+                db.execute("SELECT 1")
+        if busy:
+            other_thread.submit(db.lock.release).result()
+    assert (len(q), clock.now) == (left, 1)
 
 
-def test_the_query_of_a_psycopg2_connection_does_not_switch_greenlets() -> None:
+@pytest.mark.parametrize("has_tasks", [False, True])
+def test_psycopg2_is_not_queried_if_the_query_could_switch_greenlets(has_tasks: bool) -> None:
     """Another greenlet would block the whole thread on the connection's mutex."""
-    callbacks: list[Any] = [switch := object()]
-    extensions = types.SimpleNamespace(
-        get_wait_callback=lambda: callbacks[-1], set_wait_callback=callbacks.append
-    )
-    connection, during = mock.MagicMock(closed=False), []
-    connection.info = types.SimpleNamespace(transaction_status=2)
-    cursor = connection.cursor().__enter__()
-    cursor.rowcount, cursor.execute = 1, lambda _: during.append(callbacks[-1])
-    with mock.patch.dict(sys.modules, {"psycopg2.extensions": extensions}):
-        assert late_commit.has_postgres_writes(connection)
-    assert (during, callbacks[-1]) == ([None], switch)
+    connection = mock.MagicMock(closed=False, info=types.SimpleNamespace(transaction_status=2))
+    connection.cursor().__enter__().rowcount = 1
+    with (
+        mock.patch.dict(sys.modules, {"psycopg2.extensions": mock.Mock()}),
+        mock.patch.object(late_commit, "_runs_tasks", return_value=has_tasks),
+    ):
+        assert late_commit._has_postgres_writes(connection) != has_tasks
+
+
+def test_a_duplicate_that_a_new_connection_ignores_needs_no_commit(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    def process(item: Any) -> None:
+        with item:
+            db = connect()
+            if db.execute("INSERT OR IGNORE INTO effects VALUES (1)").rowcount:
+                db.commit()
+
+    connect = functools.cache(lambda: sqlite3.connect(tmp_path / "db"))
+    connect().execute("CREATE TABLE effects (n UNIQUE)")
+    (q := open_queue()).put_many([b"job"] * 3)
+    with q.consumer() as consumer, mock.patch.object(late_commit, "_runs_tasks", bool):
+        list(map(process, consumer.reserve_many(3)))
+    connect().close()
+    assert len(q) == 0
 
 
 def test_a_retry_is_not_acked_on_the_refused_rows_of_a_new_connection(

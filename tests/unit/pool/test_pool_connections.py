@@ -115,6 +115,27 @@ def test_a_connection_that_the_first_job_opens_is_checked_and_rolled_back(
     assert (summary.done, backend.effects()) == (2, [1, 2])
 
 
+def test_a_worker_is_kept_if_its_connection_was_hidden_from_the_check(
+    rig: Rig, backend: Backend
+) -> None:
+    db: Any = None
+    connect = functools.cache(backend.connect)
+
+    def handle(number: int) -> None:
+        nonlocal db
+        db = connect()
+        if number == 1:
+            raise mpqueue.Reject("invalid")
+        db.execute(f"INSERT INTO effects VALUES ({number})")
+        if number == 2:
+            db.commit()
+        db = None
+
+    rig.q.put_many(range(3))
+    assert rig.run(handle, processes=1, start_method="fork").done == 2
+    assert backend.effects() == [0, 2]
+
+
 def test_the_transaction_of_a_background_task_does_not_fail_a_job(
     rig: Rig, backend: Backend
 ) -> None:

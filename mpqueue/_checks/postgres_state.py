@@ -1,0 +1,75 @@
+"""Find out whether a psycopg or psycopg2 connection has uncommitted writes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+_IDLE, _IN_TRANSACTION = 0, 2  # These are PQTRANS_IDLE and PQTRANS_INTRANS in libpq.
+# This query returns the current transaction's ID if the transaction has changed a table that is not
+# temporary. Testing only for an ID would not be enough. Row locks, sequences and temporary tables
+# also need an ID, and so does a write that was rolled back to a savepoint. Statements such as
+# TRUNCATE and CREATE take the same lock as LOCK TABLE, but also change the table's catalog row.
+_WRITING_TRANSACTION = """
+    SELECT txid_current_if_assigned() FROM pg_locks JOIN pg_class ON pg_class.oid = relation
+    WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg_backend_pid()
+    AND relpersistence <> 't' AND (
+        mode = 'RowExclusiveLock' AND relkind IN ('r', 'm')
+        OR mode = 'AccessExclusiveLock' AND age(pg_class.xmin) <= 0
+    ) LIMIT 1
+"""
+
+
+def in_transaction(connection: Any) -> bool:
+    """Return whether a connection is in a transaction that can be examined."""
+    return _status(connection) == _IN_TRANSACTION
+
+
+def has_psycopg2_writes(connection: Any) -> bool:
+    """Return whether a psycopg2 connection has uncommitted writes. Its errors propagate."""
+    if not in_transaction(connection):
+        return False
+    with connection.cursor() as cursor:
+        cursor.execute(_WRITING_TRANSACTION)
+        return bool(cursor.rowcount > 0)
+
+
+def writing_transaction(connection: Any) -> int:
+    """Return the ID of a psycopg connection's transaction if it has uncommitted writes, or 0.
+
+    The result is also 0 if another thread is using the connection. Its errors propagate.
+    """
+    return int(_query(connection, _WRITING_TRANSACTION, _IN_TRANSACTION) or 0)
+
+
+def outcome(connection: Any, transaction: int) -> bool | None:
+    """Return whether a transaction was committed, or None if that is not known yet."""
+    status = _query(connection, f"SELECT txid_status({transaction})", _IDLE, _IN_TRANSACTION)
+    return {b"committed": True, b"aborted": False}.get(status)
+
+
+def _query(connection: Any, query: str, *statuses: int) -> bytes:
+    """Return the first value of a query's result, or b"" if there is none.
+
+    The query runs only if the psycopg connection is not in use and has one of the `statuses`.
+    """
+    # Bypass psycopg's cursors. If another thread has just committed, they begin a new transaction,
+    # which would turn that thread's later transactions into savepoints that are never committed.
+    if not connection.lock.acquire(blocking=False):
+        return b""
+    try:
+        if _status(connection) not in statuses:
+            return b""
+        result = connection.pgconn.exec_(query.encode())
+    finally:
+        connection.lock.release()
+    if result.error_message:
+        kind = connection.OperationalError if connection.closed else connection.DatabaseError
+        raise kind(result.error_message.decode(errors="replace").strip())
+    return bytes(result.get_value(0, 0) or b"") if result.ntuples else b""
+
+
+def _status(connection: Any) -> int | None:
+    """Return the transaction status, or None if the connection is closed or in pipeline mode."""
+    if connection.closed or getattr(connection.info, "pipeline_status", 0):
+        return None
+    return int(connection.info.transaction_status)
