@@ -24,7 +24,10 @@ _NO_JETSTREAM = (10039, 10076)  # JetStream is disabled for the account or for t
 NO_STREAM = 10059
 WRONG_LAST_SEQUENCE = 10071
 FORBIDDEN = "permissions violation"
-NO_LEADER = "JetStream has no leader; check that a majority of the cluster's servers are running"
+NO_LEADER = (
+    "JetStream has no leader; check that a majority of the cluster's servers are running and have "
+    "free storage"
+)
 NO_GREETING = (
     f"{NO_RESPONSE}; check that it is running and that the URL's port is a NATS client port"
 )

@@ -10,14 +10,18 @@ The server's confirmation of a batch is not sufficient, for two reasons:
   has been removed.
 - A subject mapping in the server's configuration can store a message under another subject.
 
-`verify()` therefore compares the stream's totals before and after the batch. If the totals do not
-prove that every message was stored, it reads the messages back.
+`verify()` therefore confirms a record only if one of these observations proves that it was stored:
+
+- The stream's totals have grown by exactly the size of the batch.
+- The record's message can be read back.
+- The message is gone, but the server remembers its id together with a sequence number that was
+  assigned during the batch. A reader has then removed the message already.
 """
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import takewhile
 from typing import Any, NamedTuple
 
@@ -27,6 +31,9 @@ from mpqueue.forward.record import Record
 VERSION = (2, 15)
 """The oldest version whose fast batches were tested."""
 
+Recall = Callable[[Sequence[Record]], Awaitable[list[int]]]
+"""Returns the stream sequence number that the server remembers for each record's id, or 0."""
+
 _START, _APPEND, _COMMIT = range(3)
 _FLOW = 65535  # Ask for as few progress reports as possible, because they are not used.
 
@@ -34,16 +41,17 @@ _FLOW = 65535  # Ask for as few progress reports as possible, because they are n
 class Totals(NamedTuple):
     """The counters of a stream, taken from a single response."""
 
-    last_seq: int
-    removed: int  # The number of messages that have been removed from any subject.
-    in_subject: int  # The number of messages in the queue's subject.
+    last_seq: int = 0
+    removed: int = 0  # The number of messages that have been removed from any subject.
+    in_subject: int = 0  # The number of messages in the queue's subject.
+    is_shared: bool = True  # Whether the stream also accepts other subjects.
 
     @classmethod
-    def of(cls, info: Any) -> Totals:
-        """Extract the totals from a stream's description that is filtered by the subject."""
-        state = info["state"]
+    def of(cls, info: Any, subject: str) -> Totals:
+        """Extract the totals from a stream's description that is filtered by `subject`."""
+        state, is_shared = info["state"], info["config"]["subjects"] != [subject]
         in_subject = sum((state.get("subjects") or {}).values())
-        return cls(state["last_seq"], state["last_seq"] - state["messages"], in_subject)
+        return cls(state["last_seq"], state["last_seq"] - state["messages"], in_subject, is_shared)
 
 
 def reply_subjects(inbox: str, count: int) -> list[str]:
@@ -78,7 +86,7 @@ async def verify(
     last_seq: int,
     before: Totals,
     after: Totals,
-    resent: bool,
+    recall: Recall,
 ) -> list[int]:
     """Return a stream sequence number for each leading record of `batch` that was stored.
 
@@ -90,17 +98,23 @@ async def verify(
         last_seq: `Responses.last_seq`.
         before: The stream's totals before the batch was sent.
         after: The stream's totals after the batch ended.
-        resent: Whether the server may remember the ids of these records from an earlier delivery.
+        recall: Asks the server about the ids of some records.
 
     Raises:
         SinkRefused: A record was stored under another subject.
     """
-    shortfall = len(batch) - (after.in_subject - before.in_subject)
-    if last_seq and not shortfall and await messages.is_at(batch[-1], last_seq):
-        return [last_seq] * len(batch)
+    count = len(batch)
+    if before.is_shared or after.is_shared:
+        has_grown = after.in_subject == before.in_subject + count
+        complete = last_seq and has_grown and await messages.is_at(batch[-1], last_seq)
+    else:
+        complete = last_seq == after.last_seq == before.last_seq + count
+    if complete:
+        return [last_seq] * count
     stored = await messages.locate(batch, before.last_seq + 1, after.last_seq)
-    # Readers can remove messages before they are read back. Accept that explanation only for a
-    # confirmed batch whose messages the server had no reason to skip.
-    if last_seq and not resent and shortfall <= after.removed - before.removed:
-        return [max([last_seq, *stored.values()])] * len(batch)
+    missing = [each for each in batch if each.offset not in stored]
+    recalled = zip(missing, await recall(missing) if missing else [], strict=True)
+    removed = {x.offset: seq for x, seq in recalled if before.last_seq < seq <= after.last_seq}
+    await messages.check_not_diverted(list(removed.values()))
+    stored |= removed
     return [stored[offset] for offset in takewhile(stored.get, (each.offset for each in batch))]

@@ -119,30 +119,20 @@ class Messages:
             link = await next_link(seq)
             message = None if link and link.seq == seq else await self.get(seq=seq)
             if message and message.subject != self.subject:
-                raise self._diverted(message.subject)
+                raise SinkRefused(
+                    f"the server stored a message for {self.subject} under the subject "
+                    f"{message.subject}; remove the mapping from the server's configuration"
+                )
 
     async def locate(self, records: Sequence[Record], first: int, last: int) -> dict[Offset, int]:
-        """Return the stream sequence number of each record that is stored from `first` to `last`.
-
-        Raise SinkRefused if one of the records is stored under another subject in that range.
-        """
+        """Search the subject's messages `first` to `last`, and return each record's number."""
         missing, found = {self.id_of(record, 0): record.offset for record in records}, {}
-        # Read the messages of other publishers only if the queue's subject lacks a record.
-        for subject in self.subject, ">":
-            reader, seq = self._reader(subject), first
-            while missing and seq <= last and (raw := await reader.next(seq)):
-                if offset := missing.pop(_headers(raw).get("Nats-Msg-Id", ""), None):
-                    if raw["subject"] != self.subject:
-                        raise self._diverted(raw["subject"])
-                    found[offset] = raw["seq"]
-                seq = raw["seq"] + 1
+        reader, seq = self._reader(self.subject), first
+        while missing and seq <= last and (raw := await reader.next(seq)):
+            if offset := missing.pop(_headers(raw).get("Nats-Msg-Id", ""), None):
+                found[offset] = raw["seq"]
+            seq = raw["seq"] + 1
         return found
-
-    def _diverted(self, subject: str) -> SinkRefused:
-        return SinkRefused(
-            f"the server stored a message for {self.subject} under the subject {subject}; remove "
-            "the mapping from the server's configuration"
-        )
 
     async def next_link(self, seq: int) -> Link | None:
         """Return the subject's first message at or after a sequence number."""

@@ -26,7 +26,9 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import takewhile
+from operator import not_
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -47,6 +49,9 @@ _SERIAL_SHARE = 0.1
 # The client writes to its socket only when the event loop runs. Yielding to the loop after this
 # many messages lets the server process them while the rest of the batch is encoded.
 _CHUNK = 128
+# The server rejects a message with this header, but first checks whether its id is a duplicate. An
+# impossible `Nats-Expected-Last-Sequence` would not do, because a single replica checks that first.
+_INVALID = {"Nats-Rollup": "invalid"}
 
 
 def predecessors(
@@ -84,12 +89,13 @@ def limit_resend(batch: Sequence[Record], until: Offset, is_first: bool) -> Sequ
 class Publisher:
     """Publishes a queue's records through one connection.
 
-    `check` must raise if the stream is unavailable or no longer has the subject.
+    `check` must call `configure()`, or raise if the stream is unavailable or lacks the subject.
     """
 
     def __init__(self, messages: Messages, check: Callable[[], Awaitable[object]]) -> None:
         self._client, self._stream = messages.client, messages.stream
         self._subject, self._messages, self._check = messages.subject, messages, check
+        self.totals = fast_batch.Totals()  # As of the last call of `configure()`.
         self._clustered = self._fast = False
         self._serial = False  # Whether the stream's settings rule out fast batches.
         self._size = GAP_SEARCH_LIMIT  # The maximum number of records in the next fast batch.
@@ -111,10 +117,9 @@ class Publisher:
         await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
         await self._client.subscribe(f"{self._inbox}.*.*.>", cb=self._note_batch_response)
 
-    def configure(
-        self, settings: Mapping[str, Any], version: tuple[int, ...], clustered: bool
-    ) -> str | None:
-        """Choose how to publish. Return a warning if the stream makes publishing slow."""
+    def configure(self, info: Any, version: tuple[int, ...], clustered: bool) -> str | None:
+        """Choose how to publish to the stream that `info` describes. Return any warning."""
+        settings, self.totals = info["config"], fast_batch.Totals.of(info, self._subject)
         supported = clustered and version >= fast_batch.VERSION
         self._clustered, self._fast = clustered, supported and bool(settings.get("allow_batched"))
         self._serial = supported and not self._fast
@@ -144,16 +149,33 @@ class Publisher:
         """Return whether to pass these records to `send_fast()` instead of `send()`."""
         return self._fast and len(batch) > 1
 
-    async def send_fast(self, batch: Sequence[Record], after: list[str], timeout_s: float) -> int:
-        """Send a fast batch, and return its `Responses.last_seq` when it has ended.
+    async def send_fast(
+        self, batch: Sequence[Record], after: list[str], timeout_s: float, may_repeat: bool
+    ) -> list[Any]:
+        """Send a fast batch, and return a response for each leading record that was stored.
 
-        `after` has the `Mpq-After` header of each record. The caller must verify the batch, and
-        then call `resize()`.
+        `after` has the `Mpq-After` header of each record. `may_repeat` is true if the records may
+        have been sent before. If the result is empty, pass the first record to `send()`.
         """
-        self._may_be_rejected = False
-        return await self._await(self._send_fast(batch, after), timeout_s)
 
-    def resize(self, grow: bool) -> None:
+        async def recall(records: Sequence[Record]) -> list[int]:
+            return await self._await(self._recall(records), timeout_s)
+
+        count, before, seqs = len(batch), self.totals, []
+        if may_repeat and before.removed:
+            # The server would skip a removed message that it remembers, and store the later ones
+            # first. To keep the order, end the batch before such a message.
+            batch = batch[: len(list(takewhile(not_, await recall(batch))))]
+        if len(batch) > 1:
+            self._may_be_rejected = False
+            last_seq = await self._await(self._send_fast(batch, after), timeout_s)
+            await self._check()
+            totals = before, self.totals
+            seqs = await fast_batch.verify(self._messages, batch, last_seq, *totals, recall)
+        self._resize(grow=len(seqs) == count)
+        return [{"seq": seq} for seq in seqs]
+
+    def _resize(self, grow: bool) -> None:
         """Double the size of the next fast batch, or reduce it to one record."""
         self._size = min(2 * self._size, GAP_SEARCH_LIMIT) if grow else 1
 
@@ -164,7 +186,7 @@ class Publisher:
         RecordRefused if the first record is too large, and SinkUnavailable for other failures.
         """
         self._may_be_rejected = False
-        self.resize(grow=True)
+        self._resize(grow=True)
         send = self._send_serially if self._serial else self._send_ordinary
         return await self._await(send(batch, after, timeout_s), timeout_s)
 
@@ -199,6 +221,16 @@ class Publisher:
         await self._answered.wait()
         return responses.last_seq
 
+    async def _recall(self, records: Sequence[Record]) -> list[int]:
+        """Implement `fast_batch.Recall`, with empty messages that the server does not store."""
+        inbox = self._expect(len(records))
+        for number, record in enumerate(records):
+            fields, reply = {"Nats-Msg-Id": self._messages.id_of(record, 0)}, f"{inbox}.{number}"
+            await self._client.publish(self._subject, b"", reply=reply, headers=fields | _INVALID)
+        await self._answered.wait()
+        acks = (self._acks[number] for number in range(len(records)))
+        return [ack.get("seq", 0) if ack.get("duplicate") else 0 for ack in acks]
+
     async def _send_serially(
         self, batch: Sequence[Record], after: list[str], timeout_s: float
     ) -> list[Any]:
@@ -225,7 +257,7 @@ class Publisher:
             acks |= await self._exchange(batch, pending, after, salt)
             pending = [number for number in pending if acks[number].get("duplicate")]
             if pending:  # A fast batch would silently skip any further duplicates.
-                self.resize(grow=False)
+                self._resize(grow=False)
             unnumbered = any(not acks[number].get("seq") for number in pending)
             if unnumbered and self._clustered and not self._may_be_rejected:
                 # A duplicate has no sequence number if its original was rejected or is still

@@ -48,7 +48,8 @@ _ALWAYS_SAFE = {
     # These settings can make the server reject a request, but never remove a message. `discard` has
     # no effect without a limit.
     *("max_msg_size", "deny_delete", "deny_purge", "discard", "allow_batched"),
-    # These apply only to messages with headers that the sink never sets.
+    # These apply only to messages with headers that the sink never sets. In a cluster, however,
+    # find_weakness() refuses `allow_atomic`.
     *("allow_msg_ttl", "allow_atomic"),
     # If the server drops a message as a duplicate, the sink verifies that the original is stored.
     "duplicate_window",
@@ -178,6 +179,14 @@ def find_weakness(
         return (
             f"the stream {stream} has one replica in a cluster, so messages lost in a restart "
             f"of its server could appear to be purged; run nats stream edit {stream} --replicas 3"
+        )
+    # If one Raft log entry has the end of an atomic batch and the start of another, NATS 2.15 can
+    # take a snapshot just before that entry. A replica that loads it skips some later messages.
+    if clustered and config.get("allow_atomic"):
+        return (
+            f"the stream {stream} has allow_atomic, and atomic batches from other programs can "
+            "make a replica discard confirmed messages; run nats stream edit "
+            f"{stream} --no-allow-batch --allow-fast"
         )
     # A consumer can read from a replica that has diverged, but the sink can check only the leader.
     if clustered and version < _SAFE_CLUSTER:

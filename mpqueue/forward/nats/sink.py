@@ -28,7 +28,7 @@ from nats.js import errors as js_errors
 
 from mpqueue._model.forwarding.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats import consumers, evidence, fast_batch, losses, marker, retention
+from mpqueue.forward.nats import consumers, evidence, losses, marker, retention
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, end_of_chain
 from mpqueue.forward.nats.consumers import Baseline
 from mpqueue.forward.nats.create import await_leader, create_stream, describe_missing, has_stream
@@ -95,7 +95,6 @@ class NatsSubject(BaseSink):
         self._leader = ""  # The name and election time of the stream's leader on this connection.
         self._running: Servers
         self._limits: dict[str, int] = {}
-        self._totals = fast_batch.Totals(0, 0, 0)  # As of the last check of the settings.
         self._removed = 0  # The stream's total of removed messages, modulo REMOVED_MODULUS.
         self._stored = 0  # The number of messages in the subject when `_removed` was read.
         self._rollout = Rollout(options)
@@ -258,7 +257,6 @@ class NatsSubject(BaseSink):
         checked_before = bool(self._leader)
         self._created, self._leader = hash_created(raw["created"]), leader_of(raw)
         found, settings = parse_info(raw), raw["config"]
-        self._totals = fast_batch.Totals.of(raw)
         if not retention.stores_subject(settings, self._subject):
             raise SinkUnavailable(f"the subject was removed from the stream {self._stream}")
         self.receipt = for_stream(self.receipt, self._created)
@@ -293,7 +291,7 @@ class NatsSubject(BaseSink):
             if risk := retention.find_weakness(settings, self._subject, version, self._clustered):
                 raise self._refusal(f"{risk}, or pass --allow-weak")
             self._running.check_answered()
-        warning = self._publisher.configure(settings, version, self._clustered)
+        warning = self._publisher.configure(raw, version, self._clustered)
         if warning and self._subject == self._sends_to:
             self._warn_once(warning)
         weak = self._options.allow_weak and not self._in_doubt
@@ -328,7 +326,7 @@ class NatsSubject(BaseSink):
         messages. The stream's counters show this fault only until the next publish by any client.
         Each connection therefore reads back the first message that it sends.
         """
-        first, count, seq = self._state.first_seq, self._totals.in_subject, min(seqs)
+        first, count, seq = self._state.first_seq, self._publisher.totals.in_subject, min(seqs)
         readable = self._has_written or await self._messages.get(seq=seq)
         self._has_written = True
         await self._check_settings()
@@ -336,8 +334,7 @@ class NatsSubject(BaseSink):
         if seq < first or (not readable and seq in stored and len(stored) == self._state.messages):
             text = f"the stream {self._stream} confirmed message {seq} but cannot read it"
             raise self._refusal(f"{text}; {RESTART}")
-        is_shared = self._settings["subjects"] != [self._subject]
-        if is_shared and self._totals.in_subject < count + len(seqs):
+        if (totals := self._publisher.totals).is_shared and totals.in_subject < count + len(seqs):
             await self._messages.check_not_diverted(seqs)
 
     async def _request(self, operation: str, consumer: str = "", **arguments: Any) -> Any:
@@ -773,8 +770,11 @@ class NatsSubject(BaseSink):
         if not self._publisher.is_fast(batch):
             acks = await self._publisher.send(batch, after, self.write_timeout)
             await self._check_nothing_discarded([ack["seq"] for ack in acks])
-        elif not (acks := await self._send_fast(batch, after, resent)):
-            return await self._send(batch[:1])
+        else:
+            may_repeat = resent or batch[0].offset <= self._offered
+            acks = await self._publisher.send_fast(batch, after, self.write_timeout, may_repeat)
+            if not acks:
+                return await self._send(batch[:1])
         fresh = sum(not ack.get("duplicate") for ack in acks)
         self._baselines[self._subject] = self._baselines[self._subject].after_send(fresh)
         self._last = self._confirmed = batch[len(acks) - 1].offset
@@ -782,16 +782,6 @@ class NatsSubject(BaseSink):
         earlier.append(Receipt.unpack(self.receipt).seq)
         self.receipt = self._receipt_after(earlier, seq, self._last)
         return len(acks)
-
-    async def _send_fast(self, batch: Sequence[Record], after: list[str], resent: bool) -> Any:
-        """Send a fast batch, and return a response for each leading record that was stored."""
-        before = self._totals
-        last_seq = await self._publisher.send_fast(batch, after, self.write_timeout)
-        await self._check_settings()
-        totals = before, self._totals
-        seqs = await fast_batch.verify(self._messages, batch, last_seq, *totals, resent)
-        self._publisher.resize(grow=len(seqs) == len(batch))
-        return [{"seq": seq} for seq in seqs]
 
 
 make = NatsSubject

@@ -5,13 +5,17 @@ A single server stands in for the cluster.
 
 from __future__ import annotations
 
+import contextlib
 import json
+import tempfile
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
 import pytest
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
 
 import mpqueue
 from brokers import Nats
@@ -20,6 +24,7 @@ from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.forward import Forwarder, open_sink
 from test_failover import require_recent_nats
 from test_nats_mappings import MappingServer
+from test_nats_model import stored_numbers
 from test_nats_removals import clustered, create_stream, nats
 
 pytestmark = pytest.mark.exhaustive
@@ -65,7 +70,7 @@ class Network:
 
     async def send(self, client: Any, messages: list[tuple[str, bytes, Any]]) -> None:
         for subject, body, options in messages:
-            if options.get("headers") and body == self.drop:
+            if body and options.get("headers") and body == self.drop:
                 self.drop, response = b"", {"error": {"description": "no leader"}}
                 await self._publish(client, options["reply"], json.dumps(response).encode())
             else:
@@ -99,11 +104,6 @@ def q(open_queue: OpenQueue) -> mpqueue.Queue:
     queue = open_queue()
     queue.put_many(ITEMS)
     return queue
-
-
-def unordered(nats: Nats, q: mpqueue.Queue) -> list[bytes]:
-    """Return the sorted bodies in a subject that has received a resent message."""
-    return sorted(each.body for each in nats.stored(q.uuid))
 
 
 @pytest.mark.parametrize("dropped", [0, 4, 8])
@@ -232,44 +232,92 @@ def test_discarded_messages_whose_ids_the_server_remembers_are_resent_in_order(
     assert (bodies(nats, q), network.before) == (ITEMS, None)
 
 
-@pytest.mark.parametrize("skipped", [0, 4, 8])
-def test_a_message_that_the_server_skips_is_not_confirmed(
-    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, skipped: int
+class Episode(NamedTuple):
+    """What happens to the first batch. Each set has indexes in that batch."""
+
+    remembered: frozenset[int]  # The server has already stored and removed these messages.
+    dropped: int | None  # An election drops this message.
+    consumed: frozenset[int]  # A reader removes these messages before the batch is verified.
+    purges_others: bool  # The messages of another subject are removed during the batch.
+
+
+INDEXES = st.frozensets(st.integers(0, 8))
+
+
+@settings(max_examples=60, suppress_health_check=list(HealthCheck))
+@given(
+    episode=st.builds(Episode, INDEXES, st.none() | st.integers(0, 8), INDEXES, st.booleans()),
+    is_shared=st.booleans(),
+    is_announced=st.booleans(),
+)
+@example(Episode(frozenset({3, 4}), None, frozenset(), True), True, False)
+@example(Episode(frozenset({3, 4}), None, frozenset(), True), True, True)
+@example(Episode(frozenset({3, 4}), None, frozenset({0}), False), False, False)
+@example(Episode(frozenset(), None, frozenset(range(9)), False), True, False)
+@example(Episode(frozenset(), 5, frozenset(range(9)), False), False, True)
+def test_every_item_of_a_batch_reaches_the_readers(
+    nats: Nats, network: Network, episode: Episode, is_shared: bool, is_announced: bool
 ) -> None:
-    async def abandon(client: Any) -> None:
-        await network.remember(client, skipped)
-        raise TimeoutError
+    """If `is_announced` is true, the sink is told that the items may have been sent before."""
 
-    network.before = abandon
-    with mock.patch("mpqueue.forward.nats.publisher.Publisher.limit", lambda _, batch, __: batch):
-        forward_once(nats.url, "--create")
-    assert unordered(nats, q) == ITEMS
-    assert "0 resent, 0 lost" in forward_once(nats.url, *NO_RETRY)
+    async def remember(publisher: Any, batch: Any) -> None:
+        js = publisher._client.jetstream(timeout=60)
+        for index in sorted(episode.remembered):
+            fields = {"Nats-Msg-Id": publisher._messages.id_of(batch[index], 0)}
+            await js.delete_msg("mpq", (await js.publish(subject, b"", headers=fields)).seq)
+        await publisher._check()
+
+    async def send_fast(publisher: Any, batch: Any, after: Any, timeout_s: float, _: bool) -> Any:
+        if not prepared:
+            prepared.append(await remember(publisher, batch))
+        return await original(publisher, batch, after, timeout_s, is_announced)
+
+    async def verifying(publisher: Any, *arguments: Any) -> Any:
+        last_seq = await send(publisher, *arguments)
+        js = publisher._client.jetstream(timeout=60)
+        await js.purge_stream("mpq", subject="mpq.other" if episode.purges_others else "mpq.none")
+        for seq in await stored_numbers(js) if not consumed else ():
+            message = await js.get_msg("mpq", seq)
+            if message.subject == subject and int(message.data) in episode.consumed:
+                consumed.append(message.data)
+                await js.delete_msg("mpq", seq)
+        return last_seq
+
+    from mpqueue.forward.nats.publisher import Publisher
+
+    original, send, prepared, consumed = Publisher.send_fast, Publisher._send_fast, [], []
+    network.drop = b"" if episode.dropped is None else ITEMS[episode.dropped]
+    with contextlib.ExitStack() as stack:
+        path = stack.enter_context(tempfile.TemporaryDirectory()) + "/spool"
+        stack.callback(mpqueue.destroy, path)
+        q = stack.enter_context(mpqueue.Queue(path))
+        subject = f"mpq.spool.{q.uuid}"
+        subjects = ["mpq.>"] if is_shared else [subject]
+        if nats.call(lambda js: js.streams_info()):  # The previous example has left its stream.
+            nats.call(lambda js: js.delete_stream("mpq"))
+        create_stream(nats, others=20 * is_shared, subjects=subjects, allow_batched=True)
+        q.put_many(ITEMS)
+        stack.enter_context(
+            mock.patch.multiple(Publisher, send_fast=send_fast, _send_fast=verifying)
+        )
+        sink = open_sink(nats.url)
+        # Only the send is tested. The final check would also ask about the removed messages.
+        stack.enter_context(mock.patch.object(sink, "_must_resend", return_value=False))
+        Forwarder(q, sink).run(once=True)
+        kept = [each.body for each in nats.stored(q.uuid)]
+    assert sorted({*kept, *consumed}) == ITEMS
+    if is_announced or not episode.remembered:
+        assert (len(kept + consumed), kept) == (len(ITEMS), sorted(kept))
 
 
-def test_a_purge_by_a_reader_does_not_hide_a_skipped_message_in_a_resend(
+def test_allow_atomic_is_refused_in_a_cluster(
     nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
-    from mpqueue.forward.nats.sink import NatsSubject
-
-    def resending(sink: Any, source: Any) -> None:
-        original(sink, source)
-        sink._resend_until = source.confirmed[0], 1000
-
-    forward_once(nats.url, "--create")
-    q.put_many(more := [b"more %d" % number for number in range(10)])
-    original, network.before = NatsSubject.open, lambda client: network.remember(client, 4)
-    with mock.patch.object(NatsSubject, "open", resending):
-        forward_once(nats.url)
-    assert unordered(nats, q) == ITEMS + more
-
-
-def test_messages_that_a_reader_removes_at_once_are_not_sent_again(
-    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
-) -> None:
-    network.after = lambda client: client.jsm(timeout=60).purge_stream("mpq")
-    forward_once(nats.url, "--create", *NO_RETRY)
-    assert (bodies(nats, q), network.after) == (ITEMS[-1:], None)
+    create_stream(nats, allow_atomic=True)
+    assert "--no-allow-batch --allow-fast" in forward_once(nats.url, code=7)
+    nats.call(lambda js: js.update_stream(name="mpq", subjects=["mpq.>"], allow_batched=True))
+    forward_once(nats.url)
+    assert (bodies(nats, q), network.sizes) == (ITEMS, [9])
 
 
 def test_a_removal_does_not_excuse_a_batch_that_ended_early(
