@@ -219,11 +219,12 @@ def test_a_batch_is_not_confirmed_if_the_server_could_not_store_one_of_its_messa
     assert responses.last_seq == 0
 
 
+@pytest.mark.parametrize("remembered", [range(5), range(3, 5)], ids=["all", "the newest"])
 def test_discarded_messages_whose_ids_the_server_remembers_are_resent_in_order(
-    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, remembered: range
 ) -> None:
     async def store_and_purge(client: Any) -> None:
-        for index in range(5):
+        for index in remembered:
             await network.remember(client, index)
         raise TimeoutError
 
