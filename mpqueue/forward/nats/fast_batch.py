@@ -12,10 +12,12 @@ The server's confirmation of a batch is not sufficient, for two reasons:
 
 `verify()` therefore confirms a record only if one of these observations proves that it was stored:
 
-- The stream's totals have grown by exactly the size of the batch.
+- The stream's totals have grown by exactly the size of the batch. A late batch from an earlier
+  connection could make up for skipped messages, so the publisher first makes sure that the server
+  remembers none of the records that such a connection may have sent.
 - The record's message can be read back.
 - The message is gone, but the server remembers its id together with a sequence number that was
-  assigned during the batch. A reader has then removed the message already.
+  assigned during this connection. A reader has then removed the message already.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ VERSION = (2, 15)
 """The oldest version whose fast batches were tested."""
 
 Recall = Callable[[Sequence[Record]], Awaitable[list[int]]]
-"""Returns the stream sequence number that the server remembers for each record's id, or 0."""
+"""Returns the stream sequence number under which this connection stored each record, or 0."""
 
 _START, _APPEND, _COMMIT = range(3)
 _FLOW = 65535  # Ask for as few progress reports as possible, because they are not used.
@@ -90,7 +92,8 @@ async def verify(
 ) -> list[int]:
     """Return a stream sequence number for each leading record of `batch` that was stored.
 
-    Only the highest number is exact. The result may be empty.
+    If the totals prove that the whole batch was stored, the last record's number is repeated for
+    all records. The result may be empty.
 
     Args:
         messages: The queue's subject.
@@ -114,7 +117,7 @@ async def verify(
     stored = await messages.locate(batch, before.last_seq + 1, after.last_seq)
     missing = [each for each in batch if each.offset not in stored]
     recalled = zip(missing, await recall(missing) if missing else [], strict=True)
-    removed = {x.offset: seq for x, seq in recalled if before.last_seq < seq <= after.last_seq}
+    removed = {x.offset: seq for x, seq in recalled if 0 < seq <= after.last_seq}
     await messages.check_not_diverted(list(removed.values()))
     stored |= removed
     return [stored[offset] for offset in takewhile(stored.get, (each.offset for each in batch))]

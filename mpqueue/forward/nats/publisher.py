@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import takewhile
@@ -97,6 +98,9 @@ class Publisher:
         self._subject, self._messages, self._check = messages.subject, messages, check
         self.totals = fast_batch.Totals()  # As of the last call of `configure()`.
         self._clustered = self._fast = False
+        # The stream's last sequence number before this connection's first fast batch. A duplicate
+        # with a higher number was stored by such a batch, even if a reader has since removed it.
+        self._first_batch_after = math.inf
         self._serial = False  # Whether the stream's settings rule out fast batches.
         self._size = GAP_SEARCH_LIMIT  # The maximum number of records in the next fast batch.
         # Whether the cluster may have rejected the next record earlier, and still remember its id.
@@ -159,13 +163,16 @@ class Publisher:
         """
 
         async def recall(records: Sequence[Record]) -> list[int]:
-            return await self._await(self._recall(records), timeout_s)
+            seqs = await self._await(self._recall(records), timeout_s)
+            return [seq if seq > self._first_batch_after else 0 for seq in seqs]
 
         count, before, seqs = len(batch), self.totals, []
+        self._first_batch_after = min(self._first_batch_after, before.last_seq)
         if may_repeat and before.removed:
             # The server would skip a removed message that it remembers, and store the later ones
             # first. To keep the order, end the batch before such a message.
-            batch = batch[: len(list(takewhile(not_, await recall(batch))))]
+            remembered = await self._await(self._recall(batch), timeout_s)
+            batch = batch[: len(list(takewhile(not_, remembered)))]
         if len(batch) > 1:
             self._may_be_rejected = False
             last_seq = await self._await(self._send_fast(batch, after), timeout_s)
@@ -222,7 +229,10 @@ class Publisher:
         return responses.last_seq
 
     async def _recall(self, records: Sequence[Record]) -> list[int]:
-        """Implement `fast_batch.Recall`, with empty messages that the server does not store."""
+        """Return the sequence number that the server remembers for each record's id, or 0.
+
+        The question is an empty message with that id, which the server does not store.
+        """
         inbox = self._expect(len(records))
         for number, record in enumerate(records):
             fields, reply = {"Nats-Msg-Id": self._messages.id_of(record, 0)}, f"{inbox}.{number}"
@@ -258,6 +268,10 @@ class Publisher:
             pending = [number for number in pending if acks[number].get("duplicate")]
             if pending:  # A fast batch would silently skip any further duplicates.
                 self._resize(grow=False)
+            for number in pending.copy():
+                if (seq := acks[number].get("seq", 0)) > self._first_batch_after:
+                    acks[number] = {"seq": seq, "from_batch": True}
+                    pending.remove(number)
             unnumbered = any(not acks[number].get("seq") for number in pending)
             if unnumbered and self._clustered and not self._may_be_rejected:
                 # A duplicate has no sequence number if its original was rejected or is still

@@ -319,14 +319,17 @@ class NatsSubject(BaseSink):
         refusal._distrust = partial(without_survivor, None if self.receipt else self._created)
         return refusal
 
-    async def _check_nothing_discarded(self, seqs: list[int]) -> None:
-        """Raise if the stream may have discarded or diverted the newly confirmed messages `seqs`.
+    async def _check_nothing_discarded(self, acks: list[Any]) -> None:
+        """Raise if the stream may have discarded or diverted the messages that `acks` confirm.
 
         After a power cut, NATS 2.9 can restart its numbering at 1 and be unable to read new
         messages. The stream's counters show this fault only until the next publish by any client.
         Each connection therefore reads back the first message that it sends.
         """
+        seqs = [ack["seq"] for ack in acks]
         first, count, seq = self._state.first_seq, self._publisher.totals.in_subject, min(seqs)
+        if any("from_batch" in ack for ack in acks):  # Readers may have removed it before `first`.
+            first = 0
         readable = self._has_written or await self._messages.get(seq=seq)
         self._has_written = True
         await self._check_settings()
@@ -769,9 +772,9 @@ class NatsSubject(BaseSink):
         after = predecessors(batch, self._last, self.receipt, self._state.last_seq, resent)
         if not self._publisher.is_fast(batch):
             acks = await self._publisher.send(batch, after, self.write_timeout)
-            await self._check_nothing_discarded([ack["seq"] for ack in acks])
+            await self._check_nothing_discarded(acks)
         else:
-            may_repeat = resent or batch[0].offset <= self._offered
+            may_repeat = resent or batch[0].offset[1] <= self._source.sent_until
             acks = await self._publisher.send_fast(batch, after, self.write_timeout, may_repeat)
             if not acks:
                 return await self._send(batch[:1])

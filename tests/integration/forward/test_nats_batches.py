@@ -311,6 +311,32 @@ def test_every_item_of_a_batch_reaches_the_readers(
         assert (len(kept + consumed), kept) == (len(ITEMS), sorted(kept))
 
 
+def test_a_first_run_asks_for_remembered_ids_because_its_ledger_may_be_lost(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    async def abandon(client: Any) -> None:
+        await network.remember(client, 4)
+        raise TimeoutError
+
+    network.before = abandon
+    forward_once(nats.url, "--create", *NO_RETRY, code=74)
+    Path(q.path, "forward").unlink()
+    forward_once(nats.url, "--acked=resend")
+    assert bodies(nats, q) == ITEMS
+
+
+def test_consumed_messages_are_not_repeated_if_the_question_about_their_ids_fails(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    async def fail(_: Any, records: Any) -> list[int]:
+        return [0] * len(records)
+
+    network.after = lambda client: client.jsm(timeout=60).purge_stream("mpq")
+    with mock.patch("mpqueue.forward.nats.publisher.Publisher._recall", fail):
+        Forwarder(q, open_sink(nats.url, create=True), retry_timeout=0).run(once=True)
+    assert (bodies(nats, q), network.after) == (ITEMS[-1:], None)
+
+
 def test_allow_atomic_is_refused_in_a_cluster(
     nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
