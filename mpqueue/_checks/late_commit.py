@@ -21,7 +21,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from types import CodeType
@@ -81,11 +81,11 @@ def unshared(values: Iterable[object]) -> list[object]:
 
 
 def job_connections(connections: Iterable[object]) -> list[object]:
-    """Return the connections of a pool's handler that can be checked.
+    """Return the connections of a pool's handler that should be passed to `commit_check()`.
 
-    A worker runs one job at a time, and its other threads usually belong to libraries. Its
-    PostgreSQL connections are therefore always checked. A SQLite connection cannot be examined
-    while another thread uses it.
+    The result includes every PostgreSQL connection, because a worker runs one job at a time and its
+    other threads usually belong to libraries. It omits a SQLite connection that may be shared,
+    because such a connection cannot be examined while another thread uses it.
     """
     connections = list(connections)
     return unshared(connections) + list(filter(is_postgres, connections))
@@ -190,30 +190,32 @@ def _keeps_writes(
     database: Any, changes: int | None, exempt: Container[int], run_tasks: RunTasks | None
 ) -> bool:
     """Like `_has_writes()`, but give other threads and tasks time to commit their transaction."""
-
-    def pause(may_sleep: bool) -> bool:
-        """Let the other threads or tasks run. Return False if waiting for them is useless."""
-        if time.monotonic() >= deadline:
-            return False
-        if run_tasks and run_tasks(_SHARED_POLL_S):
-            return True
-        if may_sleep := may_sleep and not is_sequential() and not running_loop():
-            time.sleep(_SHARED_POLL_S)
-        return may_sleep
-
-    deadline = time.monotonic() + _SHARED_WAIT_S
     if _is_instance(database, _PSYCOPG) and id(database) not in exempt:
         if not (transaction := postgres_state.writing_transaction(database)):
             return False
-        committed = None
-        while committed is None and pause(may_sleep=True):
-            committed = postgres_state.outcome(database, transaction)
-        return not committed
-    while _has_writes(database, changes, exempt):
-        # SQLite does not reveal how a transaction ended, so wait only for the tasks of a worker.
-        if not (_is_instance(database, _SQLITE) and pause(may_sleep=False)):
-            return True
-    return False
+        for _ in _pauses(run_tasks, may_sleep=True):
+            if (committed := postgres_state.outcome(database, transaction)) is not None:
+                return not committed
+        return True
+    if not _has_writes(database, changes, exempt):
+        return False
+    # SQLite does not reveal how a transaction ended, so wait only for the tasks of a worker.
+    pauses = _pauses(run_tasks, may_sleep=False) if _is_instance(database, _SQLITE) else ()
+    return all(_has_writes(database, changes, exempt) for _ in pauses)
+
+
+def _pauses(run_tasks: RunTasks | None, may_sleep: bool) -> Iterator[None]:
+    """Let other tasks run briefly before each yield, or other threads too if `may_sleep` is true.
+
+    Stop after _SHARED_WAIT_S, or as soon as there is no task or thread to wait for.
+    """
+    deadline = time.monotonic() + _SHARED_WAIT_S
+    while time.monotonic() < deadline:
+        if not (run_tasks and run_tasks(_SHARED_POLL_S)):
+            if not may_sleep or is_sequential() or running_loop():
+                return
+            time.sleep(_SHARED_POLL_S)
+        yield
 
 
 def _is_instance(value: object, classes: tuple[str, ...]) -> bool:
