@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise, takewhile
 
+from mpqueue.forward.shell.curl import overlooks_http_failure
 from mpqueue.forward.shell.retries import find_draining_program, reads_batch_twice
 from mpqueue.forward.shell.simulation import (
     DISABLES_ERREXIT,
@@ -75,6 +76,11 @@ _RETRIES_WITHOUT_INPUT = (
     "would get empty input and could succeed without sending anything. Run the program once, "
     "because the forwarder retries it. To send the batch more than once, first save it with "
     "'cat >FILE', and give each program '<FILE'"
+)
+_HTTP_STATUS = (
+    "curl can exit with status 0 after an HTTP error or a redirect, so the batch could be lost. "
+    "Add '--fail --location --max-redirs 0' to the curl command. If the command checks the HTTP "
+    "status itself, start it with 'set +e;' to turn this check off"
 )
 
 
@@ -179,4 +185,6 @@ def find_problem(command: str) -> str | None:
         return f"{problem}. {_OPT_OUT_HINT}"
     if program := find_draining_program(tree):
         return _DRAINED.format(program)
-    return _RETRIES_WITHOUT_INPUT if reads_batch_twice(tree) else None
+    if reads_batch_twice(tree):
+        return _RETRIES_WITHOUT_INPUT
+    return _HTTP_STATUS if overlooks_http_failure(_with_errexit(tree)) else None

@@ -568,9 +568,9 @@ def test_a_retry_or_fallback_without_input_is_refused(prefix: str, command: str)
         "send || { logger failed; exit 1; }",
         "set +e; for id in $(jq -r .id); do curl -f URL/$id || exit 1; done",
         "set +e; if pg_isready -h a; then psql -h a; else psql -h b; fi",
-        """body=$(jq -s .); for host in a b; do curl -H 'A: b' -d @- $host <<<"$body"; done""",
-        "gzip >/dev/shm/f; for host in a b; do curl -H 'A: b' -d @- $host </dev/shm/f; done",
-        'while IFS=" " read -r a b; do curl -d "$b" URL; done',
+        """body=$(jq -s .); for host in a b; do send -H 'A: b' -d @- $host <<<"$body"; done""",
+        "gzip >/dev/shm/f; for host in a b; do send -H 'A: b' -d @- $host </dev/shm/f; done",
+        'while IFS=" " read -r a b; do send -d "$b" URL; done',
         'while read -r line; do ssh -n host store "$line"; done',
         'while read -r line; do ssh host store "$line" </dev/null; done',
         'while read -r line; do echo "$line" | ssh host store; done',
@@ -580,9 +580,9 @@ def test_a_retry_or_fallback_without_input_is_refused(prefix: str, command: str)
         'while read -r line; do ssh -4n host store "$line"; done',
         'while read -r line; do ffmpeg -nostdin -i "$line" out; done',
         'while read -r -u 3 line; do ssh host store "$line"; done 3<&0 </dev/null',
-        'while part=$(head -c 100); [ -n "$part" ]; do curl -d "$part" URL; done',
+        'while part=$(head -c 100); [ -n "$part" ]; do send -d "$part" URL; done',
         "cat >batch; until send <batch; do sleep 1; done",
-        'body=$(cat); for host in a b; do echo "$body" | curl -d @- $host; done',
+        'body=$(cat); for host in a b; do echo "$body" | send -d @- $host; done',
         "set +e; send || { logger failed; failed=1; }; exit $failed",
     ],
 )
@@ -608,4 +608,4 @@ def test_the_documented_fallback_receives_the_batch(
 
 def test_an_assignment_with_many_quotes_does_not_hang_the_check() -> None:
     fields = ",".join(rf"\"key{number}\":\"value\"" for number in range(50))
-    assert find_problem(f'meta="{{{fields}}}"; curl -f -H "Meta: $meta" -d @- URL') is None
+    assert find_problem(f'meta="{{{fields}}}"; send -H "Meta: $meta" -d @- URL') is None

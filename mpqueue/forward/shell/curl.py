@@ -1,0 +1,77 @@
+"""Find a curl command that would succeed although the HTTP server did not store the items.
+
+By default, curl exits with status 0 for any HTTP response. With `--fail`, it still does so for a
+redirect. With `--location`, it follows most redirects with a GET request, which has no body.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator
+from itertools import pairwise
+
+from mpqueue.forward.shell.simulation import ASSIGNED, ends_with_test, ignored_conditions
+from mpqueue.forward.shell.syntax import Node
+
+_CURL = re.compile(rf"{ASSIGNED}(?:(?:exec|sudo|timeout \S+) )*(?:\S*/)?curl ")
+_OTHER_PROTOCOL = re.compile(r"(?!https?:)\w+://")
+# One word can combine short options, as in `-fsSL`. A letter from this list takes a value, so the
+# rest of the word is not an option. The source is `curl --help all`.
+_SHORT_OPTIONS = re.compile(r"-([^-ACDEFHKPQTUXYbcdemortuwxyz]*.?)")
+# The options that matter, each with a pattern for its short and long names.
+_ROLES = {
+    "data": "[dF]|json|data.*|form.*",
+    "upload": "T|upload-file",
+    "fail": "f|fail|fail-with-body",
+    "location": "L|location.*",
+    "config": "K|config",
+}
+
+
+def _role(name: str) -> str:
+    return next((role for role, names in _ROLES.items() if re.fullmatch(names, name)), name)
+
+
+def _options(words: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield the role or name of each option, and the text that is its value if it takes one."""
+    for word, following in pairwise([*words, ""]):
+        if word.startswith("--"):
+            yield _role(word[2:]), following
+        elif short := _SHORT_OPTIONS.match(word):
+            for letter in short[1]:
+                yield _role(letter), word[short.end() :] or following
+
+
+def _overlooks_failure(source: str, is_output_checked: bool) -> bool:
+    """Return whether the curl command `source` may send items and ignore the HTTP status."""
+    try:
+        words = shlex.split(source)
+    except ValueError:  # shlex does not understand every form of quoting.
+        return False
+    options = list(_options(words))
+    names = {name for name, _ in options}
+    # Constant data, such as the text of an alert, cannot contain items.
+    sends = any(n == "upload" or (n == "data" and re.search("[@$<`]", v)) for n, v in options)
+    if not sends or "config" in names or any(map(_OTHER_PROTOCOL.match, words)):
+        return False
+    if "location" not in names:
+        return not is_output_checked
+    keeps_body = ("max-redirs", "0") in options or {"post301", "post302"} <= names
+    return not (keeps_body and (is_output_checked or "fail" in names))
+
+
+def overlooks_http_failure(script: Node) -> bool:
+    """Return whether `script` sends items with curl, and would succeed if the server refused them.
+
+    A command that captures curl's output, or pipes it to a test such as `grep`, is assumed to check
+    the response itself.
+    """
+    optional = {each for step, _ in ignored_conditions(script) for each in step.walk()}
+    readers = (n for n in script.walk() if n.kind == "$(" or (n.kind == "|" and ends_with_test(n)))
+    checked = {each for reader in readers for each in reader.walk()}
+    return any(
+        _overlooks_failure(node.source, node in checked)
+        for node in script.walk()
+        if _CURL.match(node.text) and node not in optional
+    )
