@@ -58,10 +58,12 @@ class Watch(NamedTuple):
     """A range of records that the sink has under a former `uuid` or `name`, and must keep.
 
     The forwarder had to resend these records under the current UUID and name. Those that it could
-    not resend are counted as lost and leave the ledger. The operator can see that the sink still
-    has the old copies, and may rely on them. The forwarder therefore keeps checking those copies,
-    and reports if they disappear. It does the same for records that a rolled-back queue has
-    forgotten.
+    not resend were counted as lost and removed from the ledger. However, the sink still has the old
+    copies, and the operator may rely on them. The forwarder therefore keeps checking those copies,
+    and reports a loss if they disappear.
+
+    After the queue is rolled back to a snapshot, a `Watch` also covers the records that were sent
+    under a former name after the snapshot, which the ledger no longer lists.
     """
 
     after: Position
@@ -114,9 +116,9 @@ def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, 
     Return two values:
 
     - The bases of the new destination. They are the ranges in `sent` that precede the last range
-      with `uuid` and `name`, or all of `sent` if it has no such range. If a range with another name
-      ends at or after `stored`, that range and all later ones are left out, so that their records
-      are resent.
+      with `uuid` and `name`, or all of `sent` if it has no such range. The list is cut off before
+      the first range that has another name and ends at or after `stored`, so that the records from
+      that range on are resent.
     - The receipt that was saved for `uuid` and `name`, or NO_EVIDENCE if there is none. It is
       invalidated if later records were sent under another UUID or name.
     """

@@ -55,7 +55,7 @@ def after_restore(
     """Adapt `plan` if the queue was restored from a backup, and therefore has a new UUID.
 
     The records up to `confirmed` are then stored under the UUID of the original queue. `origin` and
-    `receipt` are from the saved state. `ancestors` has the UUID and first epoch of each earlier
+    `receipt` are from the saved state. `ancestors` has the UUID and last epoch of each earlier
     queue.
     """
     state, bases = plan.state, plan.bases
@@ -115,14 +115,16 @@ class Switch(NamedTuple):
             found: The position of the destination's last record for each UUID.
             departures: The bases of every destination that has been used.
             last: The receipt that was saved when the forwarder last left this destination.
-            is_rejected: Returns whether a receipt describes other storage than the destination's.
+            is_rejected: Returns whether a receipt belongs to another table, stream or file.
         """
         state, uuid, stored = self.state, self.uuid, max(found.values())
         # An earlier --acked skip applied only to the previous destination.
         bases, receipt = resume(without_skips(self.sent), uuid, state.name, stored)
         if is_rejected(receipt):
-            # Later records were sent through another address. They may have been stored in a
-            # partition that the remembered receipt does not describe.
+            # The latest receipt does not describe this destination, so fall back to `last`, the
+            # receipt that was saved for this destination. It is usable only if the destination has
+            # received no later records. Such records may have arrived through another address, and
+            # may be in a partition that `last` does not describe.
             covers = last and found[uuid] <= last.position
             receipt = invalidated(last.receipt) if last and covers else NO_EVIDENCE
         bases = recall(departures, state.sink, bases, Base(stored, uuid, name=state.name))

@@ -110,10 +110,9 @@ class State(NamedTuple):
             have been neither resent nor counted in `lost` yet.
         in_doubt: Nonzero if the sink has reported a possible loss that --acked has not yet
             answered. The value is ALL_NAMES, or `scope_of(uuid, name)` for the affected name.
-        bases: A checksum of the ranges of items that were sent under an earlier UUID or name, as
-            saved for the current and earlier destinations. If the journal is incomplete, the
-            checksum shows whether those ranges survived. It is 0 if there are no such ranges, and
-            -1 if they were lost.
+        bases: A checksum of the saved `Bases` of the current and earlier destinations. If the
+            journal is incomplete, the checksum shows whether the journal still has them. It is 0 if
+            there are no bases, and -1 if they were lost.
         passed: The highest sequence number that a batch has passed over, or 0. For example, a batch
             of items 5 and 7 passes over item 6. An item up to this number that the ledger does not
             list must not be sent under its current offset.

@@ -23,11 +23,12 @@ Every decision of the forwarder follows from this invariant:
 - A record can be counted as lost although the sink has it under another name or UUID. A `Watch`
   then tracks it, so that it is counted again if the sink really loses it.
 
-The invariant must hold for every server that can become the sink, because a failover can lead to
-any earlier state of any server, including one with a batch that was never confirmed. Removing a
-record from the ledger keeps the invariant, but adding one below some server's offset breaks it. An
-item that a batch has passed over is therefore never sent under the same offset, even if that batch
-failed. It is moved to the end of the queue instead. See `State.passed` and `_sinks.offsets`.
+The invariant must hold for every server that can become the sink, because a failover can switch to
+any server in any of its earlier states. That server may even have a batch that was never confirmed.
+Removing a record from the ledger keeps the invariant, but adding one below some server's offset
+breaks it. For example, after a batch of items 5 and 7, a server may have offset 7 without item 6,
+even if the write failed. Item 6 is therefore never sent under its current offset, and is moved to
+the end of the queue instead. See `State.passed` and `_sinks.offsets`.
 
 Rolling the queue's disk back to a snapshot breaks the invariant. `omissions` explains how the
 forwarder restores it. `reconciliation` decides how the ledger changes when the forwarder connects.

@@ -240,7 +240,7 @@ class Report(NamedTuple):
         return self._replace(advice=_NOT_IN_BACKUP) if self.advice == _RETAIN else self
 
     def rolled_back(self, is_logd: bool) -> Report:
-        """Return a copy with the advice for a loss that a rollback erased from the count."""
+        """Return a copy with the advice for losses that were counted before a queue rollback."""
         return self._replace(advice=_ROLLED_BACK if is_logd else f"{_ROLLED_BACK}; {_RESEND}")
 
     def overtaken(self) -> Report:

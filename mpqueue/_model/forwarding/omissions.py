@@ -46,11 +46,10 @@ class Omissions(NamedTuple):
     Each pair (after, until) is a range that excludes `after` and includes `until`.
     """
     epoch: int = 0
-    """The newest epoch in `Reboots` when the forwarder last accepted this server, or 0.
+    """The epoch that followed the latest reboot, as of the last connection to this server, or 0.
 
-    The reboot that began that epoch may have rolled the queue's disk back. This field shows that
-    the forwarder has connected to this server since that reboot. `Reboots` explains why that
-    matters.
+    A reboot of the queue's machine may have rolled the queue's disk back. This field shows that the
+    forwarder has connected to this server since that reboot. `Reboots` explains why that matters.
     """
     start: Position = 0
     """The position after which the list begins. The sink may lack any item up to this one.

@@ -35,9 +35,9 @@ class Questions(NamedTuple):
 
     acked: str | None = None  # The value of --acked, or None after the first connection.
     target: tuple[str, str] = ("", "")  # The address and the name that this run uses.
-    # The hashes of the questions that "skip" answers, or None if it answers all of them. The value
-    # is None for logd, which has no --acked option and always skips, because logd counts lost lines
-    # itself.
+    # The hashes of the questions that "skip" answers, or None if it answers all of them. It is None
+    # for logd, which has no --acked option. logd counts lost lines itself, and therefore always
+    # uses "skip".
     skippable: frozenset[int] | None = frozenset()
     switching: bool = False  # Whether the address or name has changed since items were sent.
     # Whether the address is unchanged, but the name is new and the sink has no items under it.

@@ -56,7 +56,7 @@ class Facts(NamedTuple):
     bases_lost: bool = False
     is_logd: bool = False
     retracted: Sequence[Range] = ()  # Records that were sent, but later removed from the ledger.
-    # Whether an earlier destination relied on records sent under another UUID, name or address.
+    # Whether the state file has saved the bases of an earlier destination (`Departures`).
     has_departures: bool = False
 
     @property
@@ -93,8 +93,8 @@ class Probe(NamedTuple):
     last_differs: bool = False
     # If the queue has no ledger, an upper bound on the positions of the acked items. Otherwise 0.
     resolved: Position = 0
-    # A copy of `resolved` if the ledger does not cover the acked items and --acked resend was
-    # passed, and otherwise 0. Only `decide()` sets this field.
+    # An upper bound on the positions of the acked items that must be resent although the ledger
+    # does not list them, or 0. `decide()` copies it from `resolved` if --acked resend was passed.
     unrecorded: Position = 0
     # Whether this is the first run of a queue that was restored from a backup, and the original
     # queue had sent records.
@@ -354,9 +354,9 @@ def is_foreign(facts: Facts, found: Probe) -> bool:
     if facts.before.origin == state.origin and any(a < position <= b for a, b in facts.retracted):
         return False  # A failover has brought back a record that this queue sent.
     if position <= ledger.confirmed:
-        # If the sink ends at an item that this queue may not have sent, a copy of the queue may
-        # have sent it. This does not apply to logd, which only estimates its offset by counting
-        # lines.
+        # The sink's last item is not above the confirmed offset, but this queue may never have sent
+        # it. In that case, it may have come from a copy of the queue. This does not apply to logd,
+        # whose offset is only estimated by counting lines.
         own = end_of(facts.bases) < position < ledger.confirmed and not facts.is_logd
         return state.offset is None or (own and ledger.may_be_foreign(position))
     # Do not trust unconfirmed ledger entries that were restored from a backup. The original queue
