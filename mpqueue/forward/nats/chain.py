@@ -8,9 +8,9 @@ message and accept a later one, so batches shrink to a single message as the str
 
 Retention limits and readers also break the chain when they remove messages, although nothing is
 lost. To keep such breaks from being mistaken for gaps, the first and last messages of a batch carry
-the `Mpq-Whole` header. It states that every earlier message was stored, so these two messages are
-sent only after all earlier ones are confirmed. The receipt also helps to tell removals from losses
-(see `nats.receipt`).
+the `Mpq-Whole` header, which states that every earlier message was stored. For that to be true,
+each of these two messages is sent only after all earlier ones are confirmed. The receipt also helps
+to tell removals from losses (see `nats.receipt`).
 
 The `Mpq-After` header also has a lower bound for the predecessor's stream sequence number. If the
 predecessor is removed while a NATS consumer's position is still below that bound, the consumer has

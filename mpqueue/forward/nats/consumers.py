@@ -35,8 +35,9 @@ from mpqueue.forward.nats import marker
 from mpqueue.forward.nats.retention import stores_subject
 from mpqueue.forward.record import Source
 
-# Tests show that from this NATS version on, a consumer can be reset, and nothing else lowers its
-# position. NATS 2.9 lowers the position if a redelivered message is too large for a pull request.
+# The oldest NATS version that was tested to support resetting a consumer, and to lower a consumer's
+# position only in a reset. NATS 2.9 also lowers it if a redelivered message is too large for a pull
+# request.
 _MODERN = (2, 15)
 
 
@@ -58,8 +59,8 @@ class Progress(NamedTuple):
     # minus the number of redeliveries.
     skipped: int
     ahead: int  # The number of removed messages that the consumer has not reached yet.
-    # The part of `ahead` that is attributed to the queue. If the stream has only the queue's
-    # subject, it equals `ahead`. Otherwise, it counts only the removed messages between the
+    # The part of `ahead` that is assumed to have had the queue's subject. If the stream has only
+    # that subject, it equals `ahead`. Otherwise, it counts only the removed messages between the
     # consumer's position and the stream's oldest message.
     own_ahead: int
     may_skip: int  # At most this many upcoming messages are removed or excluded by the filter.
@@ -97,10 +98,10 @@ class Baseline(NamedTuple):
     leader: str = ""  # The stream's leader, and the time of its election if the server reports it.
     size: int = 0  # The stream's size in bytes.
     size_seq: int = 0  # The stream's last sequence number when `size` was read.
-    reason: str = ""  # Why a later check suspected a loss and stopped the forwarder, or "".
+    reason: str = ""  # If a check since this one has stopped the forwarder, the reason for that.
     first_seq: int = 0  # The stream's first sequence number.
     lost: int = 0  # A hash of the leader's id and its list of lost messages.
-    # The size limits that remove messages if they are lowered, which happens before NATS 2.15.
+    # The stream's size limits, if lowering them would remove messages, as it does before NATS 2.15.
     limits: Mapping[str, int] = {}
     replicas: Mapping[str, Any] = {}  # The state of `Servers.track_restarts()`, by replica name.
     # A lower bound for the number of messages in the subject. Each send increases it.
@@ -114,7 +115,7 @@ class Baseline(NamedTuple):
     # version of mpqueue saved the baseline.
     anchor: Sequence[Any] = ()
     group: str = ""  # The name of the stream's Raft group, if it is known.
-    missed: int = 0  # If a later check stopped the forwarder, its count of undelivered messages.
+    missed: int = 0  # The number of undelivered messages that was reported along with `reason`.
 
     @property
     def findings(self) -> dict[str, Any]:
@@ -356,7 +357,7 @@ def locate_skips(before: Baseline, now: Consumers, stream: Snapshot) -> range:
 
 
 def without_resent(now: Consumers, seq: int) -> Consumers:
-    """Return `now` without the `Skip` ranges that will be resent: those after the message `seq`."""
+    """Return `now` without the skipped ranges after the message `seq`, which will be resent."""
     return {
         key: each._replace(skip=()) if each.skip and Skip(*each.skip).after >= seq else each
         for key, each in now.items()

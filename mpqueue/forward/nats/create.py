@@ -25,7 +25,10 @@ _POLL_S = 0.2
 
 
 def describe_missing(subject: str, is_former: bool) -> str:
-    """Return the message for a subject without a stream. The queue may no longer send to it."""
+    """Return the error message for a subject that no stream stores.
+
+    `is_former` is true if the subject belongs to a former name or UUID of the queue.
+    """
     remedy = "create a stream for it" if is_former else "pass --create to create one"
     return f"no stream matches the subject {subject}; {remedy}"
 

@@ -9,8 +9,9 @@ Readers can remove messages during a check, so the order of the requests matters
 1. One request reads three values: the total of removed messages, the list of those messages, and
    the number of messages in the subject. With separate requests, a removal could appear in only
    some of the values, and the next check would overlook it. Even within one request, the server
-   counts the subject's messages last, so later removals can lower that count. The total is
-   therefore read again at once, and any increase is subtracted from the subject's removals.
+   counts the subject's messages last, so a concurrent removal can lower that count without being
+   in the total. The total is therefore read again at once, and any increase is subtracted from the
+   subject's count of removals.
 2. The removals are read before the consumers. Otherwise a message that is delivered and removed
    between the two requests would appear to have been missed.
 3. The total of removals is read again after the consumers. This reveals a concurrent removal, which
@@ -160,7 +161,7 @@ class DeliveryCheck:
         return bool(await self.messages.get(seq=seq))
 
     def _effective_settings(self, before: Baseline) -> dict[str, Any]:
-        """Return the stream's settings, with each limit turned off that cannot have been reached.
+        """Return the stream's settings, without the limits that cannot have been reached.
 
         Only the time since the last check, whose baseline is `before`, is considered.
         """

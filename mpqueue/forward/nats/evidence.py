@@ -101,9 +101,9 @@ class Evidence:
     # Whether messages have disappeared since the last check, other than through a size or age limit
     # that the operator accepted with --allow-weak.
     removed: bool = False
-    # Whether both of these have happened since the previous check: the leader has changed, and
-    # messages have disappeared. It stays false if a loss is already suspected for another reason,
-    # or if the stream's settings explain the removals.
+    # Whether the leader has changed and messages have also disappeared since the previous check. It
+    # stays false if a loss is already suspected for another reason, or if the stream's settings
+    # explain the removals.
     elected: bool = False
     # Whether the stream may have been restored or rebuilt while its servers kept running. It is set
     # if a stream that other publishers also use has elected a leader, and the last confirmed
@@ -137,9 +137,9 @@ class Evidence:
     def missed(self) -> int:
         """A lower bound on the messages that each main consumer has missed since the last check.
 
-        See `Finding.main`. The value is never below the count that an earlier error reported
-        (`earlier_missed`), although redeliveries lower a consumer's count. It must not fall,
-        because --acked skip applies only while it equals the reported count.
+        See `Finding.main`. Redeliveries lower a consumer's count, but this value never falls below
+        the count that an earlier error reported (`earlier_missed`). Otherwise, --acked skip would
+        not apply, because it requires the same count as in that error.
         """
         counts = (0 if each.reset else each.missed for each in self.consumers if each.main)
         return max(self.earlier_missed, min(counts, default=0))

@@ -36,9 +36,9 @@ class Missing(NamedTuple):
     """The items that a subject lacks, as phrases for the operator."""
 
     items: str = ""
-    # The items that are missing between stored messages, or "" if acks remove messages. --acked
-    # skip applies only while this text is unchanged. It therefore leaves out the items before the
-    # oldest message, whose number grows whenever a reader purges the stream.
+    # A description of the gaps between stored messages, or "" if acks remove messages. --acked skip
+    # applies only while this text is unchanged. The text therefore omits the missing items before
+    # the oldest message, because their number grows whenever a reader purges the stream.
     extent: str = ""
 
     def with_missed(self, missed: int) -> Missing:
@@ -52,7 +52,7 @@ def ask(source: Source, seen: Evidence, missing: Missing) -> str | None:
 
     The result is "skip", "resend", or None if the operator has made no choice that applies.
     """
-    # Corruption may leave the listed gaps unchanged, so it is a separate part of the extent.
+    # Corruption need not change the list of gaps, so describe it separately in the extent.
     corruption = "the server cannot read or has lost some messages" * (seen.corrupt or seen.lost)
     choice = source.acked(Doubt.UNREAD, ", and ".join(filter(None, (missing.extent, corruption))))
     # If the stream's leader has every message but other replicas may not, accept only "skip",
@@ -114,7 +114,7 @@ class _Run(NamedTuple):
 
     first: Link
     end: Gap  # The offset and sequence number of the last message.
-    # Whether the forwarder sent an item between `first` and the predecessor that `first` names.
+    # Whether the ledger lists a sent item between `first` and the predecessor in its header.
     passed_over: bool
 
 

@@ -44,10 +44,11 @@ UNKNOWN_TIME = "unknown"  # The time of a message whose body was skipped. See `n
 
 # The assumed maximum time until a message is on disk. By default, NATS syncs every two minutes.
 _UNSYNCED = timedelta(minutes=5)
-_SALT_MAX = 1 << 32  # The hashes in two ids for the same record differ only in bits below this.
-# The responses to one group of requests must fit in _PIPELINE_BYTES if the messages are as large as
-# the previous ones, and in _PIPELINE_BYTES_MAX even if each has the maximum size. The server
-# disconnects a client that has 64 MiB of unread responses, or that receives them too slowly.
+_SALT_MAX = 1 << 32  # Two ids for the same record have hashes whose XOR is at most this value.
+# These values limit the size of a group of requests. Its responses must fit in _PIPELINE_BYTES if
+# the messages are as large as the previous ones, and in _PIPELINE_BYTES_MAX even if each has the
+# maximum size. The server disconnects a client that has 64 MiB of unread responses, or that
+# receives them too slowly.
 _PIPELINE_BYTES, _PIPELINE_BYTES_MAX = 1 << 18, 1 << 25
 
 
@@ -125,7 +126,10 @@ class Messages:
                 )
 
     async def locate(self, records: Sequence[Record], first: int, last: int) -> dict[Offset, int]:
-        """Search the subject's messages `first` to `last`, and return each record's number."""
+        """Return the stream sequence numbers of the records that the subject has, by offset.
+
+        The search covers the stream sequence numbers `first` to `last`.
+        """
         missing, found = {self.id_of(record, 0): record.offset for record in records}, {}
         reader, seq = self._reader(self.subject), first
         while missing and seq <= last and (raw := await reader.next(seq)):

@@ -55,8 +55,9 @@ class OptionalChecks:
         however, a new or deposed leader can report an end that the consumer's replica has already
         passed. The error is therefore SinkUnavailable there, so that the check is repeated.
         """
-        # An offline consumer must not stop forwarding while a cluster has a quorum. Skip the check
-        # in that case, unless the cluster is too old to rewind its consumers after a crash.
+        # An offline consumer must not stop forwarding while a cluster has a quorum, so skip the
+        # check if the list does not arrive promptly. That is safe only if the servers are new
+        # enough to rewind their consumers after a crash.
         wait = _CONSUMER_WAIT_S if clustered and version >= _REWINDS_CONSUMERS else None
         try:
             found = await asyncio.wait_for(self._unless_denied(_CONSUMERS, self._list_all), wait)

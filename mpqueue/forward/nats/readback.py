@@ -84,7 +84,7 @@ class ReadBacks:
 
     @property
     def progress(self) -> int:
-        """A number that grows whenever a read-back gets further than its predecessors."""
+        """A number that grows whenever a read-back passes the furthest message read so far."""
         return sum(self._furthest.values())
 
     def resume(

@@ -88,7 +88,7 @@ class Receipt(NamedTuple):
     servers: int = 0
     """The hashed ids of the leader and up to two other replicas. Some bits store `settings`."""
     repairing: int = False
-    """Whether a gap is being filled. If so, the newest message does not show the sink offset."""
+    """Whether a gap is being filled. If so, the sink offset is not that of the newest message."""
     removed: int = 0
     """The number of messages that the stream has ever removed, modulo REMOVED_MODULUS."""
     offset: int = 0

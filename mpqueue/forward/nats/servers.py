@@ -347,16 +347,18 @@ class Servers:
     def is_remote(self, cluster: Any) -> bool:
         """Return whether the stream is in a cluster, or on a server other than the connected one.
 
-        `cluster` is the cluster field of the stream's description. The result is False if that
-        field is absent, or names only the connected server as the cluster and its leader. A server
-        that is not in a cluster reports itself as the leader, and a leaf node also uses its own
-        name as the cluster's.
+        `cluster` is the cluster field of the stream's description. That field can be present even
+        without a cluster. A single server reports itself as the leader, and a leaf node also uses
+        its own name as the cluster name. The result is therefore False if the field is absent or
+        names only the connected server.
         """
         own = self._client._server_info.get("server_name")
         return bool(cluster and {cluster.name, cluster.leader} - {None, "", own})
 
     async def refresh(self, cluster: Any) -> None:
-        """Ask the stream's replicas, which `cluster` describes, for their ids. Do nothing if None.
+        """Ask the stream's replicas for their ids.
+
+        `cluster` is the cluster field of the stream's description. If it is None, do nothing.
 
         If there are new replicas, as in the first call, wait for a majority to answer, and then
         briefly for the others. Their answers matter because after a failover, the sink rules out a

@@ -70,7 +70,7 @@ class Topology:
         options["name"] = subject
         await connect(client, urls, self._timeout_s, on_error, self._logged_in, **options)
         self._logged_in = True
-        # Wait longer on a slow link. A comparison needs several times the round trips of a login.
+        # Wait longer on a slow link, because a comparison takes several times as long as a login.
         self._wait_s = max(_PROMPT_S, min(8 * (time.monotonic() - began), self._timeout_s))
         if (connected := client.connected_url) is None:
             raise errors.ConnectionClosedError

@@ -26,8 +26,8 @@ Range = tuple[int, int]
 
 # `History.term` has this value after a rollback, until the groups are listed again.
 _ROLLED_BACK = -1
-# The history keeps this many ranges of entries that were removed from the stream, because a
-# rollback can bring those entries back.
+# The history keeps at most this many ranges of entries that are no longer in the stream. They are
+# needed because a rollback can bring those entries back.
 _REMOVED_MAX = 16
 
 
@@ -39,11 +39,14 @@ class Group(NamedTuple):
     used: bool
     """Whether the group has a consumer or any other sign of having read an entry."""
     counted: bool
-    """False if Redis reports the group's count of read entries as unknown."""
+    """Whether Redis knows how many entries the group has read (`entries-read`)."""
 
 
 class Missed(NamedTuple):
-    """A range (after, until] with at least `entries` removed entries that one group never acked."""
+    """A range (after, until] in which at least `entries` entries were removed unprocessed.
+
+    The count applies to one group, which either did not read those entries or did not ack them.
+    """
 
     after: int
     until: int

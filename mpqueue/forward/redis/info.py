@@ -34,8 +34,9 @@ def has_every_entry(stream: dict[str, Any]) -> bool:
 def removed_until(stream: dict[str, Any]) -> tuple[int, int]:
     """Return (trimmed, deleted), two sequence numbers that show how far entries were removed.
 
-    `trimmed` is the number just before the first entry. In an empty stream, it is the number of the
-    last entry that was added. `deleted` is the highest number that XDEL has removed, or 0.
+    `trimmed` is the sequence number just before that of the first entry. In an empty stream, it is
+    that of the last entry that was added. `deleted` is the highest sequence number that XDEL has
+    removed, or 0.
     """
     trimmed = (
         seq_of(stream["first-entry"][0]) - 1 if stream["length"] else seq_of(last_id_of(stream))

@@ -37,7 +37,7 @@ FAILURES = (errors.RedisError, errors.RedisClusterException)
 IS_SENTINEL = "the server is a Redis sentinel; use redis+sentinel://HOST:PORT/MASTER_NAME"
 IS_CLUSTER = "the server is a Redis Cluster node; use redis+cluster://HOST:PORT"
 
-_OTHERS_ASKED = 2  # The number of nodes that are asked at once, besides those in the URL.
+_OTHERS_ASKED = 2  # How many cluster nodes that the URL does not list are queried at a time.
 _SLOT_KEYS_MAX = 100_000
 # The errors that a wrong port, a wrong scheme or a missing client certificate can cause.
 _NO_HANDSHAKE = (

@@ -115,8 +115,9 @@ class Receipt(NamedTuple):
         """Return this receipt, or an empty one if it cannot describe the stream that reports `now`.
 
         After a change of the sink's address, the receipt can describe another stream, which began
-        at a later item and so counted fewer entries. That is assumed if `now.added` exceeds
-        `self.added` by more than the number of items that can have been sent since.
+        at a later item and so counted fewer entries. This method assumes so if `now.added` exceeds
+        `self.added` by more than the number of items that may have been sent since the receipt was
+        saved.
         """
         most = max(0, now.seq - self.seq) - count_certain(sent(now.seq, self.seq))
         return Receipt() if self.added and now.added > self.added + most else self

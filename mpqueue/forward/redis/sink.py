@@ -608,7 +608,7 @@ class RedisStream(BaseSink):
         group has read 60, and 30 remain for it to read, its deficit is 10.
         """
         if group.get("entries-read") is None:
-            return 0, 0  # When Redis recomputes an unknown count, it includes all earlier entries.
+            return 0, 0  # Redis will recompute the count and treat all earlier entries as read.
         lag, last = stream["entries-added"] - group["entries-read"], seq_of(last_id_of(stream))
         delivered, (trimmed, deleted) = seq_of(group["last-delivered-id"]), removed_until(stream)
         start = max(delivered, trimmed)
@@ -638,8 +638,8 @@ class RedisStream(BaseSink):
         earlier = saved.get(group["name"].hex(), 0)
         if term != self._term:
             return most
-        # If no entries were removed, this check did not look for losses. Do not raise the saved
-        # number of missed entries, because a later check detects a loss by its growth.
+        # If no entries were removed, this check did not look for losses. Do not increase the saved
+        # deficit, because a later check detects a loss by how much the deficit has grown.
         if not changed:
             return min(most, earlier)
         # A group that was already past every removed entry cannot have missed any more.
