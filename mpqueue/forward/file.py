@@ -293,9 +293,10 @@ class LinesFile(BaseSink):
         """Raise WriteConflict if the checkpoint file has changed since this sink last saw it.
 
         WriteConflict tells the forwarder that the batch was not written. After any other error, the
-        forwarder could mistake other lines with the same offsets for that batch. Such lines exist
-        if the queue's machine was reverted to a snapshot that includes its memory, and the file is
-        on another machine.
+        forwarder reads the sink offset, and assumes that the batch was written if that offset has
+        advanced. That would be wrong if the file has different items with the same offsets. This
+        happens if the queue's machine is reverted to a snapshot that includes its memory, while the
+        file is on another machine.
         """
         try:
             if self._file is not None:

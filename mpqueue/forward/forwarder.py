@@ -71,7 +71,7 @@ from mpqueue.forward.sink import (
 # Lost records can be resent only while the queue keeps them, so a loss must be detected soon.
 _IDLE_CHECK_S = 5.0
 _BUSY_CHECK_S = 1.0
-_BUSY_CHECK_SHARE = 0.05  # The largest share of the time that checks may take from sending.
+_BUSY_CHECK_SHARE = 0.05  # While sending, checks may use at most this fraction of the time.
 _REPLICA_WAIT_S = 1.5  # A Redis replica reports its progress once a second.
 _STOP_MAX_S = 24.0  # During a shutdown, the last check of the sink may take at most this long.
 
@@ -103,7 +103,7 @@ class Forwarder:
             to an empty sink or an unused name. It is also needed if the queue has no record of what
             was sent, or if items are gone after a change to the sink's storage. It applies only
             until `run()` has connected once. "skip" dismisses the possible losses for which earlier
-            runs raised `SinkRefused`, and at most one new possible loss.
+            runs raised `SinkRefused`. If there are none, it can dismiss one new possible loss.
         trust_backup: For a queue that was restored from a backup, declare that the original queue's
             forwarder neither counted a loss nor raised `SinkRefused` after the backup. If any items
             were forwarded before the backup, the restored queue's first run needs either this
@@ -168,7 +168,7 @@ class Forwarder:
     # Returns a context manager that surrounds each connection attempt, except during a shutdown.
     _connecting: _Limit = nullcontext
     _reported_lost = 0  # The number of lost items that earlier calls of run() have reported.
-    _removed = 0  # The part of `lost` that left the sink before its readers had processed it.
+    _removed = 0  # How many `lost` records the sink deleted before its readers had processed them.
     _reported_events = 0  # The number of corruption events that earlier calls have reported.
     _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.
 
@@ -398,7 +398,7 @@ class Forwarder:
         file.save(file.state)
         reconciler = self._reconciler(file)
         # Allow more time if many records are unconfirmed, because the sink may have to read them
-        # back. The NATS sink does so, and one of its writes has at most 4,096 records.
+        # back. The NATS sink does so, and it sends at most 4,096 records per write.
         spans = file.ledger.between(file.ledger.confirmed, file.ledger.end)
         unconfirmed = min(sum(span.records for span in spans), self._batch, 4096)
         allowed_s = self._stop_timeout_s * max(1, unconfirmed / 512)
@@ -485,7 +485,8 @@ class Forwarder:
             for problem, reported in self._problems.items():
                 if (choice := self._acked) and not reported:
                     self._problems[problem] = True
-                    # The state file has a hash of `problem`, so shorten it only for display.
+                    # Only the displayed text may change, because the state file stores a hash of
+                    # the original.
                     reason = problem.replace(EXTENT_SEPARATOR, ": ")
                     self._warn(f"{self._sink.name}: --acked {choice} applies because {reason}")
 

@@ -501,8 +501,7 @@ class LogWriter(Forwarder):
         """
         file, end = self._state, position_of(last)
         # Estimate where the log now ends, assuming one line per record. `estimate` is the position
-        # before the lines that the file has lost, and `oldest` is the position before all of its
-        # lines.
+        # before the first lost line, and `oldest` is the position before the file's first line.
         estimate = file.ledger.rewind(end, max(0, delta.lines))
         oldest = file.ledger.rewind(end, delta.expected)
         start, trailing = self._last_remaining(end, delta)
@@ -543,7 +542,7 @@ class LogWriter(Forwarder):
     def _exclude_foreign_lines(
         self, missing: int, trailing: int, after: Position, until: Position, delta: Delta
     ) -> int:
-        """Return an upper bound on how many lines that the log has lost belonged to records.
+        """Return an upper bound on the number of lost lines that came from this queue.
 
         The log has lost `missing` lines, some of which another program may have written. Only the
         records in (after, until] are considered. `trailing` is the number of lines that follow the

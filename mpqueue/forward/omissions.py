@@ -46,8 +46,9 @@ class OmissionList:
         self.is_kept = False  # Whether the sink keeps such a list.
         self.saved = Omissions()  # The list for the UUID and name with which the sink is open.
         self.ranges: set[Range] = set()  # The listed items, under all UUIDs and names of the queue.
-        # The ranges that the server may lack because it was last written before a reboot of the
-        # queue's machine, under all UUIDs and names. Each maps to the epoch of that last write.
+        # The ranges of items, under all UUIDs and names, that were unconfirmed when the queue's
+        # machine rebooted. The server may lack them, because it has not been written to since that
+        # reboot. Each range maps to the epoch of the server's last write.
         self.diverged: dict[Range, int] = {}
         # The part of `ranges` that the sink certainly lacks. It excludes any old ranges that were
         # merged to save space, because a merged range can include items that the sink has.
@@ -55,8 +56,8 @@ class OmissionList:
         self._is_unused = False  # Whether the sink had no record when it was opened.
         self._written = 0  # The last epoch in which the open sink is known to have been written.
         self._removals: tuple[int, ...] = ()  # The last result of `_count_removals()`.
-        # From this sequence number on, every item that a batch skips is a delayed one, and need not
-        # be added to the sink's list.
+        # From this sequence number on, every item that a batch passes over is a delayed item, and
+        # need not be added to the sink's list.
         self._exempt_from = 0
 
     def __contains__(self, position: Position) -> bool:

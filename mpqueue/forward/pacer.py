@@ -11,12 +11,12 @@ may limit the size of a request.
 An outage or a rate limit causes the same failures as a size or time limit, and smaller writes make
 a rate limit worse. Three rules keep writes large in those cases:
 
-- If a write with as many records has succeeded before, it is retried several times before it
-  shrinks. The exceptions are a write that has reached the forwarder's own timeout, and one whose
-  size in bytes is already suspected.
-- Each successful write doubles the size again.
-- A size that fails repeatedly and never succeeds is probably above a real limit. Only that size is
-  tried less and less often, until a write of that size succeeds.
+- A failed write is retried several times at the same size if a write with at least as many records
+  has succeeded before. This does not apply if the write has reached the forwarder's own timeout, or
+  if its size in bytes is near or above one that has already failed.
+- After the size has been reduced, each successful write doubles it.
+- A size that fails repeatedly and never succeeds is probably above a real limit. Writes stay below
+  that size, and try it again at increasing intervals until it succeeds.
 """
 
 from __future__ import annotations
@@ -32,14 +32,15 @@ from mpqueue.forward.record import Record
 from mpqueue.forward.sink import BaseSink, SinkUnavailable
 
 _SLOW_S = 1.0  # A write that fails after this long may have reached another program's timeout.
-_STEP = 4  # The factor by which a failure changes the write size, timeout or successes needed.
-# The most writes that must succeed before a failing size is tried again. If the limit is real,
-# about one write in this many fails.
+_STEP = 4  # A failure divides the write size, or multiplies the timeout or interval, by this.
+# The maximum interval, in successful writes, before a size that has failed is tried again. If the
+# sink really has a size limit, about one write in this many fails.
 _MAX_SUCCESSES_NEEDED = 64
-# The number of consecutive failures after which even a write of a proven length shrinks. With the
-# forwarder's backoff, they take up to 13 seconds, which outlasts most rate limits.
+# After this many consecutive failures, a write shrinks even if one with as many records has
+# succeeded before. With backoff, the failures take up to 13 seconds, which outlasts most rate
+# limits.
 _PROVEN_FAILURES = 8
-_SIMILAR = 0.75  # Sizes count as about equal if the smaller is more than this part of the larger.
+_SIMILAR = 0.75  # Two sizes are similar if the smaller exceeds this fraction of the larger.
 # The lowest transfer rate that a working connection is assumed to have. The timeout for a large
 # record is extended to at most its size divided by this rate, so that a stalled write still fails.
 _MIN_BYTES_PER_S = 1000

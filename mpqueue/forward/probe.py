@@ -97,7 +97,7 @@ class Run(NamedTuple):
     acked: Callable[[], str | None]
     # Is called with the summary of each possible loss to which the forwarder applies --acked.
     on_choice: Callable[[str], object]
-    # Is called with the number of records that left the sink before its readers processed them.
+    # Is called with the number of records that the sink deleted before its readers processed them.
     on_removed: Callable[[int], object]
     warn: Callable[[str], object]
     heartbeat: Callable[[], object]
@@ -127,7 +127,7 @@ class Prober:
         self._sink_problem = ""  # The last possible loss that the open sink has reported.
         self._is_elsewhere = False  # Whether the sink is known to differ from the last run's.
         self._opened_at: Position | None = None  # The sink offset when it was opened, if known.
-        # For each UUID and name, the number of records that left the sink before its readers had
+        # For each UUID and name, the number of records that the sink deleted before its readers had
         # processed them, and that are not yet counted as lost.
         self._removed_unread: dict[tuple[str, str], int] = {}
         # The ranges sent under a former UUID or name that count as missing, although the sink may
@@ -178,7 +178,7 @@ class Prober:
         watches += tuple(self._watch_forgotten(state))
         watched = [self._check_watch(found, watch) for watch in watches]
         saved, bases, gaps = self._check_bases(state, found.bases)
-        # If --acked skip has just abandoned a former name, stop watching its other records too.
+        # If --acked skip has just abandoned a former name, also drop the watches for that name.
         abandoned = _places(found.bases) - _places(saved)
         watched = [(each, end) for each, end in watched if (each.uuid, each.name) not in abandoned]
         if not (has_sent := position_of(state.offset) > end_of(saved)):
@@ -187,9 +187,9 @@ class Prober:
         ends = {until for _, until in gaps}
         gone = [base for base in saved if base.name and base.position in ends]
         if last and saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
-            # The operator once passed --acked skip for a sink that lacked the early items. This
-            # sink has some of those items, so it must be a different sink that the queue used
-            # before. That --acked skip does not apply to this sink.
+            # An earlier run used --acked skip because its sink lacked the early items. This sink
+            # has some of those items, so it must be another sink, which the queue used before that
+            # run. Check it again without the ranges that were skipped.
             _, bases, gaps = self._check_bases(state, without_skips(saved))
             last = self._open(queue.uuid, own, (end_of(bases), _NO_END))
         stats = queue._counter_stats()
@@ -296,8 +296,9 @@ class Prober:
     def _require_skip(self, error: SinkError, state: State, problem: str) -> None:
         """Raise `error`, which occurred under a former name or UUID, unless --acked skip applies.
 
-        `problem` is the summary that identifies the error as a question. If the sink itself has
-        reported a possible loss with the error (`error._problem`), the error is always raised.
+        `problem` is the summary under which the error is saved, so that --acked skip can dismiss it
+        in the next run. If the sink has reported a possible loss of its own (`error._problem`), the
+        error is always raised.
         """
         if error._problem:
             raise error
@@ -318,9 +319,9 @@ class Prober:
         - The parts that the sink has lost.
 
         If all records of a former name are gone or unreadable, --acked skip abandons that name, so
-        that it is no longer checked. The exception is a run that switches to an unused name. In
-        that run, records that are gone count as missing, and "skip" only means that the new name
-        does not need the acked items.
+        that it is no longer checked. However, if this run switches to an unused name, "skip" only
+        means that the acked items need not be sent under the new name. The former name's records
+        then count as missing if they are gone.
         """
         abandoned: list[Base] = []
         renaming = self.questions.renaming
@@ -438,7 +439,8 @@ class Prober:
                 error.args = (f"{error} ({messages.FORMER_NAME.format(before.name)})",)
                 self._require_skip(error, state, messages.UNREADABLE.format(before.name))
             return []
-        # A rollback begins a new epoch, so a record with the current one is from another writer.
+        # A rollback begins a new epoch. If the sink's last record has the current epoch, it was
+        # therefore not sent before a rollback, and must come from another writer.
         epoch, current = offset_of(last)[0], self._queue._counter_stats().epoch
         if last <= after or epoch == current:
             return []
@@ -551,7 +553,7 @@ class Prober:
         self._sent_range = end_of(self._file.bases), _NO_END
 
     def take_removed(self) -> int:
-        """Return how many records left the sink before its readers had processed them.
+        """Return how many records the sink deleted before its readers had processed them.
 
         The call resets that number, so the caller must count those records as lost.
         """
@@ -616,8 +618,7 @@ class Prober:
             notes=self._file.notes if any(share) else "",
             annotate=self._annotate,
             # If this call only looks up the offset, ignore the sink's reports of removed records.
-            # The sink does not get the results of its earlier checks in that case, so it would
-            # report old removals again.
+            # The sink receives no `notes` in that case, so it would report old removals again.
             write_off=partial(self._note_removed, (uuid, name)) if any(share) else lambda _: True,
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self._ledger.between_seqs, *share),
@@ -698,8 +699,9 @@ class Prober:
             return count_certain(spans)
         presumed = history.presumed_items(self._queue, spans)
         stored = sum(not omissions.between(each - 1, each) for each in presumed)
-        # A ledger that was reverted to a snapshot can list an unconfirmed item that the sink has
-        # since rejected. Confirmed items always count, because a merged range can include them.
+        # After a rollback to a snapshot, the ledger can list an unconfirmed item that the sink
+        # later rejected. Subtract such items. Never subtract confirmed items, because a merged
+        # range in `omissions` can include items that the sink has.
         omitted = omissions.between(self._ledger.confirmed, _NO_END)
         rejected = (part for span in spans for each in omitted for part in span.clip(*each))
         return stored + count_certain(spans) - count_certain(rejected)

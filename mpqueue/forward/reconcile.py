@@ -148,8 +148,8 @@ class Reconciler:
         file, state, epoch = self._file, found.state, self._queue._counter_stats().epoch
         reboots = file.reboots
         for (_, until), written in self._omissions.diverged.items():
-            # The epoch is stored in the sink only for the current name and UUID. For a range that
-            # was sent under a former one, record in `reboots` that it is now trusted.
+            # The epoch can be stored in the sink only for the current name and UUID. If this range
+            # was sent under a former name or UUID, mark it as trusted in the state file instead.
             if until <= end_of(found.bases):
                 reboots = reboots.trusting(written, until)
         if state.reboot < epoch and offset_of(history.oldest_queued(self._queue))[0] < epoch:
@@ -338,7 +338,7 @@ class Reconciler:
             file.save(file.state._replace(receipt=receipt))
 
     def _copy_notes(self) -> bool:
-        """Copy the sink's data for detecting a loss (its notes) into the state to be saved next.
+        """Copy the sink's notes (its data for detecting a loss) to the in-memory state.
 
         The sink's last check may have found that records were removed before its readers had
         processed them. Count those records as lost now, because no later check finds them again.
@@ -674,8 +674,9 @@ class Reconciler:
 
     def note_resend(self, now_ns: int) -> None:
         """Save the time of a resend, and whether the count of missing records is exact."""
-        # A resend changes ledger entries from "probably sent" to "sent". Save the uncertainty
-        # first, or a run that resumes after a kill would report an upper bound as an exact count.
+        # A resend changes ledger entries from "probably sent" to "sent", after which the count of
+        # missing records looks exact. Save now whether it really is exact, so that a run that
+        # resumes after a crash does not report an upper bound as an exact count.
         resent = self._file.resent
         self._file.set_resent(Resend(now_ns, resent.exact and self.ledger.write_off().exact))
         self._file.save(self._file.state)

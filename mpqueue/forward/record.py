@@ -136,9 +136,9 @@ class Source(NamedTuple):
     """For the built-in sinks only. A function that counts the items that the sink must have stored.
 
     The function takes ranges from `sent()`, none of which may be above the sink offset, and returns
-    a lower bound. It includes the items that the ledger lists as only probably sent after a power
-    cut, and excludes unconfirmed items that the sink lists as omitted. The function may read the
-    queue's files and call the sink's `_load_omissions()`.
+    a lower bound. That bound includes the items that the ledger lists as only probably sent after a
+    power cut, and excludes the unconfirmed items that the sink lists as omitted. The function may
+    read the queue's files and call the sink's `_load_omissions()`.
     """
     inherited: bool = False
     """For the built-in sinks only. Whether the queue has stopped using this `uuid` or `name`.

@@ -58,7 +58,7 @@ class Redactor:
             return
         forms = {secret, json.dumps(secret)[1:-1], json.dumps(secret, ensure_ascii=False)[1:-1]}
         for form in list(forms):
-            # Append a double quote, so that repr() also produces the form that escapes a quote.
+            # repr() escapes ' only if the text also contains ". Append a " to get that form too.
             data = form.encode(errors="replace")
             forms |= {repr(form)[1:-1], repr(form + '"')[1:-2]}
             forms |= {repr(data)[2:-1], repr(data + b'"')[2:-2]}
@@ -91,7 +91,8 @@ class Redactor:
                 self._add(password.decode(errors="replace"))
         if any(map(self._reveals, chain[1:])):
             error.__cause__ = error.__context__ = None
-        # The error of a system call has no text from a server, and must keep its type.
+        # Leave the error of a system call unchanged. It has no text from a server, and callers rely
+        # on its type.
         is_local = isinstance(error, OSError) and error.errno is not None
         if is_local or not self._reveals(error):
             return True

@@ -232,8 +232,8 @@ class BaseSink(Sink):
     _can_fail_back = True
     _found_every_record = False  # Whether a check since `open()` found each record that was sent.
     _offset_is_exact = True  # False if records after the reported offset may have been stored.
-    # Whether a queue that is restored from a backup writes to the same place as its original,
-    # although it has a new UUID.
+    # Whether a queue that is restored from a backup shares its storage in the sink with the
+    # original queue, although their UUIDs differ. This is true of a file sink.
     _shared_with_backups = False
     # Describes an event that can make the sink lose its newest confirmed records, such as "a
     # failover, because replication is asynchronous". It is "" if there is no such event.
@@ -296,7 +296,7 @@ class BaseSink(Sink):
         return False
 
     def _next_batch(self, records: Sequence[Record]) -> Sequence[Record]:
-        """Return the leading records to add to the ledger and write next, at least one.
+        """Return the first one or more of `records`, which will form the next write.
 
         If a sink cannot store omissions and is going to reject a record, it must put that record in
         a batch by itself. Otherwise, after a rollback of the queue, a later record of the same
