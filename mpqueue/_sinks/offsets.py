@@ -80,7 +80,7 @@ class Sequencer:
         """Take over a consumer that has not reserved any item yet.
 
         `was_sent(offset)` must return whether the item with that offset was sent to the sink. It is
-        called only for offsets that some server of the sink has reached or may reach.
+        called only for an item that a batch has already reached or passed over.
         """
         consumer._keep_order()
         self._consumer = consumer
@@ -88,24 +88,24 @@ class Sequencer:
         self._warn = warn
         self._was_sent = was_sent
         self._last = _NO_OFFSET  # The highest offset that the sink has or is about to receive.
-        # The highest sequence number that an earlier connection to the sink left out while it sent
-        # a later item.
+        # The highest sequence number that a batch of an earlier connection has passed over.
         self._passed = 0
         self._returned = _NO_OFFSET  # The last offset that in_order() returned on this connection.
         # The latest error that prevented moving or dead-lettering an item for lack of space.
         self._no_space: Full | NoSpace | None = None
-        # Whether an item was returned, moved or dead-lettered since await_postponed() last waited.
+        # Whether `in_order()` has returned an item, or an item was moved or dead-lettered, since
+        # `await_postponed()` last waited.
         self._progress = True
         # The body size and the error of the last move that failed in the current batch.
         self._failed_move: tuple[int, Full | NoSpace] | None = None
-        # If the last attempt to dead-letter an item failed, the item's body size and the
-        # time.monotonic() until which items of at least that size are not retried.
+        # If the last attempt to dead-letter an item failed, this is the item's body size and a
+        # time.monotonic() deadline. Until then, items of at least that size are not retried.
         self._failed_reject = 0, 0.0
         self._warned: set[str] = set()
         # The sink's reason for rejecting each item that awaits dead-lettering, by sequence number.
         self._reasons: dict[int, str] = {}
         self.rejected_up_to = 0
-        """The highest sequence number that an earlier run rejected but could not dead-letter.
+        """The sequence number of the last rejected item that an earlier run could not dead-letter.
 
         Every unresolved item up to this number is assumed to have been rejected too, except for
         items that were put with a delay.

@@ -50,8 +50,8 @@ class Audit:
     """Detects items that are missing from the output files although a later item is present.
 
     Attributes:
-        checking: Whether `forward --check` is running. If the output file has disappeared, the
-            writer then raises `FileVanished`. Without `--check`, the writer assumes a rotation and
+        checking: Whether `forward --check` is running. If so, the writer raises `FileVanished`
+            when the output file has disappeared. Otherwise, the writer assumes a rotation and
             overwrites the checkpoint, which is the only record that the file existed.
         first: The sequence number of the first item that the current file must hold.
         highest: The highest sequence number that was ever written.

@@ -15,8 +15,9 @@ depends on the state of F:
 
 - F was emptied, or was deleted while the writer had it open. F also counts as emptied if it was
   empty when it was rotated, or if an empty file was restored in its place. If entries contain their
-  positions, the caller decides whether to reset P. Otherwise P is rewound, so that the lines of F
-  are written again. A line that is erased a second time is reported as lost instead.
+  positions (the file sink), the caller decides whether to reset P. Otherwise (logd), P is rewound,
+  so that the lines of F are written again. A line that is erased a second time is reported as lost
+  instead.
 - F has other data, so it may be a copy from before a rotation. P is rewound to its last entry. If
   entries do not contain their positions, the caller finds that entry from the last bytes of F.
 - F is missing or is a new, empty file. P is kept. The writer logs a warning, unless it has seen

@@ -185,8 +185,8 @@ class RotatingFile:
         """Pick up changes that another program has made to the file.
 
         `position` is rewound if the file has lost its last entries, and `position_of` or `rewind`
-        was given. Nothing happens if the descriptors were closed or an interrupted batch awaits
-        resumption. A missing file is created again only if it was deleted or `create` is true.
+        was given. Nothing happens if the descriptors were closed or an interrupted batch must be
+        resumed. A missing file is recreated only if it was deleted (not renamed) or with `create`.
 
         Raises:
             OSError: `stale` is true, and the file's directory exists. The errno is ESTALE.
@@ -652,7 +652,7 @@ class RotatingFile:
         return last is not None
 
     def _count_lines(self, fd: int, size: int, same_inode: bool, rewind: Rewind) -> bool:
-        """Count the file's lines and have lost ones rewritten. Return False if it was emptied."""
+        """Count the file's lines, and rewind if some are lost. Return False if it was emptied."""
         intact = same_inode and self._lines and bytes_before(fd, self._size) == self._tail
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
         lines += line_files.count_newlines(fd, start, size)
@@ -687,7 +687,7 @@ class RotatingFile:
             self._audit.load(self._checkpoints.file.fileno(), saved)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
         if saved is None and self._choose_position and not self._position_of:
-            saved = describe(self.path, self._queue)  # This detects changes during the call below.
+            saved = describe(self.path, self._queue)  # To notice changes made while `resume` runs.
         if self._choose_position is not None:
             self._position = self._choose_position(queue, position)
         elif queue == self._queue:

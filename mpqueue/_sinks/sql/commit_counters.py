@@ -75,7 +75,7 @@ _owners: dict[str, object] = {}
 # keep their row, because every transaction would otherwise add a row for as long as the file is
 # unwritable.
 _uncopied: set[str] = set()
-# The database address and the name of each unusable counter table that was reported in a warning.
+# The (database address, table name) of each unusable counter table for which a warning was logged.
 _reported: set[tuple[str, str]] = set()
 
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _NAME_IN_SCHEMA = re.compile(rf"({NAME.pattern}\.)?{NAME.pattern}", re.ASCII)
 _RELAY_LOCK = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
 _TAG_SETTING = "default_transaction_read_only"
-# For each PostgreSQL connection, an object that identifies its last transaction with an outbox row.
+# Maps each connection to a token for its most recent transaction that inserted an outbox row.
 _tagged: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
 
 

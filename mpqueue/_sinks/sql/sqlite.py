@@ -125,7 +125,7 @@ class Sqlite:
         return getattr(self._connection, "autocommit", None) is False
 
     def _begin(self) -> None:
-        """Take the write lock, after the other threads that are already waiting for it."""
+        """Begin a transaction with the write lock. Threads that are already waiting go first."""
         path = self._opened[0] if self._opened else ""
         try:
             if self._always_open and self._connection.in_transaction:

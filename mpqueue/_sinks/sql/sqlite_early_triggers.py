@@ -36,7 +36,7 @@ class _Trigger(NamedTuple):
 
 
 def problems(database: Database, outbox: str) -> dict[str, str]:
-    """Map each watched table whose changes an early trigger could hide to the cause and remedy."""
+    """Find the watched tables that have an unsafe early trigger, and describe each problem."""
     query = (
         "SELECT tbl_name, max(rowid) FROM main.sqlite_master WHERE instr(lower(sql), lower(?)) "
         "GROUP BY tbl_name"
