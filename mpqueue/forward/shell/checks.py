@@ -72,10 +72,10 @@ _DRAINED = (
     "of the batch would be lost. Add '</dev/null' to the {0} command"
 )
 _RETRIES_WITHOUT_INPUT = (
-    "the batch can be read from stdin only once, so a retry, a loop or a fallback in the command "
-    "would get empty input and could succeed without sending anything. Run the program once, "
-    "because the forwarder retries it. To send the batch more than once, first save it with "
-    "'cat >FILE', and give each program '<FILE'"
+    "the batch can be read from stdin only once, so a second program, a retry or a fallback in the "
+    "command would get empty input and could succeed without sending anything. Do not retry in the "
+    "command, because the forwarder retries it. To send the batch more than once, first save it "
+    "with 'cat >FILE', and give each program '<FILE'"
 )
 _HTTP_STATUS = (
     "curl can exit with status 0 after an HTTP error or a redirect, so the batch could be lost. "

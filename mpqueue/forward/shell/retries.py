@@ -2,8 +2,8 @@
 
 The batch arrives on a pipe, so it can be read only once. In `A || B`, A normally reads the batch
 before it fails. B then sends nothing and succeeds, and the batch is acked. A loop that retries A
-has the same flaw. Unlike the failures that `simulation` finds, this loss occurs even if the command
-checks every exit status, so `set +e` does not turn these checks off.
+has the same flaw, and so does `A; B`. Unlike the failures that `simulation` finds, this loss occurs
+even if the command checks every exit status, so `set +e` does not turn these checks off.
 """
 
 from __future__ import annotations
@@ -12,7 +12,13 @@ import re
 from collections.abc import Iterator
 from itertools import takewhile
 
-from mpqueue.forward.shell.simulation import ASSIGNED, failure_branches, may_send, programs
+from mpqueue.forward.shell.simulation import (
+    ASSIGNED,
+    ends_with_test,
+    failure_branches,
+    may_send,
+    programs,
+)
 from mpqueue.forward.shell.syntax import Node
 
 _LOOPS = "for", "while", "until"
@@ -37,10 +43,15 @@ _NO_STDIN = re.compile(
     r"""(?:echo|printf|pg_isready|nc -\w*z\w*)\b|(?:[^'"<]|'[^']*'|"[^"]*")*<(?! */dev/stdin)"""
 )
 _NAMES_STDIN = re.compile(r"""(?:@-|/dev/stdin| -)['"]?(?!\S)""")
+# These commands certainly read all of stdin, unless their input is redirected.
+_READS_ALL = re.compile(r"""tee |cat *(?:$|>)|[^ '"]*curl .*(?:@-|-T ?-)['"]?(?!\S)""", re.DOTALL)
 
 
 def reads_batch_twice(script: Node) -> bool:
     """Return whether `script` can run a second sender after the first has consumed the batch."""
+    replaces_stdin = any(re.match("exec .*<", node.text) for node in script.walk())
+    if _count_readers(script) > 1 and not replaces_stdin:
+        return True
     steps = [part for part in script.parts if not re.match("(?:set|trap|cd|export) ", part.text)]
     readers = [node.parts[-1] for node in script.walk() if node.kind == "|"]
     if any(each.kind == "until" for each in readers + (steps if len(steps) == 1 else [])):
@@ -68,6 +79,20 @@ def find_draining_program(script: Node) -> str | None:
                 if match := _DRAINS.match(node.text):
                     return match[1]
     return None
+
+
+def _count_readers(node: Node) -> int:
+    """Count the commands in `node` that certainly read all of stdin if no command fails."""
+    if node.has_own_input or (node.kind == "&&" and ends_with_test(node.parts[0])):
+        return 0
+    if not node.kind:
+        return int(bool(_READS_ALL.match(node.source)) and "<" not in node.text) or sum(
+            _count_readers(part) for part in node.parts if part.kind == "$("
+        )
+    if node.kind in ("|", "||"):
+        return _count_readers(node.parts[0])
+    is_sequence = node.kind in (";", "&&", "{", "(", "$(", "call")
+    return sum(map(_count_readers, node.parts)) if is_sequence else 0
 
 
 def _reads_part(node: Node) -> bool:

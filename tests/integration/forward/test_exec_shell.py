@@ -566,6 +566,12 @@ def test_a_retry_or_fallback_without_input_is_refused(prefix: str, command: str)
     [
         "until pg_isready; do sleep 1; done; send",
         "send || { logger failed; exit 1; }",
+        "cat >batch; tee a <batch; cat batch | tee b",
+        "cat >batch; exec <batch; tee a",
+        "cat >config <<END\nkey\nEND\ntee a",
+        'put() { tee "$1"; }; cat >batch; put a <batch; put b <batch',
+        "[ -e flag ] && { tee a; exit; }; tee b",
+        "if [ -e flag ]; then tee a; else tee b; fi",
         "set +e; for id in $(jq -r .id); do curl -f URL/$id || exit 1; done",
         "set +e; if pg_isready -h a; then psql -h a; else psql -h b; fi",
         """body=$(jq -s .); for host in a b; do send -H 'A: b' -d @- $host <<<"$body"; done""",
@@ -595,6 +601,13 @@ def test_a_command_that_reads_its_input_once_is_accepted(command: str) -> None:
 def test_a_program_that_drains_a_read_loop_is_refused(prefix: str, program: str) -> None:
     command = f'{prefix}while read -r line; do {program} "$line"; done'
     assert "</dev/null" in (find_problem(command) or "")
+
+
+@pytest.mark.parametrize("first", ["tee -a a", "cat >batch", "body=$(cat)", "curl -d @- A"])
+@pytest.mark.parametrize("second", ["tee b", "cat | send", "curl -T - B", "{ cat >>b; }"])
+@pytest.mark.parametrize("form", ["{}; {}", "prepare && {} && {}", "set +e; {} || exit; {}"])
+def test_a_second_reader_of_stdin_is_refused(first: str, second: str, form: str) -> None:
+    assert "empty input" in (find_problem(form.format(first, second)) or "")
 
 
 def test_the_documented_fallback_receives_the_batch(
