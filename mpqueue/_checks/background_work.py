@@ -34,8 +34,9 @@ _STARTERS = _COROUTINE_STARTERS | {
     *("start_soon", "Thread", "Timer", "Process", "spawn", "spawn_later"),
     *("deferToThread", "deferToThreadPool", "callInThread", "spawn_callback", "add_callback"),
 }
-# These methods count as starting background work if the caller discards their result. map() counts
-# only for a `concurrent.futures` executor, because Pool.map() waits for the work.
+# These methods count as starting background work if the call is the block's last statement and its
+# result is discarded. map() counts only for a `concurrent.futures` executor, because Pool.map()
+# waits for the work.
 _MAPS = {"map", "imap", "imap_unordered"}
 # A starter must be defined in one of these packages. Elsewhere, a method such as Celery's
 # apply_async() may store the job durably before it returns.
@@ -242,7 +243,8 @@ def _find_blocks(tree: ast.AST, code: CodeType) -> dict[int, list[str]]:
         for node in ast.walk(tree)
         # Skip `with item, executor:` and the like. The second manager may wait for the work.
         if isinstance(node, ast.With) and len(node.items) == 1
-        # Which of these two lines enters the block depends on the version of Python.
+        # Depending on the Python version, the frame that calls __enter__() reports either the line
+        # of the `with` keyword or that of the context manager, so record both.
         if (entries := lines & {node.lineno, node.items[0].context_expr.lineno})
         if (names := _only_starters(node))
         for line in entries
@@ -284,10 +286,11 @@ def _only_starters(block: ast.With) -> list[str]:
             item = argument
     uses_item = _dependency_test([item], nodes)
     uses_result = _dependency_test(starters, nodes)
-    # Find the first statement that logs the item, which may be all the processing that the item
-    # needs. If a `continue`, `break` or `return` after that line can skip the background work, the
-    # work may be optional, so the block is allowed to run. A skip before that line is assumed to be
-    # input validation, and the block can still be refused.
+    # `logged_at` is the line of the first statement that logs the item. Logging may be all the
+    # processing that the item needs. If the block logs the item and can then skip the background
+    # work with `continue`, `break` or `return`, that work may be optional, so the block is allowed.
+    # A skip before the logging is assumed to be input validation, and the block can still be
+    # refused.
     statements = (each for each in block.body if isinstance(each, ast.Expr))
     logged_at = next((x.lineno for x in statements if uses_item(x) and not uses_result(x)), inf)
 

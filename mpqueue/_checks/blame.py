@@ -137,11 +137,12 @@ def report_reentry(path: str, seq: int) -> None:
 
 
 def report_closed(path: str) -> None:
-    """Log that an item was entered or acked, or its block ended, after its consumer was closed.
+    """Log that the application has used an item after its consumer was closed.
 
-    The operation also raises an exception, but the application may never see it if the code runs in
-    an executor. Nothing is logged after Ctrl-C or SIGTERM, because a program that was asked to stop
-    need not wait for its workers.
+    This covers entering or leaving `with item:`, and acking the item. The operation also raises an
+    exception, but the application may never see it if the code runs in an executor. Nothing is
+    logged after Ctrl-C or SIGTERM, because a program that was asked to stop need not wait for its
+    workers.
     """
     if not was_signaled():
         log.warn(
@@ -163,7 +164,7 @@ def throttle_retry(path: str, seq: int, acked: bool, refusals: int) -> None:
     """
     if refusals >= _RETRY_LOOP:
         time.sleep(_RETRY_PAUSE_S)
-    if acked:  # report_reentry() has logged a more specific warning.
+    if acked:
         return
     log.warn_rarely(
         "%s: the `with` block of item %d is being retried, but it cannot run again because the "

@@ -19,7 +19,8 @@ from mpqueue._checks import buffered_output, late_commit, resources, source, unc
 from mpqueue._checks.call_stack import is_application
 from mpqueue._checks.code_cache import code_cache
 
-# These are prefixes of the methods of `Consumer`, `otel.Traced` and `Inbox` that enter an item.
+# A call such as `consumer.reserve()`, `traced.process(item)` or `inbox.once(item)` in a `with`
+# statement enters an item. It is recognized if the method's name starts with one of these prefixes.
 _ITEM_METHODS = "reserve", "process", "once"
 
 
@@ -29,14 +30,16 @@ class _Block:
 
     outer: list[str]  # The names in the enclosing `with` statements of the same function.
     own: list[str]  # The names in the statement's context managers, in order.
-    inner: list[str]  # Those names, and the names in the `with` statements that it contains.
+    inner: list[str]  # The names in `own`, plus those in the nested `with` statements.
     node: ast.With
-    opened: frozenset[str]  # The names in `outer` that their statements only assign with `as`.
+    # The names in `outer` that are bound with `as`, such as `db` in `with connect() as db:`.
+    opened: frozenset[str]
     # The remaining fields are set when the block is first entered.
     used: resources.Resources | None = None
     files: set[str] | None = None  # The names that may refer to buffered files.
     has_databases: bool = True
-    # The names that may refer to a connection when the block ends. The block may open it.
+    # The names that may refer to a connection when the block ends. A name that has no value yet is
+    # included, because the block may open a connection and assign it to that name.
     connections: list[str] = field(default_factory=list)
 
     @cached_property
@@ -46,7 +49,10 @@ class _Block:
 
 
 def watch_resources(frame: FrameType) -> None:
-    """Make the ack of the item that `frame` is entering depend on the block's resources."""
+    """Arrange to flush a block's files and check its transactions before its item is acked.
+
+    `frame` is the frame that is entering the `with item:` block.
+    """
     if not (blocks := nested_blocks(frame.f_code)):
         return
     if (block := blocks.get(line := frame.f_lineno)) is None:
@@ -72,9 +78,9 @@ def watch_resources(frame: FrameType) -> None:
         uncommitted.before_ack(frame, actions)
     if actions or block.has_databases:
         return
-    # This block uses no file or database. Looking up the names is slow, so do not check it again.
-    # Also stop checking the blocks around and inside it that use no other outputs or connections,
-    # and the function's `with` statements that cannot be entering an item.
+    # This block uses no file or database. Looking up names is slow, so remove the block from the
+    # cache of blocks to check. Also remove each enclosing or nested block that uses only names that
+    # this one uses too, and each `with` statement that cannot be entering an item.
     used, last_line = _used_by(frame, block), block.node.end_lineno or line
     for first_line, each in blocks.copy().items():
         overlaps = first_line <= last_line and line <= (each.node.end_lineno or first_line)
@@ -135,7 +141,8 @@ def _possible_files(frame: FrameType, block: _Block) -> set[str]:
     written = {
         name for name in _used_by(frame, block).outputs if buffered_output.may_be_file(frame, name)
     }
-    # The block may write to the file of an enclosing statement through a function or a wrapper.
+    # Also include the files in the `with` statements, as in `with open(path, "a") as log, item:`.
+    # The block may write to them in a way that the search of the source code does not find.
     entered = block.outer + block.own
     return written | {x for x in entered if buffered_output.is_file(source.look_up(frame, x))}
 
@@ -181,7 +188,11 @@ def _is_item(frame: FrameType, name: str) -> bool:
 
 @code_cache
 def nested_blocks(code: CodeType) -> dict[int, _Block]:
-    """Return the blocks of `code` that may need a check. watch_resources() removes the others."""
+    """Return the `with` blocks of `code` that may need a check, by line number.
+
+    The dictionary is cached. watch_resources() deletes a block from it after finding that the block
+    needs no check.
+    """
     return _blocks_of(code).copy()
 
 
@@ -216,7 +227,8 @@ def _blocks_in(
     if isinstance(node, ast.With) and any(map(_may_be_item, node.items)):
         entries = (each for each in ast.walk(node) if isinstance(each, ast.withitem))
         inner = [name for entry in entries for name in late_commit.names_in(entry)]
-        # Which of these lines enters the item depends on the version of Python.
+        # Depending on the Python version, the frame that calls __enter__() reports either the line
+        # of the `with` keyword or that of the context manager, so yield all these lines.
         for line in node.lineno, *(entry.context_expr.lineno for entry in node.items):
             yield line, _Block(outer, own, inner, node, opened.difference(own))
 

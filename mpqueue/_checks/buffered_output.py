@@ -31,7 +31,9 @@ from mpqueue._checks.call_stack import frame_of
 
 _METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
 STDOUT = "<stdout>"  # The output of print(). This cannot be the name of a variable.
-OPTIONAL = "?"  # The suffix of an output whose errors the application ignores.
+# An output gets this suffix, as in "self.log?", if the application catches and ignores its write
+# errors. A failure to flush such an output does not prevent the ack.
+OPTIONAL = "?"
 
 # Concurrent flushes of a text file could reorder its data, so each file has a lock.
 _locks: WeakKeyDictionary[Any, threading.RLock] = WeakKeyDictionary()

@@ -142,7 +142,7 @@ def discards_result(depth: int) -> bool:
     receives its result.
     """
     frame = sys._getframe(depth).f_back
-    if frame and frame.f_code.co_qualname == "WorkerContext.run":  # Python 3.14 adds this call.
+    if frame and frame.f_code.co_qualname == "WorkerContext.run":  # Python 3.14 adds this frame.
         frame = frame.f_back
     if frame is None or frame.f_code.co_qualname != "_WorkItem.run":
         return False

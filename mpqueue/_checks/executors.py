@@ -119,7 +119,8 @@ def _is_stopping(error: RuntimeError, was_signaled: Callable[[], bool]) -> bool:
         return False
     if was_signaled():
         return True
-    if type(error) is not RuntimeError:  # The executor is broken, and was not shut down.
+    # A subclass, such as BrokenExecutor, does not indicate a shutdown.
+    if type(error) is not RuntimeError:
         return False
     handled: Any = sys._current_exceptions().get(main.ident or 0)
     # Before Python 3.12, the value is a tuple like that of sys.exc_info().

@@ -55,7 +55,7 @@ class WatchedItems(list[T]):
     """The list that `Inbox.once_many()` yields. It records how the block uses it."""
 
     _is_used = False
-    _reached = 0  # The number of elements that the longest loop received.
+    _reached = 0  # The most elements that any one loop over this list has received.
     _left_at = 0  # If `break` or `return` ended the last loop, the number of elements it received.
 
     __len__ = _noting_use(list.__len__)

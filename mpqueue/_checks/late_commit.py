@@ -32,7 +32,10 @@ from mpqueue._checks.call_stack import frame_of, running_loop
 from mpqueue.exceptions import UnsettledItem
 
 RunTasks = Callable[[float], bool]
-"""A function that runs the thread's other tasks for some seconds, or returns False without any."""
+"""A function that runs the thread's other asyncio tasks for the given number of seconds.
+
+It returns True after doing so, or returns False at once if there are no such tasks.
+"""
 
 _SHARED_WAIT_S, _SHARED_POLL_S = 1.0, 0.002
 _EXECUTE_METHODS = frozenset({"cursor", "execute", "executemany"})
@@ -131,7 +134,10 @@ def connections_in_caller(code: CodeType, names: list[str]) -> list[object]:
 
 
 def may_be_connection(value: object) -> bool:
-    """Return whether a variable with this value has a connection or cursor, or may get one."""
+    """Return whether `value` is a connection, a cursor or None.
+
+    None counts because the work may later assign a connection to the variable.
+    """
     return value is None or connection_of(value) is not None
 
 
@@ -181,7 +187,10 @@ def commit_check(
             )
         forget()
 
-    if may_ack:  # An explicit ack skips check(), and later work must not be refused for it.
+    # If the work acks explicitly, check() never runs, and the work may leave uncommitted writes on
+    # purpose. Discard the saved change counts now, so that those writes do not prevent the ack of a
+    # later item.
+    if may_ack:
         forget()
     return check if databases or find_at_end else None
 
@@ -199,15 +208,18 @@ def _keeps_writes(
         return True
     if not _has_writes(database, changes, exempt):
         return False
-    # SQLite does not reveal how a transaction ended, so wait only for the tasks of a worker.
+    # SQLite does not reveal whether a transaction ended in a commit or a rollback, so do not wait
+    # for other threads. Wait only for the asyncio tasks of a pool's worker, which `run_tasks` runs.
     pauses = _pauses(run_tasks, may_sleep=False) if _is_instance(database, _SQLITE) else ()
     return all(_has_writes(database, changes, exempt) for _ in pauses)
 
 
 def _pauses(run_tasks: RunTasks | None, may_sleep: bool) -> Iterator[None]:
-    """Let other tasks run briefly before each yield, or other threads too if `may_sleep` is true.
+    """Yield repeatedly, and pause before each yield so that other code can end its transaction.
 
-    Stop after _SHARED_WAIT_S, or as soon as there is no task or thread to wait for.
+    A pause runs the other tasks with `run_tasks`. If there are none and `may_sleep` is true, it
+    sleeps instead, so that other threads can run. The iteration stops after _SHARED_WAIT_S, or as
+    soon as there is no task or thread to wait for.
     """
     deadline = time.monotonic() + _SHARED_WAIT_S
     while time.monotonic() < deadline:
@@ -256,11 +268,13 @@ def _databases_of(value: object) -> list[Any]:
 
 
 def _begin(database: Any, exempt: Container[int]) -> tuple[sqlite_state.State | None, int | None]:
-    """Note that work begins on a database. Return (None, None) unless it is a SQLite connection.
+    """Record a SQLite connection's `total_changes` before the work on an item begins.
 
-    Otherwise, return its state and the number of changed rows that the check can disregard. The
-    uncommitted rows of a failed attempt cannot be disregarded. An idempotent retry would find those
-    rows, write nothing and be acked.
+    Return the connection's state and a baseline. The check at the end of the work considers only
+    the changes made since that baseline. Return (None, None) for any other kind of database.
+
+    If a failed attempt has left uncommitted rows, the baseline of that attempt is kept. Otherwise,
+    an idempotent retry would find those rows, write nothing and be acked.
     """
     if _is_instance(database, _ENGINE_CONNECTION):
         usable = database.in_transaction() and not database.invalidated
@@ -283,7 +297,9 @@ def _begin_late(
         return None, None
     state = sqlite_state.state_of(connection)
     if state.unchecked_since is None and _has_writes(connection, None, exempt):
-        state.unchecked_since = 0  # Refuse a retry too, unless these writes are rolled back.
+        # Use the baseline 0, so that the ack of a retry is refused too if these writes are still
+        # uncommitted.
+        state.unchecked_since = 0
     return state, state.unchecked_since
 
 

@@ -6,9 +6,11 @@ from typing import Any
 
 _IDLE, _IN_TRANSACTION = 0, 2  # These are PQTRANS_IDLE and PQTRANS_INTRANS in libpq.
 # This query returns the current transaction's ID if the transaction has changed a table that is not
-# temporary. Testing only for an ID would not be enough. Row locks, sequences and temporary tables
-# also need an ID, and so does a write that was rolled back to a savepoint. Statements such as
-# TRUNCATE and CREATE take the same lock as LOCK TABLE, but also change the table's catalog row.
+# temporary. Having an ID does not prove such a change, because a transaction also gets one for row
+# locks, sequences, temporary tables and writes that were rolled back to a savepoint. The query
+# therefore examines the locks. INSERT, UPDATE and DELETE take a RowExclusiveLock. TRUNCATE and
+# CREATE take an AccessExclusiveLock, but so does LOCK TABLE, which changes nothing. That lock
+# counts only if the table's catalog row has changed too.
 _WRITING_TRANSACTION = """
     SELECT txid_current_if_assigned() FROM pg_locks JOIN pg_class ON pg_class.oid = relation
     WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg_backend_pid()

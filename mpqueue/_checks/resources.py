@@ -26,7 +26,7 @@ from mpqueue._checks.call_stack import is_application_module
 
 LookUp = Callable[[str], object]
 
-# The search reads source files while an item is in flight, so its size is limited.
+# used_by() reads source files while an item is in flight, so it follows only this many calls.
 _CALLS_MAX = 64
 _DECORATORS_MAX = 8
 _IO_ERRORS = frozenset({"OSError", "IOError", "ConnectionError", "BrokenPipeError"})
@@ -95,8 +95,9 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
 
 def _calls_in(scope: _Scope) -> Iterator[tuple[ast.Call, bool]]:
     """Yield each call in `scope`, and whether the application ignores its I/O errors."""
-    # In a helper function, `except Exception` usually marks a best-effort write. In the outermost
-    # caller, it usually surrounds all of the work, whose output must not be lost.
+    # In a helper function, `except Exception` usually surrounds a best-effort write, so it counts
+    # as ignoring I/O errors. In the outermost caller, it does not count. There it usually surrounds
+    # all of the work, whose output must not be lost.
     errors = _IO_ERRORS | _ALL_ERRORS if scope.function else _IO_ERRORS
     pending = deque([(scope.node, scope.is_optional)])
     while pending:
@@ -108,7 +109,10 @@ def _calls_in(scope: _Scope) -> Iterator[tuple[ast.Call, bool]]:
 
 
 def _ignored_by(node: ast.AST) -> set[str]:
-    """Return the names of the exceptions that a statement catches or suppresses and continues."""
+    """Return the names of the exceptions that a `try` or `with suppress(...)` statement ignores.
+
+    An `except` clause that contains a `raise` statement does not count.
+    """
     caught: list[ast.AST] = []
     for handler in node.handlers if isinstance(node, ast.Try) else ():
         if not any(isinstance(each, ast.Raise) for each in ast.walk(handler)):

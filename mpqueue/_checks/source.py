@@ -23,9 +23,10 @@ _VARIABLE_LOADS = frozenset({"LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_GLOBAL", "LO
 
 
 def definition(code: CodeType) -> ast.AST:
-    """Return the function that `code` was compiled from, or else its whole module.
+    """Return the syntax tree of the `def` statement from which `code` was compiled.
 
-    This can raise the exceptions in UNREADABLE.
+    For other code, such as a lambda or a script's top level, return the tree of the whole module.
+    This function can raise the exceptions in UNREADABLE.
     """
     path = code.co_filename
     for _ in range(2):
@@ -112,8 +113,9 @@ def look_up(frame: FrameType, name: str) -> object:
     if (
         type(variables) is dict
         and code.co_flags & inspect.CO_OPTIMIZED
-        # The references are the frame's, `variables` and the argument. Any other one means that the
-        # application has kept the result of locals().
+        # Three references are expected: the frame's own, `variables` and the argument of
+        # getrefcount(). A fourth means that the application has kept the result of locals(), which
+        # must not be emptied.
         and sys.getrefcount(variables) == 3
     ):
         # Before Python 3.13, the frame keeps this copy of its variables. Empty the copy, so that it

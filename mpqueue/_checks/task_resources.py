@@ -17,9 +17,11 @@ from typing import NamedTuple
 from mpqueue._checks import buffered_output, late_commit, resources, source
 from mpqueue._checks.code_cache import code_cache
 
-# The id() of the frame that last called get() in this thread or task, the function from
-# late_commit.commit_check() that checks the frame's connections, and whether the program was
-# sequential at that time. If so, the function may check connections that a new thread can share.
+# The state that begin_work() saves for finish_work(), separately for each thread or task:
+# - The id() of the frame that last called get().
+# - The function from late_commit.commit_check() that checks the frame's connections.
+# - Whether no other thread or task was running then. In that case, the function also checks
+#   connections that can be shared, so it is skipped if another thread or task has started since.
 _commit_check: ContextVar[tuple[int, Callable[[], None] | None, bool]] = ContextVar(
     "mpqueue_commit_check", default=(0, None, False)
 )
@@ -34,7 +36,8 @@ class _Names(NamedTuple):
     outputs: list[str]  # The names that the work writes to.
     entered: list[str]  # The names in the `with` statements that contain a task_done() call.
     connections: list[str]  # The names on which the work executes SQL.
-    # Initially the same names as `entered`. The work may write to such a file through a function.
+    # The names in the `with` statements around task_done() that may refer to files. They are
+    # flushed even if no write to them was found in the source code.
     entered_files: list[str]
 
 
@@ -74,7 +77,9 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
         buffered_output.flush(frame, files)
     if names.entered or names.connections:
         owner, check, was_sequential = _commit_check.get()
-        if owner != id(frame):  # Another function called get(), as a comprehension can.
+        # If get() was called in another frame, such as that of a comprehension, no state was saved
+        # for this one. Stop checking this function's transactions.
+        if owner != id(frame):
             names.entered.clear()
             names.connections.clear()
         elif check and is_last_item and (not was_sequential or late_commit.is_sequential()):

@@ -344,7 +344,6 @@ def _refuse_discarded(caller: FrameType | None, name: str) -> None:
     also recorded as an abandoned put, which prevents the ack even if the TypeError is caught.
     """
     if caller and unawaited.statement_name(caller.f_code, caller.f_lasti) == name:
-        # Prevent an ack even if the error is caught.
         _record(_DISCARDED, lambda: _ABANDONED, _NOT_AWAITED)
         raise TypeError(
             f"AsyncQueue.{name}() was called without `await`, so nothing was added to the queue. "
@@ -398,9 +397,9 @@ def recorded(function: F) -> F:
             del task  # The traceback refers to this frame, so the variable would form a cycle.
             raise
         finally:
-            # The entry may already be gone. If the garbage collector is closing this coroutine, it
-            # has first cleared the weak reference to it, and prune() may have dropped the put as
-            # abandoned.
+            # The put's entry in `puts` may already be gone. The garbage collector clears the weak
+            # references to a coroutine before it closes the coroutine. In between, the put looks
+            # abandoned, so prune() may have removed it.
             if (entry := puts.get(-number)) and entry[2] is _NOT_AWAITED:
                 puts.pop(-number, None)
 

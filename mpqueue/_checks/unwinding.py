@@ -44,7 +44,7 @@ class Unwinding(NamedTuple):
 
     @property
     def is_timeout(self) -> bool:
-        """Whether this is gevent's Timeout. Unlike a cancellation, it cannot mean a shutdown."""
+        """Whether the exception is `gevent.Timeout`, which never indicates a shutdown."""
         return issubclass(self.kind, getattr(sys.modules.get("gevent"), "Timeout", ()))
 
     def count(self, step: int) -> bool:
@@ -124,9 +124,10 @@ def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException |
         if frame and _is_caller(frame, error, stack):
             level = list(seen.values()).count(frame)
             # `level` is the number of `except` or `finally` clauses that are running inside this
-            # exception's clause. It is overestimated if `seen` includes exceptions whose clauses
-            # have ended, and this exception would then wrongly appear to be inactive. Overlooking
-            # one of the three types below could ack interrupted work, so limit `level` for them.
+            # exception's clause. It is too high if `seen` includes exceptions whose clauses have
+            # ended, and this exception would then wrongly appear to be inactive. For SystemExit,
+            # KeyboardInterrupt and GeneratorExit, that mistake could ack interrupted work, so limit
+            # `level` to 1.
             if isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit):
                 level = min(level, 1)
             propagates = _propagates(frame.f_code, frame.f_lasti, level)
@@ -265,9 +266,9 @@ def _cancellation() -> Unwinding | None:
     """
     if (loop := running_loop()) is None:
         # No loop runs in this thread, so the caller may be in `await to_thread(...)`. Report the
-        # cancellation of the task that made that call, if it is still recorded. Usually it is not,
-        # because the last branch below forgets it once the task is suspended. From Python 3.14 on,
-        # however, a task is not suspended if its thread finishes quickly.
+        # cancellation of the task that made that call, if it is still recorded. The call_soon()
+        # callback below usually clears the record as soon as the task is suspended. From Python
+        # 3.14 on, however, a task is not suspended if its thread finishes quickly.
         task = (reference := _canceled_task.get()) and reference()
         return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]

@@ -46,11 +46,13 @@ def _uses_result(code: CodeType, call: int, use: int) -> bool:
     """Return whether the statement at offset `use` depends on the result of the call at `call`."""
     flow = ControlFlow(code)
     start, end = min(flow.copies(flow.at(call))), flow.at(use)
-    derived: dict[str, bool] = {}  # Whether each variable assigned since the call depends on it.
+    # For each variable assigned since the call, whether its value depends on the call's result.
+    derived: dict[str, bool] = {}
     # `depends` is true if the current statement uses the result. `last_read` is the value that
-    # `depends` had at the most recent condition, or read of a variable in `derived`.
+    # `depends` had when the code last tested a condition or read a variable in `derived`.
     depends = last_read = True
-    ended_line = None  # The line of the previous instruction, if that may have ended a statement.
+    # If the previous instruction may have ended a statement, its line number. Otherwise, None.
+    ended_line = None
     inlined = [flow.instructions[at] for at in flow.named("LOAD_FAST_AND_CLEAR")]
     previous = ""
     for offset, each in flow.instructions.items():
