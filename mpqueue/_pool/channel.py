@@ -54,7 +54,7 @@ Kind = Literal[
     "start_failed",
     "finished",
     "failed",
-    "still_running",  # The job failed only because it left an asyncio task running.
+    "still_running",  # The job failed by leaving an asyncio task or an executor call running.
     "skipped",  # The job did not run, because an earlier job in this worker failed.
     "signaled",  # The job returned, but a termination signal may have stopped its subprocess.
     "retry",
@@ -80,7 +80,7 @@ class Report(NamedTuple):
     position: int = 0  # The position of the job in its batch.
     cause: str = ""  # A one-line description.
     reason: str = ""  # The text to store with a dead letter.
-    details: str = ""  # The complete traceback.
+    details: str = ""  # The traceback. A very long one is truncated.
     delay: float | None = None
     errno: int | None = None
     returncode: int = 0  # The exit status of the subprocess that made the job fail, if any.
@@ -144,7 +144,8 @@ class ViaFile:
     value: object
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # The locks and queues of `multiprocessing` can be pickled only while it starts a process.
+        # Pickle `value` here instead of in advance. It may contain locks or queues of
+        # `multiprocessing`, which can be pickled only while a process is being started.
         _store(self.file, self.value)
         return _load, (self.file,)
 

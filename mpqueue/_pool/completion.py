@@ -226,8 +226,10 @@ def _is_work(value: Any, kind: type) -> bool:
         return not value.ready()
     if issubclass(kind, Warning):
         return False
-    if _is_subclass(kind, "werkzeug.local.LocalProxy"):  # The class always defines __await__().
-        with suppress(RuntimeError):  # The proxy is unbound outside its context.
+    # Werkzeug's proxy class defines __await__() whatever object it stands for, so ask the instance
+    # whether it is awaitable.
+    if _is_subclass(kind, "werkzeug.local.LocalProxy"):
+        with suppress(RuntimeError):  # The proxy currently stands for no object.
             return hasattr(value, "__await__")
         return False
     return issubclass(kind, BaseException | Awaitable | Future | AsyncResult)
@@ -413,8 +415,9 @@ async def _wait_until_idle(
             return pending
         callbacks = list(getattr(loop, "_ready", ()))
         if pending:
-            # OpenTelemetry replaces asyncio.wait() with a function that retrieves the exceptions of
-            # the futures, which would hide them from _has_unseen_error().
+            # Call asyncio.tasks.wait(), because OpenTelemetry replaces asyncio.wait(). The
+            # replacement retrieves the exceptions of the futures, which would hide them from
+            # _has_unseen_error().
             await asyncio.tasks.wait(pending, timeout=deadline - loop.time())
         elif not any(each._context.get(_job_tasks) is tasks for each in callbacks):
             if not any(each.ag_frame for each in generators):

@@ -60,7 +60,7 @@ def _first_database_error(error: BaseException | None, seen: set[int]) -> object
     """
     first, kinds = None, tuple(map(_loaded, _ERRORS))
     while error is not None and id(error) not in seen:
-        if issubclass(type(error), _loaded("django.db.Error")):  # See mpqueue.django.cleanup.
+        if issubclass(type(error), _loaded("django.db.Error")):
             return None
         if issubclass(type(error), kinds):
             first = getattr(error, "orig", error)  # SQLAlchemy wraps the driver's exception.
@@ -82,7 +82,10 @@ class HandlerConnections:
         self._always_checked: set[int] | None = None
 
     def begin_job(self) -> Callable[[], None] | None:
-        """Return a function that raises if the job leaves uncommitted writes, or None."""
+        """Return a check to run after the job. It raises if the job left uncommitted writes.
+
+        Return None if no SQL calls were found in the handler.
+        """
         if self._look_up is None:
             return None
         checked: set[int] = set()
@@ -102,7 +105,8 @@ class HandlerConnections:
 
     def has_open_writes(self) -> bool:
         """Return whether a failed job has left a write transaction that can be discarded."""
-        # If a connection has failed, its transaction is already rolled back.
+        # Return False if examining a connection raises. The transaction of a broken connection has
+        # already been rolled back.
         with suppress(Exception):
             checked = self._always_checked
             safe = (each for each in self._checkable() if checked is None or id(each) in checked)
@@ -122,7 +126,8 @@ def free_discarded_connections() -> None:
     if "sqlite3" in sys.modules:
         from mpqueue._util.sqlite_locks import process_has_write_lock
 
-        # A connection is part of a reference cycle. Garbage collection is slow, so test first.
+        # A sqlite3 connection is part of a reference cycle, so only the garbage collector can free
+        # it. A collection is slow, so run one only if this process holds a write lock.
         if process_has_write_lock():
             gc.collect()
 

@@ -108,7 +108,9 @@ def _serve(
     status 1.
     """
     with contextlib.closing(_Loop()) as loop:
-        retries.begin_work()  # A forked worker inherits any exception that was being handled.
+        # A forked worker inherits any exception that the supervisor was handling. Mark that
+        # exception as old, so that it is not mistaken for the failure of a job.
+        retries.begin_work()
         step = "run the initializer"
         try:
             # The initializer runs first, because importing the handler may depend on it.
@@ -397,7 +399,7 @@ class _Loop:
         if self._runner is None:
             return
         loop = self._runner.get_loop()
-        if loop.is_closed() or loop.is_running():  # The application has taken over the loop.
+        if loop.is_closed() or loop.is_running():  # The application has closed or started the loop.
             return
         readable = False
 
@@ -408,7 +410,8 @@ class _Loop:
             loop.stop()
 
         loop.add_reader(descriptor, wake)
-        while not readable:  # The application can also stop the loop.
+        # Repeat run_forever(), because the application may call loop.stop() too.
+        while not readable:
             try:
                 loop.run_forever()
             except (SystemExit, KeyboardInterrupt) as error:

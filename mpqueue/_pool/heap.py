@@ -18,7 +18,9 @@ def find_instances(wanted: Callable[[type], bool], objects: list[Any] | None = N
     objects = gc.get_objects() if objects is None else objects
     try:
         chosen = set(filter(wanted, set(map(type, objects))))
-    except Exception:  # A metaclass has made a class unhashable. Using id() is much slower.
+    except Exception:
+        # A metaclass has made some class unhashable. Fall back to comparing the classes by id(),
+        # which is much slower.
         kinds = {id(type(each)): type(each) for each in objects}
         ids = {key for key, kind in kinds.items() if wanted(kind)}
         return [each for each in objects if id(type(each)) in ids]

@@ -193,11 +193,12 @@ class OpenFiles:
             self._watch_deletion(reference())
         for stream in (sys.__stdout__, sys.__stderr__):
             with contextlib.suppress(OSError, ValueError):  # The stream was closed or detached.
-                # Replace the write() method of stdout and stderr in two cases. If the stream is a
-                # regular file or is unbuffered, a failed write may leave nothing for a later flush
-                # to detect, so the error must be flagged when it occurs. If the stream may be
-                # non-blocking, writes must wait while it is full. A buffered pipe needs neither:
-                # unwritten data stays in its buffer, so the next flush raises the error again.
+                # Replace the write() method of stdout and stderr in two cases:
+                # - The stream is a regular file or is unbuffered. A failed write may then leave no
+                #   data for a later flush to fail on, so the error must be flagged when it occurs.
+                # - The stream may be non-blocking. Writes must then wait while it is full.
+                # A buffered, blocking pipe needs no replacement. Unwritten data stays in its
+                # buffer, so the next flush raises the error again.
                 unbuffered = type(getattr(stream, "buffer", None)) is io.FileIO
                 if _is_regular(stream) or unbuffered or _may_be_nonblocking(stream):
                     raw = _layers(stream)[-1]
@@ -269,7 +270,8 @@ class OpenFiles:
             except (AttributeError, ValueError):  # The file was collected, closed or detached.
                 continue
             except OSError as error:
-                if file in _layers(sys.__stderr__):  # If the error persists, finalize() reports it.
+                # A failure of stderr does not fail the job. If it persists, finalize() reports it.
+                if file in _layers(sys.__stderr__):
                     continue
                 if isinstance(name := getattr(file, "name", None), str):
                     error.filename = name
@@ -363,7 +365,8 @@ def _write_standard_stream(raw: io.FileIO, unbuffered: bool, data: Any) -> int:
     """
     try:
         if not unbuffered and os.get_blocking(raw.fileno()):
-            return io.FileIO.write(raw, data)  # The buffer completes a partial write.
+            # After a partial write, the buffering layer writes the rest.
+            return io.FileIO.write(raw, data)
         # A signal or a full stream can cause a partial write, and print() would discard the rest.
         rest = whole = memoryview(data).cast("B")
         while rest := rest[io.FileIO.write(raw, rest) or 0 :]:

@@ -299,7 +299,9 @@ class Scheduler(Supervisor):
                 f"replacing worker {worker.pid}, because a failed job left a database connection "
                 "or session unusable; to avoid this, roll back or reconnect when a job fails"
             )
-        elif report.kind == "signaled":  # A script that traps the signal can exit with status 0.
+        elif report.kind == "signaled":
+            # Do not trust the job's success. A subprocess that traps the signal can exit with
+            # status 0 without finishing its work.
             self.deliveries.release([item])
             self.monitor.report(
                 f"{describe([item])}: not acked, because the shutdown signal may have interrupted "
@@ -410,9 +412,12 @@ class Scheduler(Supervisor):
             return
         draining = self._is_draining()
         if draining and self.has_role and len(self.queue) <= self.deliveries.left_in_place:
-            self.stop()  # dispatch() cannot detect an empty queue without an idle worker.
+            # No work is left. Stop here, because dispatch() notices an empty queue only if a worker
+            # is idle.
+            self.stop()
         elif self._queue_is_gone() or not self._usable_slots():
-            self.stop(error)  # Restarting the pool may help, or a standby pool can take over.
+            # Exit, so that a service manager can restart the pool or a standby pool can take over.
+            self.stop(error)
         else:
             delay = START_DELAYS[min(slot.failures, len(START_DELAYS)) - 1]
             slot.start_at = time.monotonic() + delay

@@ -15,7 +15,8 @@ class Summary:
     Attributes:
         done: The number of jobs that succeeded and were acked.
         failed: The number of attempts that raised an exception, crashed or timed out.
-        dead_lettered: The number of items that were moved to the dead-letter queue.
+        dead_lettered: The number of items that were moved to the dead-letter queue. If the pool
+            consumes a dead-letter queue, it is the number of items that failed and stayed there.
         undecodable: The number of items that could not be decoded. They were dead-lettered.
         corrupt: The number of times that corrupt data was skipped.
         signal: The number of the signal that ended the run, or 0.

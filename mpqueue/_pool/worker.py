@@ -43,9 +43,9 @@ os.register_at_fork(after_in_child=_forget_workers)
 def _close_launch_pipes(error: BaseException) -> None:
     """Close the two pipes that the "fork" start method of `multiprocessing` leaks if it fails.
 
-    The pool retries a failed fork() indefinitely, so the leak would use up all descriptors. The
-    descriptor numbers are stored only in the local variables of the failed call, so this function
-    reads them from the traceback of `error`.
+    While other workers are running, the pool retries a failed fork() indefinitely, so the leak
+    would use up all descriptors. The descriptor numbers are stored only in the local variables of
+    the failed call, so this function reads them from the traceback of `error`.
     """
     for frame, _ in walk_tb(error.__traceback__):
         module, variables = frame.f_globals.get("__name__"), frame.f_locals
@@ -105,7 +105,9 @@ class Worker(Child):
             arguments = (passed, end, method, inherited, shared)
             self._process = context.Process(target=handler.main, args=arguments)
             _processes.add(self._process)
-            with fork_signals.inherited():  # A signal must not end a worker that is starting.
+            # A forked worker keeps the pool's signal handlers until it has installed its own.
+            # Otherwise, a termination signal could kill it while it is starting.
+            with fork_signals.inherited():
                 self._process.start()
         except BaseException as error:
             _close_launch_pipes(error)
@@ -257,7 +259,9 @@ class Worker(Child):
 
         The result is 1 if the status is unknown.
         """
-        if not self._session_ended:  # Searching for subprocesses is slow on a busy machine.
+        # Skip the kill if the session is known to be empty. Finding the processes of a session is
+        # slow on a busy machine.
+        if not self._session_ended:
             self.signal(signal.SIGKILL)
         self._process.join()
         self._exited = True
