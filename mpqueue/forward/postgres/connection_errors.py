@@ -82,9 +82,10 @@ def to_sink_error(error: Exception, hidden: str) -> SinkError:
 
 
 def host_error(error: Exception, hidden: str) -> SinkError:
-    """Return the sink error for one of several hosts, with a message that can be quoted."""
+    """Return the sink error for a failed connection to one host, with any password redacted."""
     failure = to_sink_error(error, hidden)
-    # Only `error` has the password if libpq read it from the environment or from a file.
+    # Attach `error`, so that scrub() can read the password from its connection. If libpq took the
+    # password from the environment or from a file, it is not available anywhere else.
     failure.__cause__ = error
     Redactor(set()).scrub(failure)
     return failure
@@ -92,7 +93,8 @@ def host_error(error: Exception, hidden: str) -> SinkError:
 
 def combine_hosts(errors: Mapping[str, Exception], hidden: str, logged_in: bool) -> SinkError:
     """Return the sink error for a failed search for the primary. See `listed.combine()`."""
-    # A read-only host is not the primary, so it is no reason to retry another host's refusal.
+    # Leave out the read-only hosts. combine() would count them as unavailable, and could then retry
+    # a login that the primary has rejected.
     failures = {
         address: host_error(error, hidden)
         for address, error in errors.items()

@@ -30,7 +30,8 @@ _TYPES = [
 # This query finds the column types without needing table privileges. If a column's type is a domain
 # (CREATE DOMAIN), the server reports the underlying type.
 _DESCRIBE = "SELECT " + ", ".join(f"(NULL::{table}).{column}" for table, column, _ in _TYPES)
-_EXIST = "SELECT 'mpq_message'::regclass, 'mpq_source'::regclass"  # Raises UndefinedTable.
+# This query raises UndefinedTable if either table is missing.
+_EXIST = "SELECT 'mpq_message'::regclass, 'mpq_source'::regclass"
 _FULL_PRECISION = (-1, 6)  # The type modifiers with which a timestamp keeps its microseconds.
 
 

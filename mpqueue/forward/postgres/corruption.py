@@ -56,8 +56,11 @@ def read_newest_row(session: Any, queue: UUID) -> Offset:
     with suppress(errors.InsufficientPrivilege):  # allow_weak accepts a user who cannot read rows.
         if row := _newest(session, f"SELECT epoch, seq, {_MAY_READ_PAYLOADS} {rows}"):
             epoch, seq, may_read = row
-            if may_read:  # A denied query would be logged by the server at every check.
-                # Limit the range of keys, because the index can have millions of deleted rows.
+            # Read a payload only if the user has the privilege. Otherwise, the server would log a
+            # permission error at every check.
+            if may_read:
+                # Search only the newest items, because the index can have millions of entries for
+                # deleted rows.
                 recent = f"epoch = {epoch} AND seq > {seq - _RECENT_ITEMS}"
                 read_end = "substr(payload, length(payload)) IS NULL"
                 _newest(session, f"SELECT {read_end} {rows} AND {recent} AND {_IS_TOASTED}")

@@ -60,7 +60,8 @@ class Server(NamedTuple):
 def find_rollback_risk(session: Any, expects_standby: bool) -> str:
     """Return a phrase that says how the server could lose its newest commits, such as a failover.
 
-    Return "" if replication is synchronous, or if no standby exists or is expected.
+    Return "" if replication is synchronous. Also return "" if the server has no standby and
+    `expects_standby` is false.
     """
     try:
         found = session.execute(
@@ -77,6 +78,7 @@ def find_rollback_risk(session: Any, expects_standby: bool) -> str:
 def await_standbys(session: Any, seconds: float, listed: int) -> str:
     """Wait for the standbys to catch up. Return "", or the reason why one may be behind.
 
+    The reason completes the sentence "the newest items may not survive a failover, because ...".
     `listed` is the number of hosts in the URL other than the primary.
     """
     deadline = time.monotonic() + seconds
@@ -205,7 +207,7 @@ class Hosts:
         valid &= all(len(lists[key]) == listed for key in keys - {"port"})
         self._hosts = [
             {key: values[number % len(values)] for key, values in lists.items()}
-            for number in range(listed if valid else 0)  # The client reports an invalid list.
+            for number in range(listed if valid else 0)  # libpq rejects an invalid list later.
         ]
         self.standbys = listed - 1 if valid else 0
         self._peers = Peers(self._probe, timeout_s)
@@ -213,7 +215,8 @@ class Hosts:
         self._kept: dict[int, tuple[Any, float]] = {}
         self._closed = self._connecting = self._logged_in = False
         self._application: str | None = None
-        self._lock = threading.Lock()  # An overdue probe can finish at any time.
+        # Probes run in other threads, and one that has timed out can still finish at any time.
+        self._lock = threading.Lock()
         self.unverified: list[str] = []  # Describes the hosts that the last check did not reach.
 
     def connect(self, application: str, wanted: str) -> Any:
@@ -235,7 +238,8 @@ class Hosts:
         settings = {"application_name": application, "target_session_attrs": wanted}
         if not self._hosts:
             return connect(self._url, self._timeout_s, **settings)
-        # The client could try the hosts itself, but it would merge their errors into one message.
+        # Try each host separately. psycopg could try them all, but it would merge their errors into
+        # one message.
         failures: dict[str, Exception] = {}
         for host in self._hosts:
             try:

@@ -15,7 +15,8 @@ from uuid import UUID, uuid5
 from mpqueue._sinks.sql.database import text as as_text
 from mpqueue.forward.record import Record
 
-_NAME = "(last)"  # A queue's name cannot have parentheses.
+# The name of the extra row. It cannot collide with a source name, which has no parentheses.
+_NAME = "(last)"
 
 CLAUSE = (
     f"WITH last_write AS (INSERT INTO mpq_source (queue, name, host) VALUES (%b, '{_NAME}', %b) "

@@ -42,7 +42,9 @@ from typing import Any
 from mpqueue import _native
 from mpqueue.forward.sink import SinkRefused
 
-_SUMMARY = struct.Struct(">I4H")  # The highest OID, the dropped bounds and the three sums.
+# The fields are the highest OID, the hash of the last dropped partition's bounds (or 0), and the
+# three sums.
+_SUMMARY = struct.Struct(">I4H")
 _MODULUS = 1 << 16
 # This query finds the hash-partitioned tables that lack a partition. Each partition accepts
 # 1/modulus of all values, so the fractions of a complete set add up to 1.

@@ -27,7 +27,9 @@ from mpqueue.forward.postgres.partitions import compare_partitions, has_added
 
 ROWS_LIMIT = 1 << 20
 """The number of rows at which counting stops. It exceeds any count that a receipt can hold."""
-_SEQ_MODULUS = 1 << 27  # This is far more than the sink can write between two checks.
+# A receipt stores a sequence number modulo this value. The sink writes far fewer items than that
+# between two checks, so the difference between two stored numbers is unambiguous.
+_SEQ_MODULUS = 1 << 27
 
 
 class Receipt(NamedTuple):
@@ -46,7 +48,7 @@ class Receipt(NamedTuple):
     Readers only delete rows, and the sink adds only later items, so an increase reveals a restore.
     """
     occupied: int = 0
-    """0 if the queue had no rows at the last check and has sent none since, or else 1."""
+    """1 if the queue had rows at the last check or has sent items since then, and otherwise 0."""
     timeline: int = 0
     """The server's timeline, at most 65,535, or 0 if it is unknown."""
     partitions: int = 0
@@ -59,7 +61,7 @@ class Receipt(NamedTuple):
 
     @classmethod
     def unpack(cls, receipt: int) -> Receipt:
-        """Return the fields of a receipt or of its bitwise complement."""
+        """Return the fields of a receipt, even if `ledger.invalidated()` has inverted its bits."""
         rest, table = divmod(max(receipt, ~receipt), 1 << 32)
         rest, checked = divmod(rest, _SEQ_MODULUS)
         rest, default_rows = divmod(rest, ROWS_LIMIT)

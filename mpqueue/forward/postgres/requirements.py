@@ -139,7 +139,10 @@ def check_schema_usage(session: Any) -> None:
 
 
 def check_access(session: Any, allow_weak: bool) -> None:
-    """Raise unless this user can write to mpq_message and count the written rows."""
+    """Raise unless this user can write to mpq_message.
+
+    Unless `allow_weak` is true, the user must also be able to count the written rows.
+    """
     session.execute(f"EXPLAIN INSERT INTO {COLUMNS} VALUES (NULL, NULL, NULL, NULL, NULL, NULL)")
     if session.execute("SELECT 1 WHERE row_security_active('mpq_message')").rowcount:
         raise SinkRefused(
@@ -151,10 +154,11 @@ def check_access(session: Any, allow_weak: bool) -> None:
 
 
 def check_writable(session: Any) -> list[str]:
-    """Raise if this user cannot write. Return a note on each table feature that may reject a row.
+    """Raise if this user cannot write to the tables. Return notes for `Sink.unverified`.
 
-    The check does not insert a test row and roll it back, because a rollback does not undo every
-    effect of a trigger or default.
+    There is one note for each feature of mpq_message that may reject some rows, such as a CHECK
+    constraint. The check does not insert a test row and roll it back, because a rollback does not
+    undo every effect of a trigger or default.
     """
     session.execute(
         "LOCK ONLY mpq_message IN ROW EXCLUSIVE MODE; "
@@ -173,7 +177,7 @@ def check_writable(session: Any) -> list[str]:
 
 
 def check_durability(session: Any, allow_weak: bool) -> None:
-    """Raise SinkRefused if the server's settings let it lose a commit."""
+    """Raise SinkRefused if the server can lose a commit, unless `allow_weak` is set."""
     _, weakness = Postgres(session).settings()
     if weakness and not allow_weak:
         raise SinkRefused(

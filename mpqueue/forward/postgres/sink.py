@@ -123,7 +123,8 @@ _SOURCE_ACCEPTS_COPY = (
 # a commit did not wait for the synchronous standby.
 _SHOW_WARNINGS = "set_config('client_min_messages', 'warning', true) <> ''"
 _LOCK = b"LOCK ONLY mpq_message IN ROW EXCLUSIVE MODE; "
-# At this isolation level, the checks see every change that was made before the lock was taken.
+# Use READ COMMITTED, so that the checks in this transaction see every change that was committed
+# before it took the lock.
 _BEFORE_COPY = b"SET TRANSACTION ISOLATION LEVEL READ COMMITTED; " + _LOCK + b"%b; NOTIFY %b, %b; "
 _MOVE = (
     f"{last_write.CLAUSE} UPDATE mpq_source SET epoch = %b, next_seq = %b "
@@ -263,7 +264,8 @@ class PostgresTables(BaseSink):
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
-        self._encoded: tuple[Sequence[Record], bytes] = (), b""  # The next batch and its rows.
+        # The next batch and its encoded rows, which _send() prepares during the previous commit.
+        self._encoded: tuple[Sequence[Record], bytes] = (), b""
         self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
         self._decrypted, self._in_doubt = bool(source.decrypted_from), source.in_doubt
         self._has_sent, self._heartbeat = source.confirmed is not None, source.heartbeat
@@ -305,7 +307,8 @@ class PostgresTables(BaseSink):
         self._require_replicated()
 
     def _note_notice(self, notice: errors.Diagnostic) -> None:
-        # Incoming data restarts the timeout, but a server that sends only notices must time out.
+        # The watchdog restarts its timeout whenever data arrives. Limit that extension, so that a
+        # server that keeps sending notices but no result still times out.
         self._watchdog.limit_request(self._session.requested_at)
         # A commit succeeds with only a warning if its wait for a standby is canceled.
         warning = notice.severity_nonlocalized == "WARNING"
@@ -386,13 +389,16 @@ class PostgresTables(BaseSink):
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         with self._errors():
             arguments = self._watchdog, self._heartbeat, (first[0], first[1] - 1)
-            # A recreated column changes the table's identity, which last_offset() has checked.
+            # Skip the test for recreated columns. Recreating a column changes the table's identity,
+            # and last_offset() has already checked that identity.
             yield from readback.offsets(self._session, self._queue, *arguments, same_columns=True)
 
     def _count_rows(self, partitions: list[int] | None, until: int) -> int:
         """Count this queue's rows up to the sequence number `until`, stopping at ROWS_LIMIT.
 
         `partitions` has the OIDs of the partitions to search, or is None for the default ones.
+
+        If the user may not read the rows, return 0 with `allow_weak`, and otherwise ROWS_LIMIT.
         """
         if self._plain or not (found := list(self._session.execute(_CONSTRAINTS, [partitions]))):
             return 0
@@ -407,7 +413,8 @@ class PostgresTables(BaseSink):
 
     @property
     def _repair_key(self) -> uuid.UUID:
-        return uuid.uuid5(self._queue, "(repair)")  # A queue's name cannot have parentheses.
+        # This key cannot collide with that of a source, because a source name has no parentheses.
+        return uuid.uuid5(self._queue, "(repair)")
 
     def _fetch_in_fixed_format(self, query: str, values: Sequence[object] | None = None) -> Any:
         # The statements of one request form a transaction, which limits the scope of SET LOCAL.
@@ -544,7 +551,8 @@ class PostgresTables(BaseSink):
                     if isinstance(error, errors.UniqueViolation) and stored is None:
                         stored = self._stored_offsets(batch)
                     elif len(batch) > 1:
-                        batch = batch[: len(batch) // 2]  # Isolate the rejected row.
+                        # Retry with the first half of the batch, to find the rejected row.
+                        batch = batch[: len(batch) // 2]
                     elif error.diag.source_function == "ExecFindPartition":
                         # No partition accepts the row. That is the table's fault, not the row's.
                         raise _missing_partition(batch[0], error) from error

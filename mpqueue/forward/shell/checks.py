@@ -42,7 +42,7 @@ _OPTIONAL_HINT = (
     "may send the batch. Never apply it to the program that sends the batch. In a pipeline, write "
     "'A | { B || true; }'"
 )
-_HINTS = {  # The remedy for each kind of construct that can contain the program.
+_HINTS = {  # Hints by the kind of construct that contains the failing program.
     "$(": "To use its output, write 'value=$(PROGRAM);' first, without 'export' or 'local'",
     "shell": "Start a nested shell as 'bash -e -o pipefail -O inherit_errexit -c'",
 }
@@ -111,7 +111,8 @@ def _mentions(node: Node, pattern: str) -> bool:
 def _waits_for_several(tree: Node) -> bool:
     """Return whether one `wait` gets several process IDs, other than directly after a `kill`."""
     sources = "\n".join(each.source for each in tree.walk())
-    lists = re.findall(r"""(\w+)(?:\+=|="?\$\{?\1\b).*\$!""", sources)  # As in `A="$A $!"`.
+    # Find the variables that collect several process IDs, as in `A="$A $!"`.
+    lists = re.findall(r"""(\w+)(?:\+=|="?\$\{?\1\b).*\$!""", sources)
     several = [r"\S+ \S*\$", r".*\[[@*]\]", *(rf"\{{?{name}\b(?!\[)" for name in lists)]
     waits = {n for n in tree.walk() if re.match(rf"wait \S*\$(?:{'|'.join(several)})", n.text)}
     for node in tree.walk():

@@ -19,7 +19,7 @@ _OTHER_PROTOCOL = re.compile(r"(?!https?:)\w+://")
 # One word can combine short options, as in `-fsSL`. A letter from this list takes a value, so the
 # rest of the word is not an option. The source is `curl --help all`.
 _SHORT_OPTIONS = re.compile(r"-([^-ACDEFHKPQTUXYbcdemortuwxyz]*.?)")
-# The options that matter, each with a pattern for its short and long names.
+# Maps each role that matters to a pattern for the short and long names of its options.
 _ROLES = {
     "data": "[dF]|json|data.*|form.*",
     "upload": "T|upload-file",
@@ -34,7 +34,11 @@ def _role(name: str) -> str:
 
 
 def _options(words: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield the role or name of each option, and the text that is its value if it takes one."""
+    """Yield `(name, value)` for each option. For an option in _ROLES, `name` is its role.
+
+    `value` is the text after the option, which is meaningless if the option takes no value. For
+    example, `-fd @-` yields ("fail", "@-") and ("data", "@-").
+    """
     for word, following in pairwise([*words, ""]):
         if word.startswith("--"):
             yield _role(word[2:]), following
@@ -64,8 +68,9 @@ def _overlooks_failure(source: str, is_output_checked: bool) -> bool:
 def overlooks_http_failure(script: Node) -> bool:
     """Return whether `script` sends items with curl, and would succeed if the server refused them.
 
-    A command that captures curl's output, or pipes it to a test such as `grep`, is assumed to check
-    the response itself.
+    A script that captures curl's output, or pipes it to a test such as `grep`, is assumed to check
+    the response itself. Even such a script is reported if curl can follow a redirect without the
+    request body. A curl command that is marked as optional, as with `|| true`, is ignored.
     """
     optional = {each for step, _ in ignored_conditions(script) for each in step.walk()}
     readers = (n for n in script.walk() if n.kind == "$(" or (n.kind == "|" and ends_with_test(n)))

@@ -107,15 +107,20 @@ def _piped(node: Node) -> set[Node]:
 
 
 def _repetitions(script: Node) -> Iterator[tuple[Node, Node]]:
-    """Yield each loop or fallback that can run two senders, and its part that runs first."""
+    """Yield `(construct, first)` for each construct that can run a sender after another sender.
+
+    For a fallback such as `A || B`, `first` is A. For a loop, `first` is the loop itself.
+    """
     for node in script.walk():
-        # If a `for` loop's words come from a program, that program reads the batch, and only once.
+        # Skip a loop such as `for url in $(jq .url)`. The program in its header reads the batch,
+        # and it runs only once.
         if node.kind in _LOOPS and not (node.kind == "for" and _senders(node.parts[0])):
             yield node, node
     for condition, handler, construct in failure_branches(script):
         while handler.kind in (";", "{", "(") and handler.parts:
             handler = handler.parts[-1]
-        # A handler that ends in another way, such as `exit 1`, only reports the failure.
+        # The failure branch is a fallback only if its last command is a sender. For example, the
+        # branch `{ ALERT; exit 1; }` only reports the failure.
         if _senders(condition) and _senders(handler):
             yield construct, condition
 

@@ -70,8 +70,8 @@ class _Shell:
     errexit: bool = True
     pipefail: bool = True
     inherit_errexit: bool = True  # Whether errexit stays in effect inside `$(...)`.
-    # In a trap, whether a plain `exit` gives the status 0. It is None outside a trap and in a trap
-    # for ERR.
+    # While a trap runs, whether the exit status was 0 before the trap began. An `exit` without an
+    # argument uses that status. The value is None outside a trap and in a trap for ERR.
     ok_before_trap: bool | None = None
     argument: str = "$1"  # The first argument of the current function.
 
@@ -131,7 +131,9 @@ class _Shell:
                 return self._loop(node, state)
             case "function":
                 return {state._replace(ok=True)}
-            case "&":  # `checks` ensures that the script waits for the command or kills it.
+            case "&":
+                # The module `checks` verifies that the script waits for a background command or
+                # kills it.
                 return {
                     state._replace(ok=True),
                     *(s for s in self._subshell(parts[0], state) if s.ok),
@@ -203,7 +205,8 @@ class _Shell:
         name, _, argument = self._expand(node.text).partition(" ")
         succeeded, failed = state._replace(ok=True), state._replace(ok=False)
         if node is self.failing or (state.lost and node.source == self.failing.source):
-            # A script that records a failure and continues may succeed with its next item.
+            # Once the script has saved the failure in a variable, also simulate a success. The
+            # script may be running the same command for its next item.
             return {failed._replace(lost=True), *([succeeded] if state.saved else [])}
         if name in ("exit", "return"):
             if argument not in ("", "$?"):
@@ -226,7 +229,8 @@ class _Shell:
         records = node.only_assigns and (sees_failure or _RECORDS_FAILURE.fullmatch(source))
         if state.lost and (records or re.fullmatch(r"\w+=0", node.source)):
             return {succeeded._replace(saved=bool(records))}
-        # After a failure, a saved exit status is not 0, and an HTTP status is not 2xx.
+        # Evaluate a test such as `[ $status = 0 ]` or `[ $code = 200 ]`. After the failure, assume
+        # that a saved exit status is not 0 and that an HTTP status is not 2xx.
         comparison = state.lost and _COMPARES_STATUS.fullmatch(node.text)
         if comparison and (comparison[2] != "0" or state.saved or sees_failure):
             return {failed if comparison[1] in ("=", "==", "-eq") else succeeded}
@@ -279,7 +283,9 @@ def programs(node: Node, substituted: bool = False, negated: bool = False) -> It
     follows `!`.
     """
     harmless = _TEST.fullmatch(node.text) or _CANNOT_FAIL.match(node.text)
-    if _WRITES_FILE.match(node.text) and not negated:  # `grep X >>FILE` stores items.
+    # A command that writes to a file, such as `grep X >>FILE`, may be storing the items, so its
+    # failure matters.
+    if _WRITES_FILE.match(node.text) and not negated:
         harmless = None
     ignored = harmless or node.only_assigns or (substituted and _UTILITY.match(node.text))
     if not (node.kind or ignored):
@@ -358,8 +364,9 @@ def find_hidden_failure(script: Node) -> Node | None:
         for each in programs(script)
     }
     ignored = dict(ignored_conditions(script))
-    # A program confirms the batch if it may send it, and its failure makes the script fail. There
-    # are no final states if the script has taken responsibility with `set +e`.
+    # A program confirms the batch if it may send the batch, and its failure makes the script fail.
+    # `states` is empty if the simulation stopped at `set +e`. The script is then trusted to check
+    # the program's exit status.
     confirming = {
         each
         for each, states in ends.items()
@@ -371,7 +378,8 @@ def find_hidden_failure(script: Node) -> Node | None:
         optional = any(not _only_prepares(each, command) for each in others)
         if not optional and any(each.ok and each.lost for each in states):
             return command
-    # A script that always succeeds confirms nothing, even if it never runs a program.
+    # Also report a script that exits with 0 whichever program fails, even if the simulation never
+    # reaches those programs. Its exit status cannot show that the batch was sent.
     always_succeeds = all({state.ok for state in states} == {True} for states in ends.values())
     if not always_succeeds or any(DISABLES_ERREXIT.match(each.text) for each in script.walk()):
         return None

@@ -14,8 +14,9 @@ _HERE_DOCUMENT = re.compile(r"""(?ms)(?<!<)<<-? *(['"\\]?)(\w+)['"]?([^\n]*)\n(.
 _QUOTED = r"""'[^']*'|\\.|"(?:\\.|[^"\\])*\""""
 _ANSI_QUOTED = r"\$'(?:\\.|[^'\\])*'"
 _SHELL = r"""['"\\]?(?:(?:a|ba|da|k|mk|rba|z)?sh|\$\{?(?:SHELL|BASH))['")}]*"""
-# The lookaheads keep an option from matching partly. Possessive quantifiers would be shorter, but
-# before Python 3.11.5 they match incorrectly if their group can backtrack.
+# The lookaheads in _SHELL_OPTION keep it from matching only a part of an option. Possessive
+# quantifiers would be shorter, but before Python 3.11.5 they match incorrectly if their group can
+# backtrack.
 _HAS_VALUE = r"(?:[-+]\w*[oO]|--rcfile|--init-file)\s"
 _SHELL_OPTION = rf"\s+(?:{_HAS_VALUE}\s*\S+|(?!{_HAS_VALUE})'?[-+][-\w]+'?)(?!\S)"
 _NESTED_SHELL = re.compile(
@@ -127,7 +128,8 @@ class _Parser:
 
     def _command(self) -> Node:
         if header := self._token(r"function +[\w-]+(?: *\(\))?|[\w-]+ *\( *\)"):
-            # Keep the definition too, because some calls are not visible, as in `A=1 NAME`.
+            # Calls are replaced with the function's body. Keep the definition in the tree as well,
+            # because the parser does not recognize every call. An example is `A=1 NAME`.
             definition = Node("function", [self._pipeline()])
             self._functions[re.findall(r"[\w-]+", header)[-1]] = definition.parts[0]
             return definition
@@ -150,7 +152,9 @@ class _Parser:
             self._take("esac")
         else:
             if node.kind == "for" and not self._token(_ARITHMETIC):
-                self._rest = "true " + self._rest  # The loop variable is not a program.
+                # Parse `for NAME in WORDS` as the command `true NAME in WORDS`. That keeps the
+                # substitutions in WORDS, and NAME is not mistaken for a program.
+                self._rest = "true " + self._rest
             node.parts.append(self.sequence())
             while self._take(_LIST_END) not in ("", _CLOSERS[node.kind]):
                 node.parts.append(self.sequence())
@@ -165,7 +169,7 @@ class _Parser:
         while node.text or not re.match(_LIST_END, self._rest):
             if self._take(rf"\${_ARITHMETIC}"):
                 part = "0"
-            elif not quoted and self._take(rf"={_PARENTHESES}"):  # This is an array.
+            elif not quoted and self._take(rf"={_PARENTHESES}"):  # An array, as in `A=(x y)`.
                 part = "="
             elif part := self._take(r"\$\(" if quoted else r"[$<>]\("):
                 substitution = Node(part, [self.sequence()])
@@ -246,5 +250,7 @@ def _replace_here_document(document: re.Match[str]) -> str:
 def parse(command: str) -> Node:
     """Return the syntax tree of `command`."""
     functions: dict[str, Node] = {}
-    _Parser(command, functions).sequence()  # A trap or function can call one that is defined later.
+    # Parse twice. The first pass only collects the functions, because a trap or function can call a
+    # function that is defined later.
+    _Parser(command, functions).sequence()
     return _Parser(command, functions).sequence()
