@@ -9,12 +9,12 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import dropwhile, pairwise
 
-from mpqueue.forward.shell.simulation import ASSIGNED, ends_with_test, ignored_conditions
+from mpqueue.forward.shell.simulation import ends_with_test, ignored_conditions
 from mpqueue.forward.shell.syntax import Node
 
-_CURL = re.compile(rf"{ASSIGNED}(?:(?:exec|sudo|timeout \S+) )*(?:\S*/)?curl ")
+_CURL = re.compile(r"(?:^|[ /])curl ")  # A wrapper such as `sudo -u app` or `env` may come first.
 _OTHER_PROTOCOL = re.compile(r"(?!https?:)\w+://")
 # One word can combine short options, as in `-fsSL`. A letter from this list takes a value, so the
 # rest of the word is not an option. The source is `curl --help all`.
@@ -53,6 +53,8 @@ def _overlooks_failure(source: str, is_output_checked: bool) -> bool:
         words = shlex.split(source)
     except ValueError:  # shlex does not understand every form of quoting.
         return False
+    # Skip the options of a wrapper such as `sudo`.
+    words = list(dropwhile(lambda word: not _CURL.search(f"{word} "), words))
     options = list(_options(words))
     names = {name for name, _ in options}
     # Constant data, such as the text of an alert, cannot contain items.
@@ -78,5 +80,5 @@ def overlooks_http_failure(script: Node) -> bool:
     return any(
         _overlooks_failure(node.source, node in checked)
         for node in script.walk()
-        if _CURL.match(node.text) and node not in optional
+        if _CURL.search(node.text) and node not in optional
     )

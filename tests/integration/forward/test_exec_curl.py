@@ -48,6 +48,8 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         "curl -d @- URL",
         "curl -sSf --data-binary @- URL",
         "curl -fsSLd@- URL",
+        "/usr/bin/env A=1 nice -n 1 curl -d @- URL",
+        "setsid -w -f curl -L --max-redirs 0 -d @- URL",
         "curl --fail-early -L --max-redirs 0 -d @- URL",
         "curl -L --max-redirs 0 -Hf:1 -d @- URL",
         "curl -fL --max-time 0 -d @- URL",
