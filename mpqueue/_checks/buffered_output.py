@@ -17,7 +17,6 @@ import ast
 import gc
 import io
 import os
-import select
 import sys
 import threading
 from collections.abc import Iterable
@@ -28,6 +27,7 @@ from weakref import WeakKeyDictionary
 
 from mpqueue._checks import source
 from mpqueue._checks.call_stack import frame_of
+from mpqueue._util import readiness
 
 _METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
 STDOUT = "<stdout>"  # The output of print(). This cannot be the name of a variable.
@@ -50,8 +50,9 @@ def output_of(call: ast.Call) -> str:
         target = call.args[1] if len(call.args) > 1 else options.get("fp", options.get("file"))
     elif name in ("writer", "DictWriter") and call.args:  # As in csv.writer(file).
         target = call.args[0]
-    elif name == "print" and isinstance(call.func, ast.Name) and "flush" not in options:
-        target = options.get("file", ast.Name(STDOUT))
+    elif name == "print" and isinstance(call.func, ast.Name):
+        flushes = getattr(options.get("flush"), "value", None) is True
+        target = None if flushes else options.get("file", ast.Name(STDOUT))
     output = source.dotted_name(target).removesuffix(".buffer")
     return "" if output == "sys.stderr" else output  # Python flushes stderr after every line.
 
@@ -108,6 +109,6 @@ def _flush_completely(file: Any) -> None:
         try:
             file.flush()
         except BlockingIOError:  # The file is a full, non-blocking pipe or socket.
-            select.select([], [file], [])
+            readiness.writable(file)
         else:
             return

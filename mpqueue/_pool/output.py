@@ -20,7 +20,6 @@ import logging
 import multiprocessing.util
 import operator
 import os
-import select
 import stat
 import sys
 import threading
@@ -34,7 +33,7 @@ from mpqueue._native import has_value
 from mpqueue._pool import compressed, stray_errors
 from mpqueue._pool.deleted_files import DeletionCheck
 from mpqueue._pool.heap import NewObjects, find_instances
-from mpqueue._util import linux
+from mpqueue._util import linux, readiness
 from mpqueue.exceptions import Reject
 
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
@@ -370,7 +369,7 @@ def _write_standard_stream(raw: io.FileIO, unbuffered: bool, data: Any) -> int:
         # A signal or a full stream can cause a partial write, and print() would discard the rest.
         rest = whole = memoryview(data).cast("B")
         while rest := rest[io.FileIO.write(raw, rest) or 0 :]:
-            select.select([], [raw], [])
+            readiness.writable(raw)
         return len(whole)
     except OSError as error:
         if error.errno:  # A signal handler can raise TimeoutError, which has no error number.
@@ -543,8 +542,7 @@ def before_fork() -> tuple[Files, list[Any]]:
                 flushed.append(weakref.ref(file))
             elif _is_stream(file):
                 shared.append(file)
-                (poll := select.poll()).register(file, select.POLLOUT)
-                if poll.poll(0):  # Do not wait for the reader of a full pipe.
+                if readiness.writable(file, timeout=0):  # Do not wait for a full pipe's reader.
                     file.flush()
     return flushed, sorted(shared, key=lambda file: len(_layers(file)))
 

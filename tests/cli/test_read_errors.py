@@ -66,17 +66,21 @@ def test_a_failed_rollover_keeps_a_backup_whose_status_is_unreadable(tmp_path: P
     assert backup.read_text() == "older lines"
 
 
+READABLE = "mpqueue._util.readiness.readable"
+
+
 def test_an_empty_nonblocking_socket_is_not_an_error() -> None:
     writer, reader = socket.socketpair()
     reader.setblocking(False)
-    with writer, reader, mock.patch("select.select", side_effect=lambda *_: writer.send(b"late\n")):
+    sending = mock.patch(READABLE, side_effect=lambda _: writer.send(b"late\n"))
+    with writer, reader, sending:
         assert next(stdin_pipe.chunks(reader.fileno(), "lines")) == b"late\n"
 
 
 def test_an_idle_nonblocking_terminal_is_not_an_error() -> None:
     keyboard, terminal = os.openpty()
     os.set_blocking(terminal, False)
-    typing = mock.patch("select.select", side_effect=lambda *_: os.write(keyboard, b"late\n"))
+    typing = mock.patch(READABLE, side_effect=lambda _: os.write(keyboard, b"late\n"))
     with open(keyboard), open(terminal), typing:
         assert next(stdin_pipe.chunks(terminal, "lines")) == b"late\n"
 

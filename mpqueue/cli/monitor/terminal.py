@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import signal
 import sys
 import termios
@@ -19,6 +18,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from mpqueue._model import sizing
+from mpqueue._util import readiness
 from mpqueue._util.display import human_time
 from mpqueue.cli.monitor import sampling
 from mpqueue.cli.support import output, render
@@ -236,7 +236,7 @@ class _Screen:
         On Ctrl-Z, restore the terminal and suspend the process until it is continued.
         """
         watched = [fd for fd in (signals.descriptor, self._keyboard) if fd is not None]
-        ready, _, _ = select.select(watched, [], [], max(0.0, seconds))
+        ready = readiness.readable(*watched, timeout=seconds)
         if signals.descriptor in ready and signal.SIGTSTP in signals.read():
             self._restore()
             os.kill(os.getpid(), signal.SIGSTOP)

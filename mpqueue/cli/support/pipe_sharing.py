@@ -29,7 +29,7 @@ import stat
 import time
 from collections.abc import Callable
 
-from mpqueue._util import linux
+from mpqueue._util import linux, readiness
 from mpqueue.cli.support import pipe_format
 from mpqueue.cli.support.exit_codes import UsageError
 
@@ -120,7 +120,7 @@ class WriteLock:
         if separator is None or unknown or pipe_format.reader_format(self._descriptor):
             raise UsageError(_REFUSAL)
         self._report(f"warning: {_TRUNCATED}; the reader receives a truncated copy of that item")
-        select.select([], [self._descriptor], [])  # The pipe may be non-blocking.
+        readiness.writable(self._descriptor)  # The pipe may be non-blocking.
         os.write(self._descriptor, separator)
         self._set_flag(False)
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import mpqueue
-from mpqueue._util import linux, progress
+from mpqueue._util import linux, progress, readiness
 from mpqueue._util.plural import count
 from mpqueue.cli.support import pipe_format, pipe_sharing
 from mpqueue.cli.support.exit_codes import Terminated, UsageError
@@ -65,7 +65,7 @@ def codec_options(descriptor: int) -> dict[str, str]:
     if not stat.S_ISFIFO(os.fstat(descriptor).st_mode):
         return {}
     pipe_format.announce_reader(descriptor, "u32")
-    select.select([descriptor], [], [])
+    readiness.readable(descriptor)
     return {"codec": name} if (name := pipe_format.announced_codec(descriptor)) else {}
 
 
@@ -187,7 +187,7 @@ def _read(descriptor: int) -> bytes:
         try:
             return os.read(descriptor, CHUNK)
         except BlockingIOError:
-            select.select([descriptor], [], [])
+            readiness.readable(descriptor)
 
 
 class _Socket:
@@ -210,7 +210,7 @@ class _Socket:
                     return data
                 self.take(1)
             except BlockingIOError:
-                select.select([self._connection], [], [])
+                readiness.readable(self._connection)
 
     def _ended(self) -> bool:
         if not self._has_messages:

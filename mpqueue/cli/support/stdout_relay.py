@@ -32,6 +32,7 @@ from mpqueue._core.consumer import Item
 from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.deliveries import Items
 from mpqueue._pool.monitor import OutputRelay
+from mpqueue._util import readiness
 from mpqueue.cli.support import pipe_format, pipe_sharing, stdout_pipe
 from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.watchdog import watchdog
@@ -240,7 +241,7 @@ class StdoutRelay(OutputRelay):
 
     def _writable(self) -> bool:
         # A writable pipe accepts PIPE_BUF bytes without blocking.
-        self._blocked = not select.select([], [self._reader.descriptor], [], 0)[1]
+        self._blocked = not readiness.writable(self._reader.descriptor, timeout=0)
         return not self._blocked
 
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import io
 import os
-import select
 import sys
 from typing import Any
+
+from mpqueue._util import readiness
 
 
 class _Buffered(io.BufferedWriter):
@@ -27,21 +28,21 @@ class _Buffered(io.BufferedWriter):
                 return len(whole)
             except BlockingIOError as error:
                 rest = rest[error.characters_written :]
-                select.select([], [self], [])
+                readiness.writable(self)
 
     def flush(self) -> None:
         while True:
             try:
                 return super().flush()
             except BlockingIOError:
-                select.select([], [self], [])
+                readiness.writable(self)
 
 
 class _Unbuffered(io.FileIO):
     def write(self, data: Any, /) -> int:
         rest = whole = memoryview(data).cast("B")
         while rest := rest[super().write(rest) or 0 :]:
-            select.select([], [self], [])
+            readiness.writable(self)
         return len(whole)
 
 

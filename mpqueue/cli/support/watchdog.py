@@ -14,12 +14,13 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import select
 import signal
 import time
 from collections.abc import Iterator
 from types import FrameType
 from typing import Any
+
+from mpqueue._util import readiness
 
 STDOUT = 1
 STDERR = 2
@@ -71,7 +72,7 @@ class OutputWatchdog:
     def _sample(self, number: int, frame: FrameType | None) -> None:
         for descriptor, samples in self._full_samples.items():
             if samples < STALLED_SAMPLES:
-                writable = select.select([], [descriptor], [], 0)[1]
+                writable = readiness.writable(descriptor, timeout=0)
                 self._full_samples[descriptor] = 0 if writable else samples + 1
                 if self._full_samples[descriptor] == STALLED_SAMPLES:
                     # Writes to stdout must fail. With /dev/null, they would succeed and the

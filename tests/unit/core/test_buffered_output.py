@@ -3,9 +3,12 @@
 import ast
 import contextlib
 import errno
+import fcntl
 import os
+import resource
 import runpy
 import textwrap
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -13,6 +16,7 @@ from unittest import mock
 import pytest
 
 import mpqueue
+from mpqueue._util.readiness import writable
 from mpqueue.stores import MemoryStore, StoreQueue
 
 PROGRAM = """
@@ -54,6 +58,8 @@ WRITES = [
     "json.dump(1, out)",
     "print(1, file=out)",
     "print(1)",
+    "print(1, flush=False)",
+    "print(1, file=out, flush=late)",
     "sys.stdout.write('1')",
     "json.dump(1, fp=out)",
     "csv.writer(out).writerow([1])",
@@ -143,16 +149,32 @@ def test_an_item_is_returned_if_its_output_cannot_be_written(tmp_path: Path, kin
             assert item.attempts == 2
 
 
-def test_a_full_nonblocking_pipe_does_not_fail_the_item(tmp_path: Path) -> None:
+@pytest.fixture(params=[3, 1024])
+def pipe(request: pytest.FixtureRequest) -> Iterator[tuple[int, int]]:
+    """Provide a non-blocking pipe. The test must close the write end, whose number can be high."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
     reading, writing = os.pipe2(os.O_NONBLOCK)
+    yield reading, fcntl.fcntl(writing, fcntl.F_DUPFD_CLOEXEC, min(request.param, limits[1] - 1))
+    os.close(reading)
+    os.close(writing)
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+def test_a_full_nonblocking_pipe_does_not_fail_the_item(
+    tmp_path: Path, pipe: tuple[int, int]
+) -> None:
+    def read_and_wait(file: Any) -> None:
+        os.read(reading, 1 << 20)
+        writable(file)
+
+    reading, writing = pipe
     with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer, open(writing, "wb") as out:
         q.put(b"job")
         os.write(writing, bytes(1 << 20))
-        empty = mock.patch("select.select", side_effect=lambda *_: os.read(reading, 1 << 20))
-        with empty, consumer.reserve():
+        with mock.patch("mpqueue._util.readiness.writable", read_and_wait), consumer.reserve():
             out.write(b"1")
         assert (len(q), os.read(reading, 9)) == (0, b"1")
-    os.close(reading)
 
 
 def test_optional_output_does_not_fail_the_item(tmp_path: Path) -> None:
