@@ -80,10 +80,23 @@ def _watch_exit(was_signaled: Callable[[], bool]) -> None:
                 with suppress(ImportError, RuntimeError):
                     importlib.import_module("concurrent.futures.thread")
                 _wrap_executors(was_signaled)
+                _restore_interrupt_flag()
         finally:
             shutdown()
 
     vars(threading)["_shutdown"] = wrap_and_shut_down
+
+
+def _restore_interrupt_flag() -> None:
+    """Make sure that a program that Ctrl-C has ended still exits by SIGINT, and not with status 1.
+
+    CPython sets a flag if the code that it runs from source text raises KeyboardInterrupt. Older
+    versions clear that flag whenever they run more source text, as namedtuple() does in an import.
+    """
+    is_interactive = hasattr(sys, "ps1")
+    if type(getattr(sys, "last_value", None)) is KeyboardInterrupt and not is_interactive:
+        with suppress(KeyboardInterrupt):
+            exec("raise KeyboardInterrupt")
 
 
 def _wrap_executors(was_signaled: Callable[[], bool]) -> None:

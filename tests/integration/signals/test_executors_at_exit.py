@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -152,3 +153,21 @@ def test_jobs_stay_queued_if_the_main_thread_shuts_the_executor_down_to_stop(
         command = [sys.executable, "-P", "-c", LEAVES_BLOCK, str(spool), cause]
         subprocess.run(command, capture_output=True, check=True)
         assert (len(q), len(q.dead)) == (remaining, 0)
+
+
+INTERRUPTED = """
+import signal, sys, threading, mpqueue
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+q = mpqueue.Queue(sys.argv[1])
+q.put(b"job")
+q.get()
+q.task_done()
+threading.Thread(target=q.get, daemon=True).start()
+signal.raise_signal(signal.SIGINT)
+"""
+
+
+def test_watching_the_executors_does_not_change_the_exit_status_of_ctrl_c(spool: Path) -> None:
+    command = [sys.executable, "-P", "-c", INTERRUPTED, str(spool)]
+    assert subprocess.run(command, capture_output=True).returncode == -signal.SIGINT
