@@ -40,8 +40,8 @@ _locks: WeakKeyDictionary[Any, threading.RLock] = WeakKeyDictionary()
 os.register_at_fork(after_in_child=_locks.clear)
 
 
-def output_of(call: ast.Call) -> str:
-    """Return the output that a call writes to, or "" if it has none."""
+def output_of(call: ast.Call) -> ast.AST | None:
+    """Return the expression that a call writes to, or None."""
     name, options = source.called_name(call), {each.arg: each.value for each in call.keywords}
     target = None
     if name in _METHODS:
@@ -53,8 +53,10 @@ def output_of(call: ast.Call) -> str:
     elif name == "print" and isinstance(call.func, ast.Name):
         flushes = getattr(options.get("flush"), "value", None) is True
         target = None if flushes else options.get("file", ast.Name(STDOUT))
-    output = source.dotted_name(target).removesuffix(".buffer")
-    return "" if output == "sys.stderr" else output  # Python flushes stderr after every line.
+    if isinstance(target, ast.Attribute) and target.attr == "buffer":
+        target = target.value
+    # Python flushes stderr after every line.
+    return None if source.dotted_name(target) == "sys.stderr" else target
 
 
 def may_be_file(frame: FrameType, output: str) -> bool:

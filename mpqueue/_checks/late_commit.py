@@ -48,10 +48,10 @@ _CURSORS = "sqlite3.Cursor", "psycopg.Cursor", "psycopg2.extensions.cursor"
 _DATABASES = _SQLITE + _POSTGRES + _ENGINE_CONNECTION + _SESSION
 
 
-def connections_in(node: ast.AST) -> set[str]:
-    """Return the dotted names on which `node` executes SQL, such as "db" for `db.execute(sql)`."""
-    methods = (each for each in ast.walk(node) if getattr(each, "attr", "") in _EXECUTE_METHODS)
-    return {source.dotted_name(getattr(method, "value", None)) for method in methods} - {""}
+def connections_in(node: ast.AST) -> list[ast.AST]:
+    """Return the expressions on which `node` executes SQL, such as `db` for `db.execute(sql)`."""
+    attributes = (each for each in ast.walk(node) if isinstance(each, ast.Attribute))
+    return [each.value for each in attributes if each.attr in _EXECUTE_METHODS]
 
 
 def names_in(entry: ast.withitem) -> list[str]:

@@ -8,18 +8,24 @@ helper uses into a dotted name that its caller can look up:
   "self.log".
 - A global or nonlocal variable is reached through the function. If `handle()` calls `log.write()`,
   the output is "handle.<log>". See `source.follow()`.
-- A local variable has no value outside the helper, so it is ignored.
+- A local variable becomes the expressions that are assigned to it. After `out = self.log`, a call
+  of `out.write()` has the output "self.log".
+- A call of a helper, or a property, becomes the expressions that it returns. This is how the
+  connection in `get_db().execute(sql)` is found.
+
+An object that only a helper's local variable refers to has no name, and is not found.
 """
 
 from __future__ import annotations
 
 import ast
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
+from itertools import islice, takewhile
 from types import FunctionType, MethodType, ModuleType
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 
 from mpqueue._checks import buffered_output, late_commit, source
 from mpqueue._checks.call_stack import is_application_module
@@ -28,6 +34,8 @@ LookUp = Callable[[str], object]
 
 # used_by() reads source files while an item is in flight, so it follows only this many calls.
 _CALLS_MAX = 64
+_RESULTS_MAX = 256  # The most calls whose return values one search translates.
+_NAMES_MAX = 8  # The most names that one expression is translated into.
 _DECORATORS_MAX = 8
 _IO_ERRORS = frozenset({"OSError", "IOError", "ConnectionError", "BrokenPipeError"})
 _ALL_ERRORS = frozenset({"Exception", "BaseException"})
@@ -41,26 +49,94 @@ class Resources(NamedTuple):
 
 
 class _Scope(NamedTuple):
-    """A piece of code, and the translation of its names into those of the outermost caller."""
+    """A piece of code, and the facts that translate its names into the outermost caller's."""
 
     node: ast.AST
     function: str = ""  # The name of the function, or "" for the outermost caller.
     local_names: frozenset[str] = frozenset()
-    arguments: tuple[tuple[str, str], ...] = ()  # Pairs of a parameter and its argument's name.
+    arguments: tuple[tuple[str, str], ...] = ()  # Pairs of a parameter and a name of its argument.
     is_optional: bool = False  # Whether a caller ignores the I/O errors of this code.
 
-    def translate(self, name: str) -> str:
-        """Return the outermost caller's name for `name`, or "" if there is none."""
-        first, dot, rest = name.partition(".")
-        if not self.function or name in ("", buffered_output.STDOUT):
-            return name
-        if argument := dict(self.arguments).get(first):
-            return argument + dot + rest
-        return "" if first in self.local_names else f"{self.function}.<{first}>{dot}{rest}"
 
-    def name_of(self, node: ast.AST) -> str:
-        """Return the translated name of an expression, or "" if it has none."""
-        return self.translate(source.dotted_name(node))
+class _Search:
+    """Translates expressions and follows calls. See `used_by()` for the arguments."""
+
+    def __init__(self, look_up: LookUp, module: object) -> None:
+        self._look_up, self._module = cache(look_up), module
+        self._definition, self._assignments = cache(source.definition), cache(_assignments)
+        self._known: dict[tuple[ast.AST, _Scope], list[str]] = {}
+        self._results_left = _RESULTS_MAX
+        self._active: set[ast.AST] = set()  # The functions whose results are being translated.
+
+    def names_of(self, node: ast.AST | None, scope: _Scope) -> list[str]:
+        """Return the outermost caller's names for the values that an expression may have."""
+        if node is None:
+            return []
+        if (node, scope) not in self._known:
+            self._known[node, scope] = []  # This ends the recursion for `node = node.next`.
+            with suppress(*source.UNREADABLE, TypeError):
+                names = dict.fromkeys(self._translate(node, scope))
+                self._known[node, scope] = list(islice(names, _NAMES_MAX))
+        return self._known[node, scope]
+
+    def _translate(self, node: ast.AST, scope: _Scope) -> Iterator[str]:
+        match node:
+            case ast.Name(name) if not scope.function or name == buffered_output.STDOUT:
+                yield name
+            case ast.Name(name) if name not in scope.local_names:
+                yield f"{scope.function}.<{name}>"
+            case ast.Name(name):
+                yield from (value for parameter, value in scope.arguments if parameter == name)
+                for value in self._assignments(scope.node).get(name, ()):
+                    yield from self.names_of(value, scope)
+            case ast.Attribute(value, attribute):
+                for owner in self.names_of(value, scope):
+                    yield (name := f"{owner}.{attribute}")
+                    if type(self._look_up(name)) is property:
+                        yield from self._results(self._enter(f"{name}.fget", [[owner]], {}))
+            case ast.Call():
+                yield from self._results(self.callees(node, scope))
+            case ast.BoolOp(_, values):
+                yield from (name for value in values for name in self.names_of(value, scope))
+
+    def _results(self, functions: Iterable[_Scope]) -> list[str]:
+        """Return the names of the values that `functions` may return."""
+        names = []
+        for function in functions:
+            if self._results_left and function.node not in self._active:
+                self._results_left -= 1
+                self._active.add(function.node)
+                for node in ast.walk(function.node):
+                    if isinstance(node, ast.Return):
+                        names += self.names_of(node.value, function)
+                self._active.remove(function.node)
+        return names
+
+    def callees(self, call: ast.Call, caller: _Scope) -> Iterator[_Scope]:
+        """Yield the application's functions that `call` may run."""
+        function, arguments = _without_indirection(call)
+        for called in self.names_of(function, caller):
+            name, bound = _unwrap(called, self._look_up)
+            if name and _is_helper(self._look_up(name), self._module):
+                known = takewhile(lambda each: not isinstance(each, ast.Starred), arguments)
+                passed = [[each] for each in bound] + [self.names_of(x, caller) for x in known]
+                named = {x.arg: self.names_of(x.value, caller) for x in call.keywords if x.arg}
+                yield from self._enter(name, passed, named)
+
+    def _enter(
+        self, name: str, passed: list[list[str]], named: dict[str, list[str]]
+    ) -> Iterator[_Scope]:
+        """Yield the scope of the function `name` if it is a helper.
+
+        `passed` has the names of each positional argument, and `named` those of each keyword one.
+        """
+        if _is_helper(function := self._look_up(name), self._module):
+            code = function.__code__
+            values = dict(zip(code.co_varnames[: code.co_argcount], passed, strict=False)) | named
+            parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+            pairs = tuple((each, value) for each in parameters for value in values.get(each, ()))
+            variables = frozenset(code.co_varnames + code.co_cellvars)
+            yield _Scope(self._definition(code), name, variables, pairs)
 
 
 def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resources:
@@ -69,28 +145,51 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
     `look_up` returns the current value of a dotted name in `nodes`, and `module` is the name of
     their module. A call is followed only if the called name already refers to a function.
     """
-    found, seen = Resources(set(), set()), set[object]()
+    found, seen, search = Resources(set(), set()), set[object](), _Search(look_up, module)
     pending = deque(map(_Scope, nodes))
     while pending:
         scope = pending.popleft()
-        names = map(scope.translate, late_commit.connections_in(scope.node))
-        found.connections.update(filter(None, names))
+        for node in late_commit.connections_in(scope.node):
+            found.connections.update(search.names_of(node, scope))
         for call, is_optional in _calls_in(scope):
-            if output := scope.translate(buffered_output.output_of(call)):
-                found.outputs.add(output + buffered_output.OPTIONAL if is_optional else output)
+            suffix = buffered_output.OPTIONAL if is_optional else ""
+            outputs = search.names_of(buffered_output.output_of(call), scope)
+            found.outputs.update(output + suffix for output in outputs)
             # Some versions of Python cannot inspect an object whose class is unhashable.
             with suppress(*source.UNREADABLE, TypeError):
-                name, bound = _unwrap(scope.name_of(call.func), look_up)
-                function = look_up(name) if name else None
-                if type(function) is not FunctionType or not _is_helper(function, module):
-                    continue
-                code, arguments = function.__code__, _arguments(function, bound, call, scope)
-                if (key := (function, arguments, is_optional)) in seen or len(seen) >= _CALLS_MAX:
-                    continue
-                seen.add(key)
-                node, variables = source.definition(code), code.co_varnames + code.co_cellvars
-                pending.append(_Scope(node, name, frozenset(variables), arguments, is_optional))
+                for callee in search.callees(call, scope):
+                    key = look_up(callee.function), callee.arguments, is_optional
+                    if key not in seen and len(seen) < _CALLS_MAX:
+                        seen.add(key)
+                        pending.append(callee._replace(is_optional=is_optional))
     return found
+
+
+def _assignments(function: ast.AST) -> dict[str, list[ast.AST | None]]:
+    """Return the expressions that a function assigns to each of its variables."""
+    found = defaultdict[str, list[ast.AST | None]](list)
+    for node in ast.walk(function):
+        if isinstance(node, ast.Assign | ast.AnnAssign | ast.NamedExpr):
+            for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                found[source.dotted_name(target)].append(node.value)
+    return found
+
+
+def _without_indirection(call: ast.Call) -> tuple[ast.AST, list[ast.expr]]:
+    """Return the function that a call runs, and its positional arguments.
+
+    For `asyncio.to_thread(save, value)`, the function is `save`. For `super().save(value)`, it is
+    the method of the first base class.
+    """
+    match call:
+        case ast.Call(ast.Attribute(ast.Call(ast.Name("super")), method), arguments):
+            base = ast.Attribute(ast.Name("__class__"), "__base__")
+            return ast.Attribute(base, method), [ast.Name("self"), *arguments]
+        case ast.Call(_, [function, *arguments]) if source.called_name(call) == "to_thread":
+            return function, arguments
+        case ast.Call(ast.Attribute(_, "run_in_executor"), [_, function, *arguments]):
+            return function, arguments
+    return call.func, call.args
 
 
 def _calls_in(scope: _Scope) -> Iterator[tuple[ast.Call, bool]]:
@@ -166,28 +265,15 @@ def _unwrap(name: str, look_up: LookUp) -> tuple[str, list[str]]:
     return name, bound
 
 
-def _is_helper(function: FunctionType, caller: object) -> bool:
+def _is_helper(function: object, caller: object) -> TypeGuard[FunctionType]:
     """Return whether a function belongs to the application that contains the module `caller`.
 
     An installed library manages its own files and connections, so its functions do not count.
     """
+    if type(function) is not FunctionType:
+        return False
     module = str(function.__globals__.get("__name__"))
     if not is_application_module(module) or not source.is_function(function.__code__):
         return False
     is_installed = "-packages/" in function.__code__.co_filename
     return not is_installed or module.partition(".")[0] == str(caller).partition(".")[0]
-
-
-def _arguments(
-    function: FunctionType, bound: list[str], call: ast.Call, caller: _Scope
-) -> tuple[tuple[str, str], ...]:
-    """Pair the parameters of `function` with the names that `call` passes for them."""
-    code, passed = function.__code__, bound.copy()
-    for argument in call.args:
-        if isinstance(argument, ast.Starred):
-            break
-        passed.append(caller.name_of(argument))
-    pairs = dict(zip(code.co_varnames[: code.co_argcount], passed, strict=False))
-    named = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-    pairs.update((x.arg, caller.name_of(x.value)) for x in call.keywords if x.arg in named)
-    return tuple((parameter, name) for parameter, name in pairs.items() if name)

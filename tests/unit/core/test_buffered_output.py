@@ -41,10 +41,21 @@ class Writer:
     def put(file): save(file)
     @classmethod
     def put_in(cls, file): cls.put(file)
+    def alias(self): first = self.file; second = first; second.write("1")
+    def either(self, file): file = file or get_log(); file.write("1")
+    @property
+    def current(self): return self.file
+
+class Child(Writer):
+    def add(self): super().add()
+
+def get_log(): return LOG
+def last(node): return hasattr(node, "left") and (last(node.left) or last(node.right)).write("")
+def to_thread(*args): return list(map(args[0], args[1:]))
 
 def main(q, out, path, check):
     global LOG
-    LOG, writer = out, Writer(out)
+    LOG, writer, child = out, Writer(out), Child(out)
     method, prepared, hidden = writer.add, functools.partial(report, depth=0), [save]
     def closure(): out.write("1")
     self = types.SimpleNamespace(out=out, callback=save)
@@ -77,6 +88,14 @@ WRITES = [
     "method()",
     "prepared()",
     "closure()",
+    "writer.alias()",
+    "writer.current.write('1')",
+    "get_log().write('1')",
+    "save(get_log())",
+    "writer.either(None)",
+    "last(writer); save(out)",
+    "child.add()",
+    "to_thread(save, out)",
 ]
 INBOX = (
     "import sqlite3, mpqueue.inbox\n"

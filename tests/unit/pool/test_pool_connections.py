@@ -98,19 +98,31 @@ def test_a_failed_job_does_not_leave_its_sqlite_transaction_open(
     assert (sorted(numbers), len(set(pids))) == ([0, 1, 3, 4], workers)
 
 
+@pytest.mark.parametrize("has_getter", [False, True])
 def test_a_connection_that_the_first_job_opens_is_checked_and_rolled_back(
-    rig: Rig, backend: Backend
+    rig: Rig, backend: Backend, has_getter: bool
 ) -> None:
     db: Any = None
 
-    def handle(number: int) -> None:
+    def get_db() -> Any:
         nonlocal db
         db = db or backend.connect()
+        return db
+
+    def use_variable(number: int) -> None:
+        get_db()
         db.execute(f"INSERT INTO effects VALUES ({number})")
         if number:
             db.commit()
 
+    def use_getter(number: int) -> None:
+        connection = get_db()
+        connection.execute(f"INSERT INTO effects VALUES ({number})")
+        if number:
+            connection.commit()
+
     rig.q.put_many(range(3))
+    handle = use_getter if has_getter else use_variable
     summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
     assert (summary.done, backend.effects()) == (2, [1, 2])
 
