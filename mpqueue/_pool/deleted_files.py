@@ -6,7 +6,9 @@ import contextlib
 import io
 import logging
 import os
+import sys
 import weakref
+from typing import Any
 
 from mpqueue._util import descriptors, linux
 
@@ -52,8 +54,17 @@ class DeletionCheck:
 
 def _is_log(descriptor: int) -> bool:
     """Return whether a logging handler owns the file. A failure to log does not fail a job."""
-    for reference in list(vars(logging)["_handlerList"]):
+    for handler in _logging_handlers():
         with contextlib.suppress(Exception):  # The logging handler may have no open file.
-            if reference().stream.fileno() == descriptor:
+            file = getattr(handler, "stream", None) or handler._sink._file
+            if file.fileno() == descriptor:
                 return True
     return False
+
+
+def _logging_handlers() -> list[Any]:
+    """Return the handlers of `logging` and of Loguru. Neither package has a public list of them."""
+    handlers = [reference() for reference in list(vars(logging)["_handlerList"])]
+    with contextlib.suppress(KeyError, AttributeError):
+        handlers += sys.modules["loguru"].logger._core.handlers.values()
+    return handlers

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from mpqueue._checks import background_work, uncommitted
 from mpqueue._core import retries, stdlib_compat
 from mpqueue._pool import (
+    aiosqlite_threads,
     completion,
     connections,
     fork_signals,
@@ -89,7 +90,8 @@ def main(
     # application's default, because the handler may start processes too.
     multiprocessing.set_start_method(application.start_method, force=True)
     _serve(application, end, inherited, preloaded)
-    failures = output.finalize(inherited, needed=end) + stray_errors.thread_failures[:1]
+    unclosed = aiosqlite_threads.close_after_other_threads()
+    failures = output.finalize(inherited, needed=end) + unclosed + stray_errors.thread_failures[:1]
     # Set each signal that has a Python handler to SIG_IGN. Otherwise, the exiting interpreter would
     # restore the default action, and such a signal could then kill the worker.
     for number in signal.valid_signals() - {signal.SIGCHLD}:
