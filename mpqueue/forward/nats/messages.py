@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import base64
 import json
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
@@ -115,15 +116,27 @@ class Messages:
         A subject mapping in the server's configuration has this effect, and the server's response
         to a publish does not show it. Messages that readers have already removed are ignored.
         """
-        next_link = self.scan()
-        for seq in seqs:
-            link = await next_link(seq)
-            message = None if link and link.seq == seq else await self.get(seq=seq)
-            if message and message.subject != self.subject:
-                raise SinkRefused(
-                    f"the server stored a message for {self.subject} under the subject "
-                    f"{message.subject}; remove the mapping from the server's configuration"
-                )
+        absent, size = await self._absent(seqs), _PIPELINE_BYTES_MAX // self.client.max_payload
+        while absent:
+            group = {seq: b'{"seq":%d}' % seq for seq in absent[: max(1, size)]}
+            responses = await self._requests.fetch(group)
+            for raw in responses.values():
+                if raw and raw["subject"] != self.subject:
+                    raise SinkRefused(
+                        f"the server stored a message for {self.subject} under the subject "
+                        f"{raw['subject']}; remove the mapping from the server's configuration"
+                    )
+            absent = [seq for seq in absent if seq not in responses]
+
+    async def _absent(self, seqs: list[int]) -> list[int]:
+        """Return those of the stream sequence numbers `seqs` that the subject does not have."""
+        next_link, following, absent = self.scan(), 0.0, []
+        for seq in sorted(seqs):
+            if following < seq:  # Otherwise, an earlier response has already covered `seq`.
+                following = link.seq if (link := await next_link(seq)) else math.inf
+            if following != seq:
+                absent.append(seq)
+        return absent
 
     async def locate(self, records: Sequence[Record], first: int, last: int) -> dict[Offset, int]:
         """Return the stream sequence numbers of the records that the subject has, by offset.
@@ -318,17 +331,22 @@ class Messages:
                 high = middle
         return seq
 
-    async def await_replication(self, timeout_s: float) -> None:
-        """Wait until the leader has stored or rejected every message that it has received.
+    async def last_accepted(self, timeout_s: float) -> int:
+        """Return the stream sequence number of the last message that the leader has accepted.
 
-        This method publishes a message that expects an impossible sequence number. The leader
-        handles messages in order, so the rejection of that message shows that all earlier ones were
-        handled.
+        That message may still be waiting for replication. This method publishes a message that
+        expects an impossible sequence number, and reads the actual one from the rejection. A NATS
+        2.10 leader responds only after it has stored or rejected all earlier messages.
+
+        Raise SinkUnavailable if the message is rejected for another reason.
         """
         headers = {"Nats-Expected-Last-Sequence": str(1 << 59)}
         reply = await self.client.request(self.subject, b"", timeout_s, headers=headers)
-        if (ack := json.loads(reply.data)).get("error", {}).get("err_code") != WRONG_LAST_SEQUENCE:
+        error = (ack := json.loads(reply.data)).get("error", {})
+        if error.get("err_code") != WRONG_LAST_SEQUENCE:
             raise SinkUnavailable(describe_rejection(ack))
+        number = error.get("description", "").rpartition(" ")[2]  # "wrong last sequence: 12"
+        return int(number) if number.isdigit() else 0
 
     async def is_at(self, record: Record, seq: int | None) -> bool:
         """Return whether the stream stores the record under this sequence number."""

@@ -41,7 +41,7 @@ from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, Messages
 from mpqueue.forward.nats.receipt import Receipt, hash_offset
 from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record
-from mpqueue.forward.sink import RecordRefused, SinkRefused
+from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable
 
 T = TypeVar("T")
 
@@ -53,6 +53,8 @@ _CHUNK = 128
 # The server rejects a message with this header, but first checks whether its id is a duplicate. An
 # impossible `Nats-Expected-Last-Sequence` would not do, because a single replica checks that first.
 _INVALID = {"Nats-Rollup": "invalid"}
+_OVERLOADED = "too many requests"  # The server's error if the stream's input buffer is full.
+_REPLICATION_POLL_S = 0.02
 
 
 def predecessors(
@@ -177,10 +179,31 @@ class Publisher:
             self._may_be_rejected = False
             last_seq = await self._await(self._send_fast(batch, after), timeout_s)
             await self._check()
+            if not last_seq:
+                await self._await_replication(timeout_s)
             totals = before, self.totals
             seqs = await fast_batch.verify(self._messages, batch, last_seq, *totals, recall)
         self._resize(grow=len(seqs) == count)
         return [{"seq": seq} for seq in seqs]
+
+    async def _await_replication(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` until `totals` includes every message accepted by the leader.
+
+        The error that ends a batch can arrive before the batch's earlier messages are replicated.
+        Without this wait, those messages would be sent again, one at a time.
+        """
+        accepted, deadline = math.inf, monotonic() + timeout_s
+        while monotonic() < deadline:
+            try:
+                # Ask each time, because the number falls if an accepted message cannot be stored.
+                accepted = min(accepted, await self._messages.last_accepted(timeout_s))
+            except SinkUnavailable as error:
+                if _OVERLOADED not in str(error):
+                    return
+            await self._check()
+            if self.totals.last_seq >= accepted:
+                return
+            await asyncio.sleep(_REPLICATION_POLL_S)
 
     def _resize(self, grow: bool) -> None:
         """Double the size of the next fast batch, or reduce it to one record."""
@@ -231,7 +254,7 @@ class Publisher:
     async def _recall(self, records: Sequence[Record]) -> list[int]:
         """Return the sequence number that the server remembers for each record's id, or 0.
 
-        The question is an empty message with that id, which the server does not store.
+        To ask, this method publishes an empty message with each id, which is not stored.
         """
         inbox = self._expect(len(records))
         for number, record in enumerate(records):
@@ -275,8 +298,8 @@ class Publisher:
             unnumbered = any(not acks[number].get("seq") for number in pending)
             if unnumbered and self._clustered and not self._may_be_rejected:
                 # A duplicate has no sequence number if its original was rejected or is still
-                # being replicated. Wait for replication, and then try the same id once more.
-                await self._messages.await_replication(timeout_s)
+                # being replicated. This request waits for replication. Then try the same id again.
+                await self._messages.last_accepted(timeout_s)
                 self._may_be_rejected = True
                 continue
             pending = [

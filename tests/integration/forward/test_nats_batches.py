@@ -6,6 +6,7 @@ A single server stands in for the cluster.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
@@ -21,7 +22,7 @@ import mpqueue
 from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
-from mpqueue.forward import Forwarder, open_sink
+from mpqueue.forward import Forwarder, SinkUnavailable, open_sink
 from test_failover import require_recent_nats
 from test_nats_mappings import MappingServer
 from test_nats_model import stored_numbers
@@ -335,6 +336,46 @@ def test_consumed_messages_are_not_repeated_if_the_question_about_their_ids_fail
     with mock.patch("mpqueue.forward.nats.publisher.Publisher._recall", fail):
         Forwarder(q, open_sink(nats.url, create=True), retry_timeout=0).run(once=True)
     assert (bodies(nats, q), network.after) == (ITEMS[-1:], None)
+
+
+def test_a_rejected_batch_is_verified_only_after_its_messages_are_replicated(
+    nats: Nats, network: Network, q: mpqueue.Queue
+) -> None:
+    from mpqueue.forward.nats.messages import Messages
+
+    async def reject_early(client: Any) -> None:
+        late.extend(network.batch[:-1])
+        network.batch, network.drop = network.batch[-1:], ITEMS[8]
+
+    async def last_accepted(messages: Messages, timeout_s: float) -> int:
+        if next(calls) == 0:
+            raise SinkUnavailable("too many requests")
+        if late:  # Replicate one more message.
+            await network.store(messages.client, *late.pop(0))
+        return await original(messages, timeout_s) + len(late)
+
+    late, calls, original = list[Any](), itertools.count(), Messages.last_accepted
+    network.before, sink = reject_early, open_sink(nats.url, create=True)
+    with (
+        mock.patch.object(Messages, "last_accepted", last_accepted),
+        mock.patch.object(sink, "write", wraps=sink.write) as write,
+    ):
+        Forwarder(q, sink, retry_timeout=0).run(once=True)
+    assert (bodies(nats, q), late) == (ITEMS, [])
+    assert write.call_args_list[1].args[0][0].body == ITEMS[8]
+
+
+def test_a_consumed_batch_is_verified_without_a_round_trip_for_each_item(
+    nats: Nats, network: Network, q: mpqueue.Queue
+) -> None:
+    from mpqueue.forward.nats.reads import Requests
+
+    q.put_many(ITEMS * 49)
+    network.after = lambda client: client.jsm(timeout=60).purge_stream("mpq")
+    with mock.patch.object(Requests, "fetch", autospec=True, side_effect=Requests.fetch) as fetch:
+        Forwarder(q, open_sink(nats.url, create=True), retry_timeout=0).run(once=True)
+    assert (bodies(nats, q), network.sizes) == (ITEMS[-1:], [499])
+    assert fetch.call_count < 50
 
 
 def test_allow_atomic_is_refused_in_a_cluster(
