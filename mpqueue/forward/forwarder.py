@@ -40,15 +40,16 @@ from mpqueue._core.forward_state import SYNC_S, StateFile
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._core.retention import NEVER_CHECKED_NS, forwarder_consumer
 from mpqueue._model.forwarding.ledger import offset_of, position_of
-from mpqueue._model.forwarding.messages import EXTENT_SEPARATOR
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets, Sequencer
 from mpqueue._util import log
 from mpqueue._util.backoff import Backoff
+from mpqueue._util.deferral import Deferral
 from mpqueue._util.durations import polling_interval
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import is_dead_letter_queue
 from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
+from mpqueue.forward.choice import Choice
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.pacer import Pacer
 from mpqueue.forward.probe import Run
@@ -195,8 +196,7 @@ class Forwarder:
             # Do not quote a misplaced URL or connection string, which may contain a password.
             shown = "that looks like a URL" if re.search("[:=@]", name) else repr(name)
             raise ValueError(f"invalid name {shown}; use up to 64 letters, digits, _ and -")
-        if acked not in (None, "resend", "skip"):
-            raise ValueError(f"invalid value {acked!r} for acked; use 'resend', 'skip' or None")
+        self._choice = Choice(acked, lambda text: self._warn(f"{self._sink.name}: {text}"))
         decodes = queue._encode is not None and not queue.options.codec.endswith("+aes")
         if decodes and self._needs_bytes:
             raise ValueError(
@@ -213,10 +213,6 @@ class Forwarder:
         self._retry_timeout = retry_timeout
         self._wait = wait
         self._strict = strict
-        self._acked = acked
-        # Each key is the summary of a possible loss to which --acked was applied. Its value is true
-        # once `_reporting_choice()` has warned about that loss.
-        self._problems: dict[str, bool] = {}
         self._trust_backup = trust_backup
         self._warn = on_warning or (lambda text: log.warn("%s", text))
         self._offsets = Offsets(queue)
@@ -224,6 +220,9 @@ class Forwarder:
         if queue._encode is not None:
             self._records = DecryptedRecords(self._offsets, queue)
         self._backoff = Backoff()
+        # Active from the start of a write until its items are acked. If SIGTERM interrupted that
+        # period, the next run could repeat the batch.
+        self._deferral = Deferral()
         # Whether a connection has ever succeeded. By default, failures are retried only after that.
         self._reached = False
         self._connected = False  # Whether the current run has connected at least once.
@@ -356,8 +355,8 @@ class Forwarder:
             ValueError: `acked` was given. It is not allowed here, because a sink acts on it as soon
                 as the sink is opened, and so could reset its offset during the check.
         """
-        if self._acked is not None:
-            raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
+        if (acked := self._choice.value) is not None:
+            raise ValueError(f"check() cannot apply acked={acked!r}; omit it or call run()")
         min_retain_s = self._sink._min_retain_s
         with forwarder_consumer(self._queue, self._wait, min_retain_s), closing(self._sink):
             with closing(StateFile(self._queue)) as file, _checking(self._sink):
@@ -444,7 +443,7 @@ class Forwarder:
             name=self._name,
             strict=self._strict,
             acked=self._use_choice,
-            on_choice=lambda problem: self._problems.setdefault(problem, False),
+            on_choice=self._choice.record_use,
             on_removed=self._report_removed,
             trust_backup=self._trust_backup,
             warn=self._warn,
@@ -466,29 +465,7 @@ class Forwarder:
         self.lost_is_exact = False
 
     def _use_choice(self) -> str | None:
-        return self._acked
-
-    @contextmanager
-    def _reporting_choice(self) -> Iterator[None]:
-        """Tell the operator why --acked took effect, when the `with` block ends.
-
-        The block connects to the sink. For each possible loss to which the forwarder applied
-        --acked, issue one warning, such as "--acked resend applies because the address has
-        changed". If the block raises SinkRefused, issue no warning.
-        """
-        try:
-            yield
-        except SinkRefused:
-            self._problems.clear()
-            raise
-        finally:
-            for problem, reported in self._problems.items():
-                if (choice := self._acked) and not reported:
-                    self._problems[problem] = True
-                    # Only the displayed text may change, because the state file stores a hash of
-                    # the original.
-                    reason = problem.replace(EXTENT_SEPARATOR, ": ")
-                    self._warn(f"{self._sink.name}: --acked {choice} applies because {reason}")
+        return self._choice.value
 
     def _forward(
         self, feed: Feed, reconciler: Reconciler, file: StateFile, once: bool, interval: float
@@ -508,6 +485,8 @@ class Forwarder:
                             # can leave the state half updated.
                             self._save_and_ack(feed, reconciler)
                             raise
+                        finally:
+                            self._deferral.end()
                         # If the connection is only a few seconds old, use it for the final check.
                         # Reconnecting would take a large share of such a short run.
                         if time.monotonic() < recent_until:
@@ -543,6 +522,9 @@ class Forwarder:
         checked_at, busy_check_s, wait = time.monotonic(), _BUSY_CHECK_S, timeout
         took = 0.0
         while True:
+            if self._deferral.pending or not feed.unacked:
+                self._save_and_ack(feed, reconciler)
+                self._deferral.end()
             self._heartbeat()
             until_check = max(0.001, checked_at + _IDLE_CHECK_S - time.monotonic())
             try:
@@ -565,6 +547,7 @@ class Forwarder:
             if batch is not None:
                 reconciler.verify_bases()
                 reconciler.verify_new_offsets(batch)
+                self._deferral.is_active = True
                 self._deliver(feed, reconciler, batch)
                 wait = min(timeout, SYNC_S)  # If no batch follows, wake soon to flush the state.
                 continue
@@ -739,16 +722,10 @@ class Forwarder:
         resent, unreported = self.resent, file.state.unreported - self._removed
         started, began = time.time_ns(), time.monotonic()
         try:
-            with self._reporting_choice():
+            with self._choice.connecting():
                 reconciler.connect()
-            self._connected, self._connect_s = True, time.monotonic() - began
-            if self._acked is not None and not self._problems:
-                self._warn(
-                    f"{self._sink.name}: --acked {self._acked} was not needed, because the "
-                    "forwarder found no possible loss that requires this option"
-                )
-            # --acked applies only up to the first successful connection.
-            self._reached, self._acked = True, None
+            self._reached = self._connected = True
+            self._connect_s = time.monotonic() - began
             if not self._writes_failing:
                 self._note_success()
             for batch in self._in_batches(self._missing(reconciler)):

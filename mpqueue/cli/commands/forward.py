@@ -191,6 +191,7 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     forwarder._reported_after = (exit_codes.Terminated,)
     forwarder._before_reporting = Interrupts.finalize_status
     forwarder._interrupt_at = _interrupt_at
+    Interrupts.defer_with(forwarder._deferral)
     # Keep notifying systemd's watchdog during a connection attempt only if the sink has a timeout
     # of its own. For any other sink, the notifications must stop, so that systemd kills the process
     # if the attempt hangs.

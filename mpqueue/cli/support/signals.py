@@ -9,6 +9,7 @@ import time
 from types import FrameType
 from typing import Any, ClassVar, Self
 
+from mpqueue._util.deferral import Deferral
 from mpqueue._util.signals import DUPLICATE_WINDOW_S, TERMINATING, keep_exit_statuses, not_ignored
 from mpqueue.cli.support import exit_codes
 from mpqueue.cli.support.watchdog import watchdog
@@ -20,6 +21,7 @@ _FATAL = signal.valid_signals() - {
     *(signal.SIGKILL, signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU),
     *(signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV),
 }
+_DEFERRAL_MAX_S = 2.0
 
 
 class SignalPipe:
@@ -67,6 +69,13 @@ class Interrupts:
     def __init__(self, *, exiting: bool = False) -> None:
         """`exiting` is true if the process exits after the block."""
         self._exiting = exiting
+        self._deferral = Deferral()
+
+    @classmethod
+    def defer_with(cls, deferral: Deferral) -> None:
+        """Postpone Terminated while `deferral` is active, but by at most `_DEFERRAL_MAX_S`."""
+        if cls._current is not None:
+            cls._current._deferral = deferral
 
     @classmethod
     def finalize_status(cls) -> None:
@@ -126,8 +135,14 @@ class Interrupts:
             return
         self._raised, self.number = now, number
         watchdog.start()
-        if not self.status_is_final:
-            raise KeyboardInterrupt if number == signal.SIGINT else exit_codes.Terminated(number)
+        if self.status_is_final:
+            return
+        if number == signal.SIGINT:
+            raise KeyboardInterrupt
+        if not self._deferral.is_active:
+            raise exit_codes.Terminated(number)
+        self._deferral.pending = exit_codes.Terminated(number)
+        watchdog.call_at(now + _DEFERRAL_MAX_S, self._deferral.end)
 
     def _unraisable(self, error: sys.UnraisableHookArgs) -> None:
         """Exit if an interrupt was raised inside a destructor, where Python would ignore it."""

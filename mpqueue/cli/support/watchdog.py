@@ -16,7 +16,7 @@ import math
 import os
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
@@ -32,6 +32,10 @@ class Expired(BaseException):
     """Raised at a deadline. It is not an Exception, so that retry loops do not catch it."""
 
 
+def _expire() -> None:
+    raise Expired
+
+
 class OutputWatchdog:
     """Disconnects each standard output stream that stays full for one second."""
 
@@ -39,6 +43,7 @@ class OutputWatchdog:
         self._full_samples: dict[int, int] = {}
         self._previous: Any = None
         self._deadline = math.inf
+        self._at_deadline: Callable[[], object] = _expire
 
     @property
     def stdout_stalled(self) -> bool:
@@ -59,12 +64,20 @@ class OutputWatchdog:
             signal.signal(signal.SIGALRM, self._previous)
             self._full_samples = {}
 
+    def call_at(self, deadline: float, function: Callable[[], object]) -> None:
+        """Start the timer, and call `function` from its signal handler at a monotonic time.
+
+        The deadline replaces any earlier one.
+        """
+        self.start()
+        self._deadline, self._at_deadline = math.inf, function
+        self._deadline = deadline
+
     @contextlib.contextmanager
     def interrupt_at(self, deadline: float) -> Iterator[None]:
         """Start the timer, and raise Expired in the block at the monotonic time `deadline`."""
-        self.start()
         try:
-            self._deadline = deadline
+            self.call_at(deadline, _expire)
             yield
         finally:
             self._deadline = math.inf
@@ -80,7 +93,7 @@ class OutputWatchdog:
                     (break_pipe if descriptor == STDOUT else discard)(descriptor)
         if time.monotonic() >= self._deadline:
             self._deadline = math.inf
-            raise Expired
+            self._at_deadline()
 
 
 def break_pipe(descriptor: int) -> None:

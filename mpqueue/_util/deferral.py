@@ -1,0 +1,23 @@
+"""Postpone the exception of a signal handler until the interrupted code reaches a safe point."""
+
+from __future__ import annotations
+
+
+class Deferral:
+    """The state that a signal handler shares with the code that it can interrupt.
+
+    Attributes:
+        is_active: Whether the handler should store its exception in `pending` instead of raising.
+        pending: The postponed exception, or None.
+    """
+
+    def __init__(self) -> None:
+        self.is_active = False
+        self.pending: BaseException | None = None
+
+    def end(self) -> None:
+        """Stop postponing, and raise the postponed exception if there is one."""
+        self.is_active = False
+        error, self.pending = self.pending, None
+        if error:
+            raise error
