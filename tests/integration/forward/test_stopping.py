@@ -2,6 +2,7 @@
 
 import json
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from unittest import mock
 
@@ -10,6 +11,9 @@ import pytest
 from conftest import OpenQueue
 from mpqueue.cli import main
 from mpqueue.cli.support import signals
+from mpqueue.cli.support.exit_codes import Terminated
+from mpqueue.forward import Forwarder, Record
+from test_forwarder import MemorySink
 
 
 @pytest.mark.parametrize("signaled", [0, 1, 2])
@@ -34,3 +38,19 @@ def test_a_write_that_hangs_is_interrupted(
     url = f"exec:cat >/dev/null; kill -{name} $PPID; sleep 600"
     with mock.patch.object(signals, "_DEFERRAL_MAX_S", limit):
         assert (main(["forward", q.path, url, "--timeout", "10m"]), len(q)) == (status, 1)
+
+
+def test_the_batch_is_acked_even_if_the_next_one_was_prefetched(open_queue: OpenQueue) -> None:
+    class Prefetching(MemorySink):
+        prefetch = list
+
+        def write(self, batch: Sequence[Record]) -> int:
+            assert self.prefetch()
+            running._deferral.pending = Terminated()
+            return super().write(batch)
+
+    (q := open_queue()).put_many([b"0", b"1", b"2"])
+    running = Forwarder(q, sink := Prefetching(), batch=1)
+    with pytest.raises(Terminated):
+        running.run()
+    assert (sink.bodies(), len(q)) == ([b"0"], 2)
