@@ -93,8 +93,10 @@ def _restore_interrupt_flag() -> None:
     CPython sets a flag if the code that it runs from source text raises KeyboardInterrupt. Older
     versions clear that flag whenever they run more source text, as namedtuple() does in an import.
     """
-    is_interactive = hasattr(sys, "ps1")
-    if type(getattr(sys, "last_value", None)) is KeyboardInterrupt and not is_interactive:
+    # An interactive prompt, Tkinter and others also set these variables, but keep running.
+    error, trace = getattr(sys, "last_value", None), getattr(sys, "last_traceback", None)
+    ended_program = trace and trace.tb_frame.f_back is None and not hasattr(sys, "ps1")
+    if ended_program and type(error) is KeyboardInterrupt:
         with suppress(KeyboardInterrupt):
             exec("raise KeyboardInterrupt")
 

@@ -23,7 +23,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, partial
-from itertools import islice, takewhile
+from itertools import takewhile
 from types import FunctionType, MethodType, ModuleType
 from typing import NamedTuple, TypeGuard
 
@@ -32,9 +32,11 @@ from mpqueue._checks.call_stack import is_application_module
 
 LookUp = Callable[[str], object]
 
-# used_by() reads source files while an item is in flight, so it follows only this many calls.
-_CALLS_MAX = 64
-_RESULTS_MAX = 256  # The most calls whose return values one search translates.
+# used_by() reads source files while an item is in flight, so it examines only this many functions.
+_FUNCTIONS_MAX = 64
+# A function is examined again for each different set of arguments. These are the limits for one
+# function and for all of them.
+_REPEATS_MAX, _CALLS_MAX = 64, 512
 _NAMES_MAX = 8  # The most names that one expression is translated into.
 _DECORATORS_MAX = 8
 _IO_ERRORS = frozenset({"OSError", "IOError", "ConnectionError", "BrokenPipeError"})
@@ -64,57 +66,73 @@ class _Search:
     def __init__(self, look_up: LookUp, module: object) -> None:
         self._look_up, self._module = cache(look_up), module
         self._definition, self._assignments = cache(source.definition), cache(_assignments)
-        self._known: dict[tuple[ast.AST, _Scope], list[str]] = {}
-        self._results_left = _RESULTS_MAX
+        self._variables: dict[tuple[_Scope, str], list[str]] = {}
+        self._globals: dict[tuple[str, int, str], str] = {}
+        self._returned: dict[_Scope, list[str]] = {}
         self._active: set[ast.AST] = set()  # The functions whose results are being translated.
 
     def names_of(self, node: ast.AST | None, scope: _Scope) -> list[str]:
         """Return the outermost caller's names for the values that an expression may have."""
-        if node is None:
-            return []
-        if (node, scope) not in self._known:
-            self._known[node, scope] = []  # This ends the recursion for `node = node.next`.
-            with suppress(*source.UNREADABLE, TypeError):
-                names = dict.fromkeys(self._translate(node, scope))
-                self._known[node, scope] = list(islice(names, _NAMES_MAX))
-        return self._known[node, scope]
+        with suppress(*source.UNREADABLE, TypeError):
+            return list(dict.fromkeys(self._translate(node, scope)))[:_NAMES_MAX]
+        return []
 
-    def _translate(self, node: ast.AST, scope: _Scope) -> Iterator[str]:
+    def _translate(self, node: ast.AST | None, scope: _Scope) -> Iterator[str]:
         match node:
             case ast.Name(name) if not scope.function or name == buffered_output.STDOUT:
                 yield name
-            case ast.Name(name) if name not in scope.local_names:
-                yield f"{scope.function}.<{name}>"
+            case ast.Name(name) if name in scope.local_names:
+                yield from self._local(name, scope)
             case ast.Name(name):
-                yield from (value for parameter, value in scope.arguments if parameter == name)
-                for value in self._assignments(scope.node).get(name, ()):
-                    yield from self.names_of(value, scope)
+                yield self._nonlocal(name, scope.function)
             case ast.Attribute(value, attribute):
                 for owner in self.names_of(value, scope):
-                    yield (name := f"{owner}.{attribute}")
-                    if type(self._look_up(name)) is property:
+                    if type(self._look_up(name := f"{owner}.{attribute}")) is property:
                         yield from self._results(self._enter(f"{name}.fget", [[owner]], {}))
+                    else:
+                        yield name
             case ast.Call():
                 yield from self._results(self.callees(node, scope))
             case ast.BoolOp(_, values):
                 yield from (name for value in values for name in self.names_of(value, scope))
 
-    def _results(self, functions: Iterable[_Scope]) -> list[str]:
-        """Return the names of the values that `functions` may return."""
-        names = []
+    def _local(self, variable: str, scope: _Scope) -> list[str]:
+        if (scope, variable) not in self._variables:
+            names = [name for parameter, name in scope.arguments if parameter == variable]
+            # Save the list before it is complete, to end the recursion for `node = node.next`.
+            self._variables[scope, variable] = names
+            for value in self._assignments(scope.node).get(variable, ()):
+                names += self.names_of(value, scope)
+        return self._variables[scope, variable]
+
+    def _nonlocal(self, variable: str, function: str) -> str:
+        """Return a name for a global or nonlocal variable of the function named `function`.
+
+        Every name is looked up before each ack, so the helpers that use one global variable share
+        one name for it. They do so only if their own names start with the same variable, because
+        the outermost caller may assign another function to that variable for each item.
+        """
+        name, value = f"{function}.<{variable}>", self._look_up(function)
+        if type(value) is not FunctionType or variable in value.__code__.co_freevars:
+            return name
+        key = function.partition(".")[0], id(value.__globals__), variable
+        return self._globals.setdefault(key, name)
+
+    def _results(self, functions: Iterable[_Scope]) -> Iterator[str]:
+        """Yield the names of the values that `functions` may return."""
         for function in functions:
-            if self._results_left and function.node not in self._active:
-                self._results_left -= 1
+            is_new = function not in self._returned and function.node not in self._active
+            if is_new and len(self._returned) < _CALLS_MAX:
                 self._active.add(function.node)
-                for node in ast.walk(function.node):
-                    if isinstance(node, ast.Return):
-                        names += self.names_of(node.value, function)
+                returns = (x for x in ast.walk(function.node) if isinstance(x, ast.Return))
+                names = [name for each in returns for name in self.names_of(each.value, function)]
+                self._returned[function] = names
                 self._active.remove(function.node)
-        return names
+            yield from self._returned.get(function, ())
 
     def callees(self, call: ast.Call, caller: _Scope) -> Iterator[_Scope]:
         """Yield the application's functions that `call` may run."""
-        function, arguments = _without_indirection(call)
+        function, arguments = _without_super(call)
         for called in self.names_of(function, caller):
             name, bound = _unwrap(called, self._look_up)
             if name and _is_helper(self._look_up(name), self._module):
@@ -145,7 +163,8 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
     `look_up` returns the current value of a dotted name in `nodes`, and `module` is the name of
     their module. A call is followed only if the called name already refers to a function.
     """
-    found, seen, search = Resources(set(), set()), set[object](), _Search(look_up, module)
+    found, search = Resources(set(), set()), _Search(look_up, module)
+    seen: dict[object, set[object]] = {}  # The sets of arguments for each function.
     pending = deque(map(_Scope, nodes))
     while pending:
         scope = pending.popleft()
@@ -158,11 +177,20 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
             # Some versions of Python cannot inspect an object whose class is unhashable.
             with suppress(*source.UNREADABLE, TypeError):
                 for callee in search.callees(call, scope):
-                    key = look_up(callee.function), callee.arguments, is_optional
-                    if key not in seen and len(seen) < _CALLS_MAX:
-                        seen.add(key)
+                    if _add_call(seen, look_up(callee.function), (callee.arguments, is_optional)):
                         pending.append(callee._replace(is_optional=is_optional))
     return found
+
+
+def _add_call(seen: dict[object, set[object]], function: object, arguments: object) -> bool:
+    """Add a call to `seen`, unless it is already there or exceeds a limit. Return True if added."""
+    if (calls := seen.get(function)) is None:
+        has_room = len(seen) < _FUNCTIONS_MAX
+    else:
+        has_room = len(calls) < _REPEATS_MAX and sum(map(len, seen.values())) < _CALLS_MAX
+    if is_added := has_room and arguments not in (calls or ()):
+        seen.setdefault(function, set()).add(arguments)
+    return is_added
 
 
 def _assignments(function: ast.AST) -> dict[str, list[ast.AST | None]]:
@@ -175,20 +203,15 @@ def _assignments(function: ast.AST) -> dict[str, list[ast.AST | None]]:
     return found
 
 
-def _without_indirection(call: ast.Call) -> tuple[ast.AST, list[ast.expr]]:
+def _without_super(call: ast.Call) -> tuple[ast.AST, list[ast.expr]]:
     """Return the function that a call runs, and its positional arguments.
 
-    For `asyncio.to_thread(save, value)`, the function is `save`. For `super().save(value)`, it is
-    the method of the first base class.
+    For `super().save(value)`, the function is the method of the first base class.
     """
-    match call:
-        case ast.Call(ast.Attribute(ast.Call(ast.Name("super")), method), arguments):
+    match call.func:
+        case ast.Attribute(ast.Call(ast.Name("super")), method):
             base = ast.Attribute(ast.Name("__class__"), "__base__")
-            return ast.Attribute(base, method), [ast.Name("self"), *arguments]
-        case ast.Call(_, [function, *arguments]) if source.called_name(call) == "to_thread":
-            return function, arguments
-        case ast.Call(ast.Attribute(_, "run_in_executor"), [_, function, *arguments]):
-            return function, arguments
+            return ast.Attribute(base, method), [ast.Name("self"), *call.args]
     return call.func, call.args
 
 

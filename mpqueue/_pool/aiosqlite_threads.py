@@ -40,13 +40,16 @@ def _waited_for() -> set[threading.Thread]:
 def _close(connections: dict[threading.Thread, Any], failures: list[str]) -> None:
     import asyncio
 
+    from mpqueue._util.sqlite_locks import process_has_write_lock
+
     while others := _waited_for() - connections.keys():
         others.pop().join()
     for connection in connections.values():
         try:
             with suppress(ValueError):  # Another thread has closed the connection.
-                if connection.in_transaction:
-                    failures.append("an aiosqlite connection had an uncommitted transaction")
+                # With `autocommit=False`, a transaction is always open, even without writes.
+                if connection.in_transaction and process_has_write_lock():
+                    failures.append("an aiosqlite connection had uncommitted writes")
                 asyncio.run(connection.close())
         except Exception as error:
             failures.append(f"it could not close an aiosqlite connection: {error}")

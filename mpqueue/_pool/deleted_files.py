@@ -56,7 +56,8 @@ def _is_log(descriptor: int) -> bool:
     """Return whether a logging handler owns the file. A failure to log does not fail a job."""
     for handler in _logging_handlers():
         with contextlib.suppress(Exception):  # The logging handler may have no open file.
-            file = getattr(handler, "stream", None) or handler._sink._file
+            sink = getattr(handler, "_sink", handler)  # A Loguru handler delegates to its sink.
+            file = getattr(sink, "stream", None) or getattr(sink, "_stream", None) or sink._file
             if file.fileno() == descriptor:
                 return True
     return False

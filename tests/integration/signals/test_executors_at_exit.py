@@ -164,10 +164,18 @@ q.put(b"job")
 q.get()
 q.task_done()
 threading.Thread(target=q.get, daemon=True).start()
-signal.raise_signal(signal.SIGINT)
 """
 
 
-def test_watching_the_executors_does_not_change_the_exit_status_of_ctrl_c(spool: Path) -> None:
-    command = [sys.executable, "-P", "-c", INTERRUPTED, str(spool)]
-    assert subprocess.run(command, capture_output=True).returncode == -signal.SIGINT
+@pytest.mark.parametrize(
+    ("ending", "status"),
+    [
+        ("signal.raise_signal(signal.SIGINT)", -signal.SIGINT),
+        ("import code; code.InteractiveConsole().push('raise KeyboardInterrupt'); eval('1')", 0),
+    ],
+)
+def test_watching_the_executors_does_not_change_the_exit_status_of_ctrl_c(
+    spool: Path, ending: str, status: int
+) -> None:
+    command = [sys.executable, "-P", "-c", INTERRUPTED + ending, str(spool)]
+    assert subprocess.run(command, capture_output=True).returncode == status

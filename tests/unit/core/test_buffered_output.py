@@ -41,6 +41,7 @@ class Writer:
     def put(file): save(file)
     @classmethod
     def put_in(cls, file): cls.put(file)
+    def execute(self): self.add()
     def alias(self): first = self.file; second = first; second.write("1")
     def either(self, file): file = file or get_log(); file.write("1")
     @property
@@ -49,9 +50,18 @@ class Writer:
 class Child(Writer):
     def add(self): super().add()
 
+def level1(): level2()
+def level2(): level3()
+def level3(): level4()
+def level4(): level5()
+def level5(): level6()
+def level6(): report()
 def get_log(): return LOG
 def last(node): return hasattr(node, "left") and (last(node.left) or last(node.right)).write("")
-def to_thread(*args): return list(map(args[0], args[1:]))
+def advance(step): step = step.execute()
+def visit(node):
+    if not hasattr(node, "left"): return
+    left = node.left; right = node.right; visit(left); visit(right)
 
 def main(q, out, path, check):
     global LOG
@@ -95,7 +105,8 @@ WRITES = [
     "writer.either(None)",
     "last(writer); save(out)",
     "child.add()",
-    "to_thread(save, out)",
+    "advance(writer)",
+    "visit(writer); level1()",
 ]
 INBOX = (
     "import sqlite3, mpqueue.inbox\n"
