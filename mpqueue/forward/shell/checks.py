@@ -13,7 +13,11 @@ from dataclasses import replace
 from itertools import pairwise, takewhile
 
 from mpqueue.forward.shell.curl import overlooks_http_failure
-from mpqueue.forward.shell.retries import find_draining_program, reads_batch_twice
+from mpqueue.forward.shell.retries import (
+    find_draining_program,
+    has_second_reader,
+    reads_batch_twice,
+)
 from mpqueue.forward.shell.simulation import (
     DISABLES_ERREXIT,
     RUNS_EVAL,
@@ -78,9 +82,8 @@ _RETRIES_WITHOUT_INPUT = (
     "with 'cat >FILE', and give each program '<FILE'"
 )
 _HTTP_STATUS = (
-    "curl can exit with status 0 after an HTTP error or a redirect, so the batch could be lost. "
-    "Add '--fail --location --max-redirs 0' to the curl command. If the command checks the HTTP "
-    "status itself, start it with 'set +e;' to turn this check off"
+    "curl can exit with status 0 after an HTTP error or a redirect, so the items that it sends "
+    "could be lost. Add '--fail --location --max-redirs 0' to each curl command that sends data"
 )
 
 
@@ -186,6 +189,6 @@ def find_problem(command: str) -> str | None:
         return f"{problem}. {_OPT_OUT_HINT}"
     if program := find_draining_program(tree):
         return _DRAINED.format(program)
-    if reads_batch_twice(tree):
+    if reads_batch_twice(tree) or has_second_reader(command, tree):
         return _RETRIES_WITHOUT_INPUT
     return _HTTP_STATUS if overlooks_http_failure(_with_errexit(tree)) else None

@@ -49,9 +49,6 @@ _READS_ALL = re.compile(r"""tee |cat *(?:$|>)|[^ '"]*curl .*(?:@-|-T ?-)['"]?(?!
 
 def reads_batch_twice(script: Node) -> bool:
     """Return whether `script` can run a second sender after the first has consumed the batch."""
-    replaces_stdin = any(re.match("exec .*<", node.text) for node in script.walk())
-    if _count_readers(script) > 1 and not replaces_stdin:
-        return True
     steps = [part for part in script.parts if not re.match("(?:set|trap|cd|export) ", part.text)]
     readers = [node.parts[-1] for node in script.walk() if node.kind == "|"]
     if any(each.kind == "until" for each in readers + (steps if len(steps) == 1 else [])):
@@ -79,6 +76,12 @@ def find_draining_program(script: Node) -> str | None:
                 if match := _DRAINS.match(node.text):
                     return match[1]
     return None
+
+
+def has_second_reader(command: str, script: Node) -> bool:
+    """Return whether two programs of `command` read all of stdin. `script` is its syntax tree."""
+    # The tree does not show which programs read a here-document, or a file after `exec <FILE`.
+    return _count_readers(script) > 1 and not re.search(r"<<|\bexec +0?<", command)
 
 
 def _count_readers(node: Node) -> int:

@@ -239,12 +239,12 @@ def _unquote(word: str) -> str:
 def _replace_here_document(document: re.Match[str]) -> str:
     """Return the text that replaces a here-document before the command is parsed.
 
-    That text consists of an input redirection, the substitutions that the document's body runs, and
-    the rest of the line on which the `<<` operator appears.
+    That text consists of the substitutions that the document's body runs, followed by the
+    rest of the line on which the `<<` operator appears.
     """
     quote, _, rest, body = document.groups()
     found = [] if quote else re.findall(rf"\\.|(\${_PARENTHESES}|`[^`]*`)", body)
-    return " ".join(["</dev/null", *filter(None, found), rest])
+    return " ".join([*filter(None, found), rest])
 
 
 def parse(command: str) -> Node:

@@ -56,6 +56,11 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         "curl -fL --post301 -d @- URL",
         'body=$(cat); timeout 60 curl -f -d "$body" URL | cat',
         f"curl {STATUS} -d @- URL",
+        "xargs -I{} curl -d {} URL",
+        'while read -r line || [ -n "$line" ]; do curl -d "$line" URL; done',
+        "curl --proxy socks5://unused -d @- URL",
+        f"post() {{ curl {STATUS} -d @- URL; }}; post | grep -q ^2",
+        "post() { curl -d @- URL; }; post",
         f"curl -L {STATUS} -d @- URL | grep -q ^2",
         f"curl {STATUS} -d @- URL | grep -q ^2",
         f'code=$(curl {STATUS} -d @- URL); [ "$code" = 200 ]',
@@ -79,15 +84,22 @@ def test_a_command_is_refused_exactly_if_curl_can_lose_the_batch(
     assert REMEDY in (problem or "") if is_unsafe else problem is None
 
 
+def test_curl_is_checked_if_jq_extracts_its_data() -> None:
+    command = 'jq -r .body | while read -r body; do curl -d "$body" URL; done'
+    assert REMEDY in (find_problem(command) or "")
+
+
 @pytest.mark.parametrize(
     "command",
     [
         "send; curl -f https://example.net/heartbeat",
-        "send || { curl -d failed https://example.net/alert; exit 1; }",
+        'send || { curl -d "failed on $HOSTNAME" -d to=me@example.net URL; exit 1; }',
+        f'token=$(curl -fL -d "key=$KEY" LOGIN); curl {REMEDY} -H "$token" -d @- URL',
         'send; { curl -d "$HOSTNAME" https://example.net/log || true; }',
         "curl -T - ftp://example.net/batch",
+        "set +e; curl -d @- https://example.net >reply && grep -q stored reply",
         "curl -K settings -d @- https://example.net",
-        "set +e; curl -d @- -o reply https://example.net && grep -q stored reply",
+        "curl -d @- -o reply https://example.net && grep -q stored reply",
     ],
 )
 def test_other_uses_of_curl_are_accepted(command: str) -> None:

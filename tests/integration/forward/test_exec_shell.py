@@ -553,6 +553,7 @@ def test_a_script_file_or_a_literal_script_is_accepted(command: str) -> None:
         "token=$(login); until curl -d @- URL; do sleep 1; done; logger sent",
         "read -r token <file; curl -d @- A || curl -d @- B",
         "token=$(head -n 1 file); curl -d @- A || curl -d @- B",
+        "for db in a b; do send $db <<END\n$(cat)\nEND\ndone",
         "date >stamp; uptime >>log; curl -d @- A || curl -d @- B",
     ],
 )
