@@ -220,8 +220,7 @@ class Forwarder:
         if queue._encode is not None:
             self._records = DecryptedRecords(self._offsets, queue)
         self._backoff = Backoff()
-        # Active from the start of a write until its items are acked. If SIGTERM interrupted that
-        # period, the next run could repeat the batch.
+        # Postpones SIGTERM until the current batch is acked. See `BaseSink._finishes_writes`.
         self._deferral = Deferral()
         # Whether a connection has ever succeeded. By default, failures are retried only after that.
         self._reached = False
@@ -547,7 +546,7 @@ class Forwarder:
             if batch is not None:
                 reconciler.verify_bases()
                 reconciler.verify_new_offsets(batch)
-                self._deferral.is_active = True
+                self._deferral.is_active = self._sink._finishes_writes
                 self._deliver(feed, reconciler, batch)
                 wait = min(timeout, SYNC_S)  # If no batch follows, wake soon to flush the state.
                 continue

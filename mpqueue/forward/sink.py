@@ -227,6 +227,10 @@ class BaseSink(Sink):
     # a rotation only while the file is open, so the forwarder does not call `close()` before it
     # calls `open()` again.
     _is_file = False
+    # Whether SIGTERM should wait briefly for the current write, because the next run may be unable
+    # to tell what an interrupted write has stored. This is unsafe if the write starts a program,
+    # which could receive the signal too and then report a false success.
+    _finishes_writes = False
     _min_retain_s = 0.0  # While the forwarder runs, it retains acked items for at least this long.
     # Whether a failover can replace the sink with a server that has received different items.
     _can_fail_back = True

@@ -77,6 +77,7 @@ class NatsSubject(BaseSink):
     unverified: tuple[str, ...] = evidence.UNVERIFIED
     _slow_link = False  # True after a disconnect in the middle of a response. See `nats.reads`.
     receipt = 0
+    _finishes_writes = True  # Readers can remove a batch's messages before the next run sees them.
     _notes: str | None = None
 
     def __init__(self, url: str, options: SinkOptions) -> None:

@@ -5,9 +5,12 @@ A single server stands in for the cluster.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import json
+import os
+import signal
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
@@ -22,6 +25,8 @@ import mpqueue
 from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
+from mpqueue.cli import main
+from mpqueue.cli.support import signals
 from mpqueue.forward import Forwarder, SinkUnavailable, open_sink
 from test_failover import require_recent_nats
 from test_nats_mappings import MappingServer
@@ -466,3 +471,37 @@ def test_a_former_name_causes_no_warning_about_slow_forwarding(
     text = forward_once(nats.url, "--name", "new", "--acked", "skip")
     nats.call(lambda js: js.delete_stream("new"))
     assert ("slow" in text, network.sizes) == (False, [9])
+
+
+def test_sigterm_does_not_make_the_next_run_repeat_a_consumed_batch(
+    nats: Nats, network: Network, q: mpqueue.Queue
+) -> None:
+    async def consume_and_stop(client: Any) -> None:
+        os.kill(os.getpid(), signal.SIGTERM)
+        await client.jsm(timeout=60).purge_stream("mpq")
+
+    q.put(b"next batch")
+    network.after, command = consume_and_stop, ["forward", q.path, nats.url, "--batch", "10"]
+    with mock.patch.object(signals, "_DEFERRAL_MAX_S", 600):
+        assert (main([*command, "--create"]), len(q)) == (0, 1)
+    assert main([*command, "--once"]) == 0
+    assert bodies(nats, q) == [ITEMS[-1], b"next batch"]
+
+
+@pytest.mark.parametrize(
+    ("number", "limit", "status"), [(signal.SIGTERM, 0.1, 0), (signal.SIGINT, 600, 130)]
+)
+def test_a_write_that_hangs_is_interrupted_by_a_signal(
+    nats: Nats, network: Network, q: mpqueue.Queue, number: int, limit: float, status: int
+) -> None:
+    async def hang(_: Any) -> None:
+        os.kill(os.getpid(), number)
+        await asyncio.Event().wait()
+
+    network.before = hang
+    with (
+        mock.patch.object(signals, "_DEFERRAL_MAX_S", limit),
+        mock.patch.object(Forwarder, "_stop_timeout_s", 60),
+    ):
+        assert main(["forward", q.path, nats.url, "--create", "--timeout", "10m"]) == status
+    assert len(q) == len(ITEMS)

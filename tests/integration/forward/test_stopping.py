@@ -1,43 +1,22 @@
-"""SIGTERM lets the forwarder finish its current batch, but only for a limited time."""
+"""What the forwarder acks when SIGTERM arrives during a write. See also test_nats_batches.py."""
 
-import json
-import shlex
 from collections.abc import Sequence
-from pathlib import Path
-from unittest import mock
 
 import pytest
 
 from conftest import OpenQueue
 from mpqueue.cli import main
-from mpqueue.cli.support import signals
 from mpqueue.cli.support.exit_codes import Terminated
 from mpqueue.forward import Forwarder, Record
 from test_forwarder import MemorySink
 
 
-@pytest.mark.parametrize("signaled", [0, 1, 2])
-def test_the_next_run_does_not_repeat_the_batch(
-    open_queue: OpenQueue, tmp_path: Path, signaled: int
+def test_a_command_that_ends_after_sigterm_does_not_confirm_its_batch(
+    open_queue: OpenQueue,
 ) -> None:
-    (q := open_queue()).put_many([b"0", b"1", b"2"])
-    path = shlex.quote(str(out := tmp_path / "out"))
-    url = f"exec:cat >>{path}; n=$(wc -l <{path}); [ $n != {signaled + 1} ] || kill $PPID"
-    command = ["forward", q.path, url, "--batch", "1"]
-    with mock.patch.object(signals, "_DEFERRAL_MAX_S", 600):
-        assert (main(command), len(q)) == (0, 2 - signaled)
-    assert main([*command, "--once"]) == 0
-    assert [json.loads(line)["body"] for line in out.read_text().splitlines()] == ["0", "1", "2"]
-
-
-@pytest.mark.parametrize(("name", "limit", "status"), [("TERM", 0.1, 0), ("INT", 600, 130)])
-def test_a_write_that_hangs_is_interrupted(
-    open_queue: OpenQueue, name: str, limit: float, status: int
-) -> None:
+    """The command may have received the signal too, and stopped without storing the batch."""
     (q := open_queue()).put(b"item")
-    url = f"exec:cat >/dev/null; kill -{name} $PPID; sleep 600"
-    with mock.patch.object(signals, "_DEFERRAL_MAX_S", limit):
-        assert (main(["forward", q.path, url, "--timeout", "10m"]), len(q)) == (status, 1)
+    assert (main(["forward", q.path, "exec:cat >/dev/null; kill $PPID"]), len(q)) == (0, 1)
 
 
 def test_the_batch_is_acked_even_if_the_next_one_was_prefetched(open_queue: OpenQueue) -> None:
