@@ -33,7 +33,7 @@ from mpqueue._checks.call_stack import is_application_module
 LookUp = Callable[[str], object]
 
 # used_by() reads source files while an item is in flight, so it examines only this many functions.
-_FUNCTIONS_MAX = 64
+_FUNCTIONS_MAX = 128
 # A function is examined again for each different set of arguments. These are the limits for one
 # function and for all of them.
 _REPEATS_MAX, _CALLS_MAX = 64, 512
@@ -108,15 +108,18 @@ class _Search:
     def _nonlocal(self, variable: str, function: str) -> str:
         """Return a name for a global or nonlocal variable of the function named `function`.
 
-        Every name is looked up before each ack, so the helpers that use one global variable share
-        one name for it. They do so only if their own names start with the same variable, because
-        the outermost caller may assign another function to that variable for each item.
+        Every name is looked up before each ack, so the many helpers that use one global variable
+        should not each have a name for it. All but the first one use its module's name for it. The
+        first keeps its own name, which still works if the application later calls a similar
+        function from another module instead.
         """
         name, value = f"{function}.<{variable}>", self._look_up(function)
         if type(value) is not FunctionType or variable in value.__code__.co_freevars:
             return name
         key = function.partition(".")[0], id(value.__globals__), variable
-        return self._globals.setdefault(key, name)
+        module = source.module_name(value)
+        is_first = self._globals.setdefault(key, name) == name
+        return name if is_first or not module else f"{module}.{variable}"
 
     def _results(self, functions: Iterable[_Scope]) -> Iterator[str]:
         """Yield the names of the values that `functions` may return."""
@@ -253,7 +256,8 @@ def handler_connections(handler: object) -> Callable[[], Iterator[object]] | Non
     """
 
     def look_up(name: str) -> object:
-        return source.follow(handler, name.split(".")[1:])
+        first, *attributes = name.split(".")
+        return source.follow(handler if first == "handler" else source.module(first), attributes)
 
     module = getattr(handler.func if type(handler) is partial else handler, "__module__", None)
     names = used_by([ast.Call(ast.Name("handler"), [], [])], look_up, module).connections

@@ -64,9 +64,9 @@ def _parse(lines: list[str], code: CodeType) -> ast.AST | None:
 
 def _lines_from_loader(code: CodeType) -> list[str]:
     """Return the source lines of a module that is not a plain file, such as one in a zipapp."""
-    for module in list(sys.modules.values()):
-        if type(module) is ModuleType and vars(module).get("__file__") == code.co_filename:
-            return linecache.getlines(code.co_filename, vars(module))
+    for each in list(sys.modules.values()):
+        if type(each) is ModuleType and vars(each).get("__file__") == code.co_filename:
+            return linecache.getlines(code.co_filename, vars(each))
     return []
 
 
@@ -108,6 +108,8 @@ def look_up(frame: FrameType, name: str) -> object:
     Before Python 3.13, this function also empties the copy of the variables in `frame.f_locals`.
     """
     first, *attributes = name.split(".")
+    if first.startswith("@"):
+        return follow(module(first), attributes)
     variables, code = frame.f_locals, frame.f_code
     value = variables.get(first, frame.f_globals.get(first))
     if (
@@ -123,6 +125,20 @@ def look_up(frame: FrameType, name: str) -> object:
         for variable in code.co_varnames + code.co_cellvars + code.co_freevars:
             variables.pop(variable, None)
     return follow(value, attributes)
+
+
+def module_name(function: FunctionType) -> str:
+    """Return a name for the module of `function`, such as "@app/jobs", or "" if it is not imported.
+
+    `look_up()` accepts the result as the first part of a dotted name.
+    """
+    name = "@" + str(function.__globals__.get("__name__")).replace(".", "/")
+    return name if getattr(module(name), "__dict__", None) is function.__globals__ else ""
+
+
+def module(name: str) -> object:
+    """Return the module that a result of `module_name()` refers to, or None."""
+    return sys.modules.get(name[1:].replace("/", ".")) if name.startswith("@") else None
 
 
 def follow(value: object, attributes: Iterable[str]) -> object:

@@ -7,6 +7,8 @@ import fcntl
 import os
 import resource
 import runpy
+import subprocess
+import sys
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
@@ -288,3 +290,30 @@ def test_only_the_functions_that_run_for_an_item_are_parsed(tmp_path: Path) -> N
     with mpqueue.Queue(tmp_path / "q") as q, mock.patch("ast.parse", wraps=ast.parse) as parse:
         assert run(q, code, tmp_path, tmp_path / "out") == [1, 2, 3]
     assert parse.called and not any("class Writer" in call.args[0] for call in parse.mock_calls)
+
+
+REBOUND = """
+import mpqueue, os, sys
+out = open(sys.argv[1] + ".out", "w")
+
+def first():
+    global first
+    first = None
+    out.write("1")
+
+def save(): out.write("1")
+def handle(): first() if first else save()
+
+with mpqueue.Queue(sys.argv[1]) as q, q.consumer() as consumer:
+    q.put_many([b"job"] * 3)
+    for item in consumer.drain():
+        with item:
+            handle()
+os._exit(0)
+"""
+
+
+def test_a_file_is_still_flushed_after_one_of_its_writers_is_removed(tmp_path: Path) -> None:
+    (script := tmp_path / "program.py").write_text(REBOUND)
+    subprocess.run([sys.executable, script, tmp_path / "q"], check=True)
+    assert (tmp_path / "q.out").read_text() == "111"
