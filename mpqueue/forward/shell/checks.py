@@ -83,7 +83,8 @@ _RETRIES_WITHOUT_INPUT = (
 )
 _HTTP_STATUS = (
     "curl can exit with status 0 after an HTTP error or a redirect, so the items that it sends "
-    "could be lost. Add '--fail --location --max-redirs 0' to each curl command that sends data"
+    "could be lost. Add '--fail --location --max-redirs 0' to each curl command that sends data. "
+    "To follow redirects, replace '--max-redirs 0' with '--post301 --post302'"
 )
 
 
@@ -191,4 +192,5 @@ def find_problem(command: str) -> str | None:
         return _DRAINED.format(program)
     if reads_batch_twice(tree) or has_second_reader(command, tree):
         return _RETRIES_WITHOUT_INPUT
-    return _HTTP_STATUS if overlooks_http_failure(_with_errexit(tree)) else None
+    opts_out = any(DISABLES_ERREXIT.match(each.text) for each in tree.walk())
+    return _HTTP_STATUS if not opts_out and overlooks_http_failure(tree) else None

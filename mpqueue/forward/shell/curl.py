@@ -17,7 +17,8 @@ from mpqueue.forward.shell.syntax import Node
 
 _CURL = re.compile(r"(?:^|[ /])curl ")  # A wrapper such as `sudo -u app` or `env` may come first.
 _OTHER_PROTOCOL = re.compile(r"(?!https?:|socks)\w+://")  # A SOCKS URL names a proxy.
-_FROM_FILE = re.compile(r"^@|^\w+=[@<]|@-$")  # As in `-d @-` or `-F file=@batch`.
+# Matches data from stdin or a file, as in `-d @-`, `-F file=@batch` or `-d "$(cat)"`.
+_FROM_FILE = re.compile(r"^@|^\w+=[@<]|@-$|\$\(cat\)")
 # One word can combine short options, as in `-fsSL`. A letter from this list takes a value, so the
 # rest of the word is not an option. The source is `curl --help all`.
 _SHORT_OPTIONS = re.compile(r"-([^-ACDEFHKPQTUXYbcdemortuwxyz]*.?)")
@@ -54,8 +55,10 @@ def _options(words: list[str]) -> Iterator[tuple[str, str]]:
 
 def _arguments(node: Node) -> list[str]:
     """Return the words of a curl command, without those of a wrapper such as `sudo`."""
-    with suppress(ValueError):  # shlex does not understand every form of quoting.
-        return list(dropwhile(lambda word: not _CURL.search(f"{word} "), shlex.split(node.source)))
+    for comments in False, True:  # A comment can have an unmatched quote.
+        with suppress(ValueError):  # shlex does not understand every form of quoting.
+            words = shlex.split(node.source.replace("\\\n", ""), comments)
+            return list(dropwhile(lambda word: not _CURL.search(f"{word} "), words))
     return []
 
 
@@ -86,10 +89,8 @@ def overlooks_http_failure(script: Node) -> bool:
     test such as `grep`. Even such a script is reported if curl can follow a redirect without the
     request body. A curl command that is marked as optional, as with `|| true`, is ignored.
     """
-    nodes = list(script.walk())
-    # The body of a function is examined where the function is called.
-    ignored = _within(node for node in nodes if node.kind == "function")
-    ignored |= _within(step for step, _ in ignored_conditions(script))
+    nodes = set(script.walk())
+    ignored = _within(step for step, _ in ignored_conditions(script))
     checked = _within(n for n in nodes if n.kind == "$(" or (n.kind == "|" and ends_with_test(n)))
     tests = [node.source for node in nodes if not node.kind and ends_with_test(node)]
     senders = set(filter(may_send, programs(script))) - ignored

@@ -44,7 +44,9 @@ _NO_STDIN = re.compile(
 )
 _NAMES_STDIN = re.compile(r"""(?:@-|/dev/stdin| -)['"]?(?!\S)""")
 # These commands certainly read all of stdin, unless their input is redirected.
-_READS_ALL = re.compile(r"""tee |cat *(?:$|>)|[^ '"]*curl .*(?:@-|-T ?-)['"]?(?!\S)""", re.DOTALL)
+_READS_ALL = re.compile(
+    r"""tee |cat *(?:>>? *(?!/dev/null)[^ >]+)?$|[^ '"]*curl .*(?:@-|-T ?-)['"]?(?!\S)""", re.DOTALL
+)
 
 
 def reads_batch_twice(script: Node) -> bool:

@@ -569,6 +569,8 @@ def test_a_retry_or_fallback_without_input_is_refused(prefix: str, command: str)
         "send || { logger failed; exit 1; }",
         "cat >batch; tee a <batch; cat batch | tee b",
         "cat >batch; exec <batch; tee a",
+        "cat >batch; cat >>all batch; cat >/dev/null",
+        "[ -e flag ] || set +e; cat >>out",
         "cat >config <<END\nkey\nEND\ntee a",
         'put() { tee "$1"; }; cat >batch; put a <batch; put b <batch',
         "[ -e flag ] && { tee a; exit; }; tee b",

@@ -11,7 +11,7 @@ from mpqueue.forward import Forwarder, Record
 from test_forwarder import MemorySink
 
 
-def test_a_command_that_ends_after_sigterm_does_not_confirm_its_batch(
+def test_a_command_that_ends_after_sigterm_confirms_nothing(
     open_queue: OpenQueue,
 ) -> None:
     """The command may have received the signal too, and stopped without storing the batch."""
