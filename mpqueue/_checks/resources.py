@@ -93,6 +93,8 @@ class _Search:
                         yield name
             case ast.Call():
                 yield from self._results(self.callees(node, scope))
+            case ast.IfExp(_, first, second):
+                yield from self.names_of(first, scope) + self.names_of(second, scope)
             case ast.BoolOp(_, values):
                 yield from (name for value in values for name in self.names_of(value, scope))
 
@@ -135,14 +137,24 @@ class _Search:
 
     def callees(self, call: ast.Call, caller: _Scope) -> Iterator[_Scope]:
         """Yield the application's functions that `call` may run."""
-        function, arguments = _without_super(call)
-        for called in self.names_of(function, caller):
-            name, bound = _unwrap(called, self._look_up)
+        for name, bound in self._targets(call.func, caller):
             if name and _is_helper(self._look_up(name), self._module):
-                known = takewhile(lambda each: not isinstance(each, ast.Starred), arguments)
+                known = takewhile(lambda each: not isinstance(each, ast.Starred), call.args)
                 passed = [[each] for each in bound] + [self.names_of(x, caller) for x in known]
                 named = {x.arg: self.names_of(x.value, caller) for x in call.keywords if x.arg}
                 yield from self._enter(name, passed, named)
+
+    def _targets(self, called: ast.AST, caller: _Scope) -> Iterator[tuple[str, list[str]]]:
+        """Yield the result of `_unwrap()` for each function that the expression may refer to."""
+        match called:
+            case ast.Attribute(ast.Call(ast.Name("super")), method):
+                (own_class,) = self.names_of(ast.Name("__class__"), caller)
+                for instance in self.names_of(ast.Name("self"), caller):
+                    if index := _definer(self._look_up(instance), self._look_up(own_class), method):
+                        name, _ = _unwrap(f"{instance}.<{index}>.{method}", self._look_up)
+                        yield name, [instance]
+            case _:
+                yield from (_unwrap(each, self._look_up) for each in self.names_of(called, caller))
 
     def _enter(
         self, name: str, passed: list[list[str]], named: dict[str, list[str]]
@@ -197,25 +209,28 @@ def _add_call(seen: dict[object, set[object]], function: object, arguments: obje
 
 
 def _assignments(function: ast.AST) -> dict[str, list[ast.AST | None]]:
-    """Return the expressions that a function assigns to each of its variables."""
+    """Return the expressions that a function assigns to each variable, including defaults."""
     found = defaultdict[str, list[ast.AST | None]](list)
     for node in ast.walk(function):
-        if isinstance(node, ast.Assign | ast.AnnAssign | ast.NamedExpr):
+        if isinstance(node, ast.arguments):
+            last_first = reversed(node.posonlyargs + node.args), reversed(node.defaults)
+            keywords = zip(node.kwonlyargs, node.kw_defaults, strict=True)
+            for parameter, default in *zip(*last_first, strict=False), *keywords:
+                found[parameter.arg].append(default)
+        elif isinstance(node, ast.Assign | ast.AnnAssign | ast.NamedExpr):
             for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
                 found[source.dotted_name(target)].append(node.value)
     return found
 
 
-def _without_super(call: ast.Call) -> tuple[ast.AST, list[ast.expr]]:
-    """Return the function that a call runs, and its positional arguments.
-
-    For `super().save(value)`, the function is the method of the first base class.
-    """
-    match call.func:
-        case ast.Attribute(ast.Call(ast.Name("super")), method):
-            base = ast.Attribute(ast.Name("__class__"), "__base__")
-            return ast.Attribute(base, method), [ast.Name("self"), *call.args]
-    return call.func, call.args
+def _definer(instance: object, after: object, method: str) -> int:
+    """Return the MRO index of the class in which `super(after, instance)` finds a method, or 0."""
+    is_past = False
+    for index, kind in enumerate(type(instance).__mro__):
+        if is_past and method in vars(kind):
+            return index
+        is_past |= kind is after
+    return 0
 
 
 def _calls_in(scope: _Scope) -> Iterator[tuple[ast.Call, bool]]:

@@ -6,9 +6,11 @@ import ast
 import dis
 import inspect
 import linecache
+import re
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import pairwise
 from tokenize import TokenError
 from types import CodeType, FrameType, FunctionType, MemberDescriptorType, ModuleType
 
@@ -33,7 +35,7 @@ def definition(code: CodeType) -> ast.AST:
         lines = linecache.getlines(path) or _lines_from_loader(code)
         with suppress(SyntaxError, TokenError):
             if lines and (node := _parse(lines, code)) and _matches(node, code):
-                return node
+                return _mangle(node, code)
         linecache.checkcache(path)  # The cached lines may predate a reload of the module.
     if lines and path.endswith(".py"):
         log.warn_rarely(
@@ -42,6 +44,18 @@ def definition(code: CodeType) -> ast.AST:
             path,
         )
     raise ValueError(f"the source code of {code.co_qualname} is unavailable")
+
+
+def _mangle(tree: ast.AST, code: CodeType) -> ast.AST:
+    """Rename private attributes as the compiler does: in the class Log, `__x` becomes `_Log__x`."""
+    # In a qualified name, each function but the last is followed by "<locals>".
+    pairs = pairwise(code.co_qualname.split("."))
+    classes = [name for name, following in pairs if "<locals>" not in (name, following)]
+    if classes and (prefix := classes[-1].lstrip("_")):
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Attribute) and re.fullmatch("__.*(?<!__)", node.attr):
+                node.attr = f"_{prefix}{node.attr}"
+    return tree
 
 
 def is_function(code: CodeType) -> bool:
@@ -145,8 +159,12 @@ def follow(value: object, attributes: Iterable[str]) -> object:
     """Return the value at the end of a chain of attributes, or None if one is missing.
 
     An attribute in angle brackets, such as "<log>", is a global or nonlocal variable of a function.
+    A number, such as "<1>", is the class at that index in an object's method resolution order.
     """
     for attribute in attributes:
+        if attribute.startswith("<") and attribute[1].isdigit():
+            value = next(iter(type(value).__mro__[int(attribute[1:-1]) :]), None)
+            continue
         if attribute.startswith("<"):
             value = _variable_of(value, attribute[1:-1]) if type(value) is FunctionType else None
             continue

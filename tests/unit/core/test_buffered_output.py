@@ -49,8 +49,15 @@ class Writer:
     @property
     def current(self): return self.file
 
-class Child(Writer):
+class Mixin:
     def add(self): super().add()
+
+class Child(Mixin, Writer):
+    def add(self): super().add()
+    def private(self): self.__add()
+    def __add(self): self.file.write("1")
+
+def choose(wanted): file = LOG if wanted else None; file.write("1")
 
 def level1(): level2()
 def level2(): level3()
@@ -70,6 +77,7 @@ def main(q, out, path, check):
     LOG, writer, child = out, Writer(out), Child(out)
     method, prepared, hidden = writer.add, functools.partial(report, depth=0), [save]
     def closure(): out.write("1")
+    def by_default(value, file=LOG): file.write("1")
     self = types.SimpleNamespace(out=out, callback=save)
     rows, records, late = csv.writer(out), csv.DictWriter(out, ["n"]), None
 {}
@@ -107,6 +115,9 @@ WRITES = [
     "writer.either(None)",
     "last(writer); save(out)",
     "child.add()",
+    "child.private()",
+    "choose(True)",
+    "by_default(1)",
     "advance(writer)",
     "visit(writer); level1()",
 ]
