@@ -321,8 +321,17 @@ class Nats(Broker):
         ]
         settings = self.directory / "settings"
         settings.write_text(f"max_payload: {self.too_large}\n{self.settings}")
+        # After the last stream is deleted, the server removes the empty `streams` directory in the
+        # background. A stream that is created at that moment fails with error 10049. The
+        # placeholder keeps the directory from being empty.
+        placeholder = self.directory / "data/jetstream/$G/streams/.placeholder"
+        placeholder.unlink(missing_ok=True)  # The server would remove it while it starts.
         self.process = spawn_server([*arguments, "-c", settings], self.log)
         self._wait_until_ready()
+        while not placeholder.exists():
+            with contextlib.suppress(FileNotFoundError):  # The server also cleans up at startup.
+                placeholder.parent.mkdir(parents=True, exist_ok=True)
+                placeholder.touch()
 
     def is_ready(self) -> bool:
         if self._port < 0:
