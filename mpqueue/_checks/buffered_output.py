@@ -6,8 +6,11 @@ the item were acked and the process then killed, both the item and the line woul
 Python has no list of open files, so this module finds them in the source code. An *output* is the
 dotted name of an object that the code writes to, such as "self.log" for `self.log.write(line)`.
 
-Making stdout line-buffered would be simpler, but a signal handler that prints would then often
-raise RuntimeError, because it can interrupt the flush of another print() call.
+Flushing every open file would be simpler, but is unsafe. A forked consumer would also flush the
+buffers that it inherited from its parent, and the parent's data would be written twice.
+
+Making stdout line-buffered is unsafe too. A signal handler that prints would then often raise
+RuntimeError, because it can interrupt the flush of another print() call.
 """
 
 from __future__ import annotations
@@ -30,6 +33,12 @@ from mpqueue._checks.call_stack import frame_of
 from mpqueue._util import readiness
 
 _METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
+# The standard library's wrappers of a file, as (module, class, attribute with the wrapped object).
+_WRAPPERS = (
+    ("csv", "DictWriter", "writer"),
+    ("tempfile", "_TemporaryFileWrapper", "file"),
+    ("codecs", "StreamReaderWriter", "stream"),
+)
 STDOUT = "<stdout>"  # The output of print(). This cannot be the name of a variable.
 # An output gets this suffix, as in "self.log?", if the application catches and ignores its write
 # errors. A failure to flush such an output does not prevent the ack.
@@ -60,12 +69,13 @@ def output_of(call: ast.Call) -> ast.AST | None:
 
 
 def may_be_file(frame: FrameType, output: str) -> bool:
-    """Return whether an output is a buffered file, or has no value yet."""
-    return (value := _value_of(frame, output)) is None or is_file(value)
+    """Return whether an output refers to a buffered file, or has no value yet."""
+    values = list(_values_of(frame, output))
+    return not values or any(value is None or is_file(value) for value in values)
 
 
 def is_file(value: object) -> bool:
-    """Return whether `value` is a buffered, writable file from open(), or a CSV writer for one."""
+    """Return whether `value` is a buffered, writable file from open(), or a wrapper of one."""
     return _file_of(value) is not None
 
 
@@ -75,19 +85,20 @@ def flush_in_caller(code: CodeType, outputs: Iterable[str]) -> None:
         flush(frame, outputs)
 
 
-def _value_of(frame: FrameType, output: str) -> object:
+def _values_of(frame: FrameType, output: str) -> Iterable[object]:
     name = output.removesuffix(OPTIONAL)
-    return sys.stdout if name == STDOUT else source.look_up(frame, name)
+    return [sys.stdout] if name == STDOUT else source.look_up_all(frame, name)
 
 
 def _file_of(value: Any) -> Any:
     """Return the buffered file that `value` is or writes to, or None. The file may be closed."""
-    if type(value) is getattr(sys.modules.get("csv"), "DictWriter", None):
-        value = value.writer
+    for module, kind, attribute in _WRAPPERS:
+        if type(value) is getattr(sys.modules.get(module), kind, None):
+            return _file_of(vars(value).get(attribute))
     if type(value) is _csv.Writer:
         # A CSV writer has no attribute for its file, but refers to the file's write() method.
-        owners = (getattr(each, "__self__", None) for each in gc.get_referents(value))
-        value = next((owner for owner in owners if isinstance(owner, io.IOBase)), None)
+        methods = (getattr(each, "__wrapped__", each) for each in gc.get_referents(value))
+        return next(filter(None, (_file_of(getattr(x, "__self__", None)) for x in methods)), None)
     with suppress(ValueError):  # The file was detached.
         binary = value.buffer if type(value) is io.TextIOWrapper else value
         if type(binary) in (io.BufferedWriter, io.BufferedRandom) and type(binary.raw) is io.FileIO:
@@ -98,12 +109,15 @@ def _file_of(value: Any) -> Any:
 def flush(frame: FrameType, outputs: Iterable[str]) -> None:
     """Flush the outputs of `frame`. Raise OSError if that fails, unless the output is optional."""
     for output in outputs:
-        if (file := _file_of(_value_of(frame, output))) is not None:
-            lock = _locks.get(file) or _locks.setdefault(file, threading.RLock())
-            ignored = [OSError] if output.endswith(OPTIONAL) else []
+        ignored = [OSError] if output.endswith(OPTIONAL) else []
+        for file in filter(None, map(_file_of, _values_of(frame, output))):
             # ValueError means that the file was closed, which has flushed it.
-            with lock, suppress(ValueError, *ignored):
-                _flush_completely(file)
+            with suppress(ValueError, *ignored):
+                # Skip the pipes in a container. The work may not have used them, and a flush could
+                # wait forever for a thread that is blocked on one.
+                if source.MEMBER not in output or file.seekable():
+                    with _locks.get(file) or _locks.setdefault(file, threading.RLock()):
+                        _flush_completely(file)
 
 
 def _flush_completely(file: Any) -> None:

@@ -12,6 +12,10 @@ helper uses into a dotted name that its caller can look up:
   of `out.write()` has the output "self.log".
 - A call of a helper, or a property, becomes the expressions that it returns. This is how the
   connection in `get_db().execute(sql)` is found.
+- An element of a container becomes all of its elements, because the key is unknown. The output of
+  `files[key].write()` is "files.<*>". The results of a cached function are treated in the same way.
+- A call of a class becomes a name such as "Job.<+>". It is used to find the methods of an object
+  that does not exist yet.
 
 An object that only a helper's local variable refers to has no name, and is not found.
 """
@@ -23,7 +27,8 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, partial
-from itertools import takewhile
+from inspect import signature
+from itertools import chain, takewhile
 from types import FunctionType, MethodType, ModuleType
 from typing import NamedTuple, TypeGuard
 
@@ -37,8 +42,10 @@ _FUNCTIONS_MAX = 128
 # A function is examined again for each different set of arguments. These are the limits for one
 # function and for all of them.
 _REPEATS_MAX, _CALLS_MAX = 64, 512
-_NAMES_MAX = 8  # The most names that one expression is translated into.
+_NAMES_MAX = 16  # The most names that one expression is translated into.
+_HANDLERS_MAX = 32  # The most functions that `handlers[kind](value)` is assumed to call.
 _DECORATORS_MAX = 8
+_DICT_METHODS = "get", "setdefault", "values"
 _IO_ERRORS = frozenset({"OSError", "IOError", "ConnectionError", "BrokenPipeError"})
 _ALL_ERRORS = frozenset({"Exception", "BaseException"})
 
@@ -79,26 +86,50 @@ class _Search:
 
     def _translate(self, node: ast.AST | None, scope: _Scope) -> Iterator[str]:
         match node:
-            case ast.Name(name) if not scope.function or name == buffered_output.STDOUT:
-                yield name
-            case ast.Name(name) if name in scope.local_names:
-                yield from self._local(name, scope)
+            case ast.Name(buffered_output.STDOUT):
+                yield buffered_output.STDOUT
             case ast.Name(name):
-                yield self._nonlocal(name, scope.function)
+                if name not in scope.local_names:
+                    yield self._nonlocal(name, scope.function) if scope.function else name
+                yield from self._aliases(name, scope)
             case ast.Attribute(value, attribute):
                 for owner in self.names_of(value, scope):
                     if type(self._look_up(name := f"{owner}.{attribute}")) is property:
                         yield from self._results(self._enter(f"{name}.fget", [[owner]], {}))
                     else:
                         yield name
+                if name := source.dotted_name(node):
+                    yield from self._aliases(name, scope)
+            case ast.Subscript(container):
+                yield from (f"{x}.{source.MEMBER}" for x in self.names_of(container, scope))
+            case ast.Call(ast.Name("getattr"), [owner, ast.Constant(str(name)), *_]):
+                if name.isidentifier():
+                    yield from self.names_of(ast.Attribute(owner, name), scope)
             case ast.Call():
-                yield from self._results(self.callees(node, scope))
+                called = self.names_of(node.func, scope)
+                yield from self._results(self.callees(node, called, scope))
+                yield from filter(None, map(self._stored_result, called))
             case ast.IfExp(_, first, second):
                 yield from self.names_of(first, scope) + self.names_of(second, scope)
             case ast.BoolOp(_, values):
                 yield from (name for value in values for name in self.names_of(value, scope))
 
-    def _local(self, variable: str, scope: _Scope) -> list[str]:
+    def _stored_result(self, name: str) -> str:
+        """Return a name for the result of a class, cached function or dict method, or ""."""
+        called = self._look_up(name)
+        if issubclass(type(called), type):
+            return f"{name}.{source.NEW}"
+        if source.is_cache(called):
+            function = self._look_up(f"{name}.__wrapped__")
+            is_constant = type(function) is FunctionType and not signature(function).parameters
+            return f"{name}.{source.CACHED if is_constant else source.MEMBER}"
+        owner, _, method = name.rpartition(".")
+        if method in _DICT_METHODS and issubclass(type(self._look_up(owner)), dict):
+            return owner if method == "values" else f"{owner}.{source.MEMBER}"
+        return ""
+
+    def _aliases(self, variable: str, scope: _Scope) -> list[str]:
+        """Return the names of the values that `scope` binds to a variable or an attribute."""
         if (scope, variable) not in self._variables:
             names = [name for parameter, name in scope.arguments if parameter == variable]
             # Save the list before it is complete, to end the recursion for `node = node.next`.
@@ -135,16 +166,18 @@ class _Search:
                 self._active.remove(function.node)
             yield from self._returned.get(function, ())
 
-    def callees(self, call: ast.Call, caller: _Scope) -> Iterator[_Scope]:
-        """Yield the application's functions that `call` may run."""
-        for name, bound in self._targets(call.func, caller):
+    def callees(self, call: ast.Call, called: list[str], caller: _Scope) -> Iterator[_Scope]:
+        """Yield the helpers that `call` may run. `called` has the names of `call.func`."""
+        for name, bound in self._targets(call.func, called, caller):
             if name and _is_helper(self._look_up(name), self._module):
                 known = takewhile(lambda each: not isinstance(each, ast.Starred), call.args)
-                passed = [[each] for each in bound] + [self.names_of(x, caller) for x in known]
+                passed = ([bound] if bound else []) + [self.names_of(x, caller) for x in known]
                 named = {x.arg: self.names_of(x.value, caller) for x in call.keywords if x.arg}
                 yield from self._enter(name, passed, named)
 
-    def _targets(self, called: ast.AST, caller: _Scope) -> Iterator[tuple[str, list[str]]]:
+    def _targets(
+        self, called: ast.AST, names: list[str], caller: _Scope
+    ) -> Iterator[tuple[str, list[str]]]:
         """Yield the result of `_unwrap()` for each function that the expression may refer to."""
         match called:
             case ast.Attribute(ast.Call(ast.Name("super")), method):
@@ -154,7 +187,14 @@ class _Search:
                         name, _ = _unwrap(f"{instance}.<{index}>.{method}", self._look_up)
                         yield name, [instance]
             case _:
-                yield from (_unwrap(each, self._look_up) for each in self.names_of(called, caller))
+                split = (source.split_members(x, self._look_up, _HANDLERS_MAX) for x in names)
+                for each in chain.from_iterable(split):
+                    name, bound = _unwrap(each, self._look_up)
+                    if bound and bound[0].endswith(source.NEW):
+                        # When the item is acked, one of the other names may refer to the instance.
+                        suffix = each.removeprefix(bound[0])
+                        bound = [x.removesuffix(suffix) for x in names if x.endswith(suffix)]
+                    yield name, bound
 
     def _enter(
         self, name: str, passed: list[list[str]], named: dict[str, list[str]]
@@ -184,14 +224,16 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
     while pending:
         scope = pending.popleft()
         for node in late_commit.connections_in(scope.node):
-            found.connections.update(search.names_of(node, scope))
+            # The other connections in a container may belong to other work, so check none of them.
+            names = search.names_of(node, scope)
+            found.connections.update(name for name in names if source.MEMBER not in name)
         for call, is_optional in _calls_in(scope):
             suffix = buffered_output.OPTIONAL if is_optional else ""
             outputs = search.names_of(buffered_output.output_of(call), scope)
             found.outputs.update(output + suffix for output in outputs)
             # Some versions of Python cannot inspect an object whose class is unhashable.
             with suppress(*source.UNREADABLE, TypeError):
-                for callee in search.callees(call, scope):
+                for callee in search.callees(call, search.names_of(call.func, scope), scope):
                     if _add_call(seen, look_up(callee.function), (callee.arguments, is_optional)):
                         pending.append(callee._replace(is_optional=is_optional))
     return found
@@ -209,7 +251,11 @@ def _add_call(seen: dict[object, set[object]], function: object, arguments: obje
 
 
 def _assignments(function: ast.AST) -> dict[str, list[ast.AST | None]]:
-    """Return the expressions that a function assigns to each variable, including defaults."""
+    """Return the expressions that each variable of a function may be equal to.
+
+    They are its default, the values that are assigned to it, and the places in which it is stored.
+    For example, `file = files[key] = open(path)` makes `file` equal to `files[key]`.
+    """
     found = defaultdict[str, list[ast.AST | None]](list)
     for node in ast.walk(function):
         if isinstance(node, ast.arguments):
@@ -218,8 +264,15 @@ def _assignments(function: ast.AST) -> dict[str, list[ast.AST | None]]:
             for parameter, default in *zip(*last_first, strict=False), *keywords:
                 found[parameter.arg].append(default)
         elif isinstance(node, ast.Assign | ast.AnnAssign | ast.NamedExpr):
-            for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
-                found[source.dotted_name(target)].append(node.value)
+            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+            places = [each for each in targets if isinstance(each, ast.Attribute | ast.Subscript)]
+            for target in targets:
+                others = (each for each in places if each is not target)
+                found[source.dotted_name(target)] += node.value, *others
+            if isinstance(node.value, ast.Name):
+                found[node.value.id] += places
+        elif isinstance(node, ast.For | ast.comprehension):
+            found[source.dotted_name(node.target)].append(ast.Subscript(node.iter, ast.Constant(0)))
     return found
 
 
@@ -289,8 +342,8 @@ def _unwrap(name: str, look_up: LookUp) -> tuple[str, list[str]]:
     if value is None or issubclass(type(value), type | ModuleType):
         return "", []
     if owner and type(value) is not staticmethod:
-        instance = look_up(owner)
-        if type(value) is classmethod or value is source.follow(type(instance), [attribute]):
+        kind = look_up(owner) if owner.endswith(source.NEW) else type(look_up(owner))
+        if type(value) is classmethod or value is source.follow(kind, [attribute]):
             bound = [owner]
     for _ in range(_DECORATORS_MAX):
         if type(value) is MethodType:

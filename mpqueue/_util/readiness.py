@@ -24,8 +24,14 @@ def writable(file: Any, timeout: float | None = None) -> bool:
 
 
 def _wait(files: Iterable[Any], event: int, timeout: float | None) -> list[int]:
+    milliseconds = None if timeout is None else min(max(0, timeout) * 1000, _TIMEOUT_MAX_MS)
+    if not hasattr(select, "poll"):  # eventlet removes it, and its own select() has no limit.
+        descriptors = [file if isinstance(file, int) else file.fileno() for file in files]
+        reads, writes = (descriptors, []) if event == select.POLLIN else ([], descriptors)
+        seconds = milliseconds and milliseconds / 1000
+        reads, writes, _ = select.select(reads, writes, [], seconds)  # noqa: TID251
+        return reads + writes
     poll = select.poll()
     for file in files:
         poll.register(file, event)
-    milliseconds = None if timeout is None else min(max(0, timeout) * 1000, _TIMEOUT_MAX_MS)
     return [descriptor for descriptor, _ in poll.poll(milliseconds)]

@@ -21,7 +21,7 @@ from mpqueue.otel import Traced
 from mpqueue.stores import MemoryStore, StoreQueue
 
 PROGRAM = """
-import contextlib, sqlite3, tempfile, threading, types
+import contextlib, functools, sqlite3, tempfile, threading, types
 import sqlalchemy as sa
 from sqlalchemy import orm
 
@@ -48,7 +48,8 @@ def main(consumer, traced, db, engine):
         db.commit()
 
     self = types.SimpleNamespace(db=db)
-    lock = threading.Lock()
+    lock, local, shards = threading.Lock(), threading.local(), [db]
+    local.db, cached = db, functools.cache(lambda: db)
 {}
 """
 INSERT = "INSERT INTO effects VALUES (1)"
@@ -68,7 +69,14 @@ REFUSED = [
     "with db, consumer.reserve_buffer(1) as batch: save()",
     "with db:\n for item in consumer.drain():\n  with item: save()",
 ]
+# A PostgreSQL connection would count as shared here, because pytest may run other threads.
+REFUSED_WITH_SQLITE = [
+    RESERVE + "try:\n with item: local.db.execute(INSERT)\nfinally: db.rollback()",
+    RESERVE + "try:\n with item: cached().execute(INSERT)\nfinally: db.rollback()",
+]
 ACCEPTED = [
+    RESERVE + "with item: local.db.execute(INSERT); local.db.commit()",
+    RESERVE + "with item: shards[0].execute(INSERT)\ndb.commit()",
     RESERVE + "with item, db: save()",
     RESERVE + "with item, db, lock: save()",
     RESERVE + "with item:\n with db, lock: save()",
@@ -98,8 +106,9 @@ def test_a_block_is_refused_only_if_it_leaves_writes_to_an_outer_transaction(
     url = "sqlite://" if backend.kind == "sqlite" else "postgresql+psycopg://"
     engine = sqlalchemy.create_engine(url, creator=backend.connect, poolclass=sqlalchemy.NullPool)
     q: Any = mpqueue.Queue(tmp_path / "q") if kind == "queue" else StoreQueue(MemoryStore())
+    refused = REFUSED + (REFUSED_WITH_SQLITE if backend.kind == "sqlite" else [])
     with contextlib.closing(q), q.consumer() as consumer:
-        for number, block in enumerate(REFUSED + ACCEPTED):
+        for number, block in enumerate(refused + ACCEPTED):
             if kind == "store" and "reserve_buffer" in block:
                 continue
             script = tmp_path / f"program{number}.py"
@@ -110,7 +119,7 @@ def test_a_block_is_refused_only_if_it_leaves_writes_to_an_outer_transaction(
                 main(consumer, Traced(q), backend.connect(), engine)
             except mpqueue.UnsettledItem as error:
                 refusal = str(error)
-            if block in REFUSED:
+            if block in refused:
                 assert ("uncommitted writes" in refusal, len(q)) == (True, 1), block
                 consumer.reserve().ack()
             else:

@@ -10,6 +10,7 @@ import runpy
 import subprocess
 import sys
 import textwrap
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,11 +19,11 @@ from unittest import mock
 import pytest
 
 import mpqueue
-from mpqueue._util.readiness import writable
+from mpqueue._util.readiness import readable, writable
 from mpqueue.stores import MemoryStore, StoreQueue
 
 PROGRAM = """
-import contextlib, csv, functools, json, sys, types
+import codecs, collections, contextlib, csv, functools, json, sys, tempfile, threading, types
 
 def save(file):
     file.write("1")
@@ -72,14 +73,44 @@ def visit(node):
     if not hasattr(node, "left"): return
     left = node.left; right = node.right; visit(left); visit(right)
 
+FILES, LOCAL, LAZY = {{}}, threading.local(), None
+def stored(key):
+    if key not in FILES: FILES.update({{key: LOG}})
+    return FILES[key]
+def fill(key): file = hide(LOG); FILES[key] = file; file.write("1")
+def per_thread():
+    file = getattr(LOCAL, "file", None)
+    if file is None: file = LOCAL.file = hide(LOG)
+    return file
+@functools.cache
+def cached(): return hide(LOG)
+@functools.lru_cache
+def cached_by(key): return hide(LOG) if key else None
+def lazy():
+    global LAZY
+    if LAZY is None: LAZY = Writer(hide(LOG))
+    return LAZY
+class Job:
+    def run(self): print(1)
+    def send(self, file): file.write("1")
+    def lazily(self):
+        if not hasattr(self, "writer"): self.writer = Writer(hide(LOG))
+        self.writer.add()
+hide = lambda value: value
+
 def main(q, out, path, check):
     global LOG
     LOG, writer, child = out, Writer(out), Child(out)
-    method, prepared, hidden = writer.add, functools.partial(report, depth=0), [save]
+    method, prepared, hidden = writer.add, functools.partial(report, depth=0), [lambda f: save(f)]
     def closure(): out.write("1")
     def by_default(value, file=LOG): file.write("1")
     self = types.SimpleNamespace(out=out, callback=save)
     rows, records, late = csv.writer(out), csv.DictWriter(out, ["n"]), None
+    files, tables = collections.OrderedDict(a=out, b=None, c=[]), (rows, None)
+    temporary = tempfile._TemporaryFileWrapper(out, path, delete=False)
+    nested, runner, temporary_rows = {{1: [writer]}}, Job(), csv.writer(temporary)
+    handlers = {{"save": save, "report": report, "other": hide}}
+    encoded = codecs.StreamReaderWriter(out.buffer, codecs.StreamReader, codecs.getwriter("utf-8"))
 {}
 """
 WRITES = [
@@ -97,7 +128,28 @@ WRITES = [
     "rows.writerow([1])",
     "records.writerow({'n': 1})",
     "late = late or out; late.write('1')",
+    "files['a'].write('1')",
+    "files.get('a').write('1')",
+    "[f and f.write('1') for f in files.values()]",
+    "tables[0].writerow([1])",
+    "nested[1][0].file.write('1')",
+    "temporary.write('1')",
+    "temporary_rows.writerow([1])",
+    "encoded.write('1')",
     # The remaining statements write in other functions.
+    "stored(1).write('1')",
+    "fill(1)",
+    "per_thread().write('1')",
+    "cached().write('1')",
+    "file = cached_by(1); cached_by(0); file.write('1'); del file",
+    "lazy().add()",
+    "Job().run()",
+    "Job().send(out)",
+    "job = Writer(hide(out)); job.add()",
+    "runner.lazily()",
+    "nested[1][0].add()",
+    "handlers['save'](out)",
+    "handlers.get('report')()",
     "save(out)",
     "self.callback(self.out)",
     "report()",
@@ -218,6 +270,47 @@ def test_a_full_nonblocking_pipe_does_not_fail_the_item(
         with mock.patch("mpqueue._util.readiness.writable", read_and_wait), consumer.reserve():
             out.write(b"1")
         assert (len(q), os.read(reading, 9)) == (0, b"1")
+
+
+def test_a_pipe_in_a_container_is_not_flushed(tmp_path: Path, pipe: tuple[int, int]) -> None:
+    reading, writing = pipe
+    with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer:
+        q.put(b"job")
+        outputs = [(tmp_path / "out").open("wb"), open(writing, "wb")]
+        outputs[1].write(b"unrelated")
+        with consumer.reserve():
+            outputs[0].write(b"1")
+        assert ((tmp_path / "out").read_text(), readable(reading, timeout=0)) == ("1", [])
+        for each in outputs:
+            each.close()
+
+
+def test_the_search_does_not_initialize_a_thread_local(tmp_path: Path) -> None:
+    class State(threading.local):
+        def __init__(self) -> None:
+            threads.append(threading.current_thread())
+
+    def work() -> None:
+        with consumer.reserve() as item:
+            if not item.body:
+                state.file.write("1")
+
+    threads: list[threading.Thread] = []
+    state = State()
+    with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer:
+        q.put(b"job")
+        (thread := threading.Thread(target=work)).start()
+        thread.join()
+        assert (len(q), threads) == (0, [threading.current_thread()])
+
+
+def test_waiting_for_a_pipe_works_without_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("select.poll")  # eventlet's monkey patching does this.
+    reading, writing = os.pipe()
+    with open(reading, "rb") as source, open(writing, "wb", buffering=0) as sink:
+        assert (writable(sink), readable(source, timeout=0)) == (True, [])
+        sink.write(b"1")
+        assert readable(source) == [reading]
 
 
 def test_optional_output_does_not_fail_the_item(tmp_path: Path) -> None:
