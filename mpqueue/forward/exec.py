@@ -64,6 +64,8 @@ _ERREXIT_HINT = (
     "'|| true', as in 'SEND && { STEP || true; }')"
 )
 _PIPE = re.compile(r"(?<![|>])\|(?!\|)")
+# Matches a quoted word that contains an option or a URL, such as 'curl -u name:password'.
+_QUOTED_WITH_ARGUMENTS = re.compile(r"""(['"])([\w./+-]+ (?:(?!\1).)*?(?:(?<= )-|://).*?)\1""")
 # Older versions of dash lack pipefail, so Bash is the fallback. Its options make it skip startup
 # files and make `echo` interpret backslashes, as dash does.
 _PIPEFAIL_SHELLS = (
@@ -283,6 +285,11 @@ def _refuse_misuse(command: str) -> None:
         raise SinkRefused(
             "the whole command is quoted, and no program has that name; remove the quotes"
         )
+    # The shell would print the name of a program that it cannot find, with any secret in it.
+    for node in syntax.parse(command).walk():
+        found = _QUOTED_WITH_ARGUMENTS.match(node.source.lstrip()) if not node.kind else None
+        if found and not shutil.which(found[2]):
+            raise SinkRefused("a program is quoted together with its arguments; remove the quotes")
     if problem := checks.find_problem(command):
         raise SinkRefused(problem)
 

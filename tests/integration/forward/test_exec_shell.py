@@ -76,6 +76,8 @@ def q(open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         ("https://me:secret@host/path", "is a URL"),
         ("cat >batch; sh reject https://host/?a=1&token=secret <batch", "quote the URL"),
         ('"curl -u me:secret https://host"', "remove the quotes"),
+        ("cat | 'send --password secret'", "remove the quotes"),
+        ('"send https://me:secret@$HOST" now', "remove the quotes"),
     ],
 )
 def test_an_unsafe_command_is_refused(
