@@ -75,10 +75,10 @@ def create(path: str, options: Mapping[str, Any], raw: bool = True) -> mpqueue.Q
 
 @contextlib.contextmanager
 def report_unused(queue: mpqueue.Queue[Any]) -> Iterator[None]:
-    """If the block refuses its input, explain how to replace a new queue that is still empty.
+    """On UsageError, explain how to replace the queue if this command created it and it is empty.
 
-    The queue's codec and key_window may not suit the corrected command. The queue is not deleted
-    here, because another process may already be using it.
+    The user may rerun the command with arguments that need a different codec or key_window. This
+    function does not delete the queue, because another process may already be using it.
     """
     try:
         yield

@@ -126,10 +126,14 @@ class OptionalChecks:
             return str(found["created"])
         if allow_weak:
             return ""
+        if found:
+            problem = "is stored on disk instead of in memory; delete that consumer"
+        else:
+            problem = f"cannot be created ({cause}); allow its creation"
         raise SinkRefused(
-            f"a restore of the stream {stream} could go unnoticed, because the in-memory consumer "
-            f"{marker.NAME} cannot be created ({'it is stored on disk' if found else cause}); "
-            "correct this, use a stream with only the queue's subject, or pass --allow-weak"
+            f"a restore of the stream {stream} could go unnoticed, because the NATS consumer "
+            f"{marker.NAME} {problem}, use a stream with only the queue's subject, or pass "
+            "--allow-weak"
         )
 
     async def free_bytes(self, js: Any, replicas: int) -> float:
