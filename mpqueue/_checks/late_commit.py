@@ -182,8 +182,9 @@ def commit_check(
                 "`with item, db:`, or commit before the job returns or task_done() is called. To "
                 "commit several items together, call ack_many() or task_done() after the commit. "
                 "The cause can also be an earlier attempt that failed, or a write that changed "
-                "nothing but still holds a lock. In those cases, call rollback(). If the writes "
-                "may be lost, as in a cache, call item.ack() at the end of the block"
+                "nothing but still holds a lock. In those cases, call rollback(). After a SQLite "
+                "statement with RETURNING, call fetchall(). If the writes may be lost, as in a "
+                "cache, call item.ack() at the end of the block"
             )
         forget()
 
@@ -333,7 +334,9 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
         return _has_writes(driver, earlier_changes, exempt)
     if _is_instance(database, _SQLITE):
         with suppress(database.ProgrammingError):  # The connection is closed.
-            if database.in_transaction and _has_changed_rows(database, earlier_changes):
+            if _is_returning_rows(database) or (
+                database.in_transaction and _has_changed_rows(database, earlier_changes)
+            ):
                 return _writes_to_file(database)
     return is_postgres(database) and _has_postgres_writes(database)
 
@@ -386,6 +389,28 @@ def _has_changed_rows(connection: Any, earlier_changes: int | None) -> bool:
     if earlier_changes is None:
         return bool(sqlite3.Cursor(connection).execute("SELECT changes()").fetchall()[0][0])
     return bool(connection.total_changes != earlier_changes)
+
+
+def _is_returning_rows(connection: Any) -> bool:
+    """Return whether a SQLite connection in autocommit mode has an unfinished write statement.
+
+    A statement with a RETURNING clause is committed only after its last row has been fetched.
+    Until then, SQLite refuses to open a savepoint.
+    """
+    import sqlite3
+
+    if connection.in_transaction or (
+        connection.isolation_level is not None and getattr(connection, "autocommit", 0) is not True
+    ):
+        return False
+    # On a shared connection, executescript() could commit the transaction of another thread.
+    if threading.active_count() > 1 and not sqlite_state.is_confined(connection):
+        return False
+    try:
+        sqlite3.Cursor(connection).executescript("SAVEPOINT mpqueue; RELEASE mpqueue")
+    except sqlite3.DatabaseError as error:
+        return "statements in progress" in str(error)
+    return False
 
 
 def _writes_to_file(connection: Any) -> bool:

@@ -522,6 +522,30 @@ def test_the_writes_before_an_explicit_ack_do_not_prevent_later_acks(
     assert len(q) == 0
 
 
+@pytest.mark.parametrize(
+    ("statement", "fetched", "left"),
+    [
+        ("INSERT INTO effects VALUES (1), (2) RETURNING n", 1, 1),
+        ("INSERT INTO effects VALUES (1), (2) RETURNING n", 3, 0),
+        ("INSERT INTO scratch VALUES (1), (2) RETURNING n", 1, 0),
+        ("SELECT * FROM effects", 1, 0),
+    ],
+)
+def test_autocommit_does_not_cover_an_unfinished_statement(
+    open_queue: OpenQueue, tmp_path: Path, statement: str, fetched: int, left: int
+) -> None:
+    (q := open_queue()).put(b"job")
+    connection = sqlite3.connect(tmp_path / "db", isolation_level=None)
+    with contextlib.closing(connection) as db, q.consumer() as consumer:
+        db.execute("CREATE TABLE effects AS SELECT 8 AS n UNION SELECT 9")
+        db.execute("CREATE TEMP TABLE scratch (n)")
+        with contextlib.suppress(mpqueue.UnsettledItem), consumer.reserve():
+            cursor = db.execute(statement)
+            cursor.fetchmany(fetched)
+        assert not db.in_transaction
+    assert len(q) == left
+
+
 def test_the_transaction_of_another_thread_does_not_prevent_an_ack(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
