@@ -280,6 +280,20 @@ def is_in_lower_layer(path: Path) -> bool:
     return False
 
 
+def attribute(descriptor: int, name: str) -> bytes | None:
+    """Return an extended attribute of a file, or None if it is missing or cannot be read."""
+    try:
+        return os.getxattr(descriptor, name)
+    except OSError:
+        return None
+
+
+def try_set_attribute(descriptor: int, name: str, value: bytes) -> None:
+    """Set an extended attribute of a file, if the filesystem permits it."""
+    with contextlib.suppress(OSError):
+        os.setxattr(descriptor, name, value)
+
+
 def descriptor_link(fd: int) -> str:
     """Return a path that opens the file of a descriptor, even after a rename."""
     return f"/proc/self/fd/{fd}"

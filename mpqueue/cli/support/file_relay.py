@@ -19,10 +19,14 @@ from mpqueue._core.consumer import Item
 from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.deliveries import Items
 from mpqueue._pool.monitor import OutputRelay
+from mpqueue._util import linux
 from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.output import append_to_stdout, sync_stdout_name, would_extend_partial_item
 
 _CHUNK = 1 << 20
+# If the output of a job does not end with a newline, this extended attribute records the size of
+# the file after that output. A later run can then tell such an end from an interrupted write.
+_OUTPUT_END = "user.mpqueue.output_end"
 
 # This program copies stdin to stdout. It forks, so that the supervisor need not reap it later.
 _COPY = """
@@ -67,8 +71,10 @@ class FileRelay(OutputRelay):
             try:
                 if self._check_end:
                     self._check_end = False
-                    _refuse_partial_line(outputs[0])
+                    _refuse_partial_line(self._descriptor, outputs[0])
                 append_to_stdout(_chunks(outputs))
+                if not _ends_with_newline(outputs[-1]):
+                    linux.try_set_attribute(self._descriptor, _OUTPUT_END, _size(self._descriptor))
             except (OSError, UsageError) as error:
                 self._write_error = error
             else:
@@ -125,8 +131,16 @@ def copy_in_background(pipe: int, descriptor: int, report: Callable[[str], None]
         report(f"cannot copy the output of a job's background process: {cause}")
 
 
-def _refuse_partial_line(output: JobOutput) -> None:
-    """Raise UsageError if `output` consists of lines and the file ends inside a line.
+def _ends_with_newline(output: JobOutput) -> bool:
+    return output.read(output.size - 1, 1) == b"\n"
+
+
+def _size(descriptor: int) -> bytes:
+    return b"%d" % os.fstat(descriptor).st_size
+
+
+def _refuse_partial_line(descriptor: int, output: JobOutput) -> None:
+    """Raise UsageError if `output` consists of lines and the file's last line may be truncated.
 
     The file's format is unknown, so it is inferred from `output`. A binary file is not checked,
     because it can end with any byte.
@@ -134,8 +148,9 @@ def _refuse_partial_line(output: JobOutput) -> None:
     binary = re.search(rb"[\x00-\x08\xf8-\xff]", output.read(0, _CHUNK))
     if (
         not binary
-        and output.read(output.size - 1, 1) == b"\n"
+        and _ends_with_newline(output)
         and would_extend_partial_item("lines")
+        and linux.attribute(descriptor, _OUTPUT_END) != _size(descriptor)
     ):
         raise UsageError(
             "the file on stdout ends with an incomplete line, so nothing was appended. If an "

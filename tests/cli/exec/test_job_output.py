@@ -1,5 +1,6 @@
 """The output and the puts of jobs are not lost, split, exposed or left waiting forever."""
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -69,6 +70,20 @@ def test_only_lines_are_refused_after_a_partial_line(command: str) -> None:
     assert "incomplete line" in _shell(f"printf part >out; {command} >>out")
     _shell(f"{EXEC} --raw -- cat >>out")
     assert Path("out").read_text() == "part1"
+
+
+def test_a_complete_output_without_a_newline_does_not_block_the_next_run() -> None:
+    Path("out").touch()
+    try:
+        os.setxattr("out", "user.test", b"")
+    except OSError:
+        pytest.skip("the filesystem has no extended attributes")
+    for body in b"one", b"two\n", b"three":
+        _fill(body)
+        _shell(f"{EXEC} --raw -- cat >>out")
+    assert Path("out").read_text() == "onetwo\nthree"
+    _fill(b"five\n")
+    assert "incomplete line" in _shell(f"printf fo >>out; {EXEC} --raw -- cat >>out")
 
 
 def test_a_job_is_warned_of_a_truncated_line() -> None:
