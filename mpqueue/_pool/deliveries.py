@@ -210,7 +210,8 @@ class Deliveries:
                 if stuck := min(stuck, queue.stats().delayed_items):
                     text = (
                         f"{queue.path}: cannot dead-letter {count(stuck, 'item')} that reached "
-                        "max_attempts; run `mpqueue doctor`, fix the cause and run this again"
+                        "max_attempts, probably because the dead-letter queue or the disk is full; "
+                        "run `mpqueue doctor`, fix the cause and run this command again"
                     )
                     self._stop(Full(text))
         return True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import math
 import multiprocessing.process
 import os
@@ -38,6 +39,19 @@ def _forget_workers() -> None:
 
 
 os.register_at_fork(after_in_child=_forget_workers)
+
+
+def _check_working_directory() -> None:
+    """Raise a clear error if a new worker could not enter the working directory.
+
+    multiprocessing would also fail, but without stating the cause.
+    """
+    if not os.access(directory := working_directory(), os.X_OK, effective_ids=True):
+        raise PermissionError(
+            errno.EACCES,
+            f"this user may not enter the working directory {directory}; "
+            "restart the program in a directory that it may enter",
+        )
 
 
 def _close_launch_pipes(error: BaseException) -> None:
@@ -97,9 +111,7 @@ class Worker(Child):
                 end.stdout = Connection(self.stdout.writing, readable=False)
             method = context.get_start_method()
             if method != "fork":
-                # Raise a clear error if the working directory was deleted. multiprocessing would
-                # also fail, but without stating the cause.
-                working_directory()
+                _check_working_directory()
             inherited, shared = output.before_fork() if method == "fork" else ([], [])
             passed = application if method == "fork" else ViaFile(end.batch, application)
             arguments = (passed, end, method, inherited, shared)

@@ -522,6 +522,17 @@ def test_a_pool_reports_that_its_working_directory_was_deleted(rig: Rig, tmp_pat
             rig.run(start_method="spawn")
 
 
+@pytest.mark.skipif(os.geteuid() == 0, reason="root may enter any directory")
+def test_a_pool_reports_that_it_may_not_enter_its_working_directory(
+    rig: Rig, tmp_path: Path
+) -> None:
+    (release := tmp_path / "release").mkdir()
+    with contextlib.chdir(release):
+        release.chmod(0o600)
+        with pytest.raises(mpqueue.WorkerStartError, match="may not enter the working directory"):
+            rig.run(start_method="spawn")
+
+
 def test_a_returncode_that_is_not_an_integer_does_not_crash_the_worker(rig: Rig) -> None:
     rig.put("invalid status")
     rig.run(max_attempts=1)
