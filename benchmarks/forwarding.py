@@ -258,8 +258,11 @@ def _round(deployment: Deployment, batch_count: int, scratch: Path) -> tuple[flo
 def _compare(deployment: Deployment, options: harness.Options) -> harness.Report:
     """Measure one deployment, in rounds in which the slower side sends for `options.seconds`."""
     kind, _, client = deployment
-    slower_rate = min(_round(deployment, 8 * TURN, options.directory))
-    batch_count = max(TURN, round(slower_rate * options.seconds / BATCH))
+    batch_count = 8 * TURN
+    # Calibrate twice. The first round is so short that connecting can take most of its time.
+    for _ in range(2):
+        slower_rate = min(_round(deployment, batch_count, options.directory))
+        batch_count = max(TURN, round(slower_rate * options.seconds / BATCH))
     rounds = [_round(deployment, batch_count, options.directory) for _ in range(options.rounds)]
     ours = harness.Row(f"mpqueue forward, {kind}", [rate for rate, _ in rounds])
     theirs = harness.Row(client.name, [rate for _, rate in rounds])
