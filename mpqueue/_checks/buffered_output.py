@@ -70,8 +70,8 @@ def output_of(call: ast.Call) -> ast.AST | None:
 
 def may_be_file(frame: FrameType, output: str) -> bool:
     """Return whether an output refers to a buffered file, or has no value yet."""
-    values = list(_values_of(frame, output))
-    return not values or any(value is None or is_file(value) for value in values)
+    value = _value_of(frame, output)
+    return value is None or is_file(value)
 
 
 def is_file(value: object) -> bool:
@@ -85,9 +85,9 @@ def flush_in_caller(code: CodeType, outputs: Iterable[str]) -> None:
         flush(frame, outputs)
 
 
-def _values_of(frame: FrameType, output: str) -> Iterable[object]:
+def _value_of(frame: FrameType, output: str) -> object:
     name = output.removesuffix(OPTIONAL)
-    return [sys.stdout] if name == STDOUT else source.look_up_all(frame, name)
+    return sys.stdout if name == STDOUT else source.look_up(frame, name)
 
 
 def _file_of(value: Any) -> Any:
@@ -101,7 +101,9 @@ def _file_of(value: Any) -> Any:
         return next(filter(None, (_file_of(getattr(x, "__self__", None)) for x in methods)), None)
     with suppress(ValueError):  # The file was detached.
         binary = value.buffer if type(value) is io.TextIOWrapper else value
-        if type(binary) in (io.BufferedWriter, io.BufferedRandom) and type(binary.raw) is io.FileIO:
+        # Compare by identity, because `in` could call a metaclass's __eq__().
+        is_buffered = type(binary) is io.BufferedWriter or type(binary) is io.BufferedRandom
+        if is_buffered and type(binary.raw) is io.FileIO:
             return value
     return None
 
@@ -110,14 +112,11 @@ def flush(frame: FrameType, outputs: Iterable[str]) -> None:
     """Flush the outputs of `frame`. Raise OSError if that fails, unless the output is optional."""
     for output in outputs:
         ignored = [OSError] if output.endswith(OPTIONAL) else []
-        for file in filter(None, map(_file_of, _values_of(frame, output))):
+        if file := _file_of(_value_of(frame, output)):
+            lock = _locks.get(file) or _locks.setdefault(file, threading.RLock())
             # ValueError means that the file was closed, which has flushed it.
-            with suppress(ValueError, *ignored):
-                # Skip the pipes in a container. The work may not have used them, and a flush could
-                # wait forever for a thread that is blocked on one.
-                if source.MEMBER not in output or file.seekable():
-                    with _locks.get(file) or _locks.setdefault(file, threading.RLock()):
-                        _flush_completely(file)
+            with suppress(ValueError, *ignored), lock:
+                _flush_completely(file)
 
 
 def _flush_completely(file: Any) -> None:

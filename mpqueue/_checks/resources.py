@@ -12,12 +12,14 @@ helper uses into a dotted name that its caller can look up:
   of `out.write()` has the output "self.log".
 - A call of a helper, or a property, becomes the expressions that it returns. This is how the
   connection in `get_db().execute(sql)` is found.
-- An element of a container becomes all of its elements, because the key is unknown. The output of
-  `files[key].write()` is "files.<*>". The results of a cached function are treated in the same way.
+- A call of a cached function without parameters becomes a name such as "get_db.<=>", which refers
+  to the result in the cache.
 - A call of a class becomes a name such as "Job.<+>". It is used to find the methods of an object
   that does not exist yet.
 
-An object that only a helper's local variable refers to has no name, and is not found.
+An object that only a helper's local variable refers to has no name, and is not found. Neither is an
+element of a container, because its key is unknown. Examining every element would be unsafe: it
+could flush a file or check a connection that belongs to other work.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, partial
 from inspect import signature
-from itertools import chain, takewhile
+from itertools import takewhile
 from types import FunctionType, MethodType, ModuleType
 from typing import NamedTuple, TypeGuard
 
@@ -43,9 +45,7 @@ _FUNCTIONS_MAX = 128
 # function and for all of them.
 _REPEATS_MAX, _CALLS_MAX = 64, 512
 _NAMES_MAX = 16  # The most names that one expression is translated into.
-_HANDLERS_MAX = 32  # The most functions that `handlers[kind](value)` is assumed to call.
 _DECORATORS_MAX = 8
-_DICT_METHODS = "get", "setdefault", "values"
 _IO_ERRORS = frozenset({"OSError", "IOError", "ConnectionError", "BrokenPipeError"})
 _ALL_ERRORS = frozenset({"Exception", "BaseException"})
 
@@ -100,8 +100,6 @@ class _Search:
                         yield name
                 if name := source.dotted_name(node):
                     yield from self._aliases(name, scope)
-            case ast.Subscript(container):
-                yield from (f"{x}.{source.MEMBER}" for x in self.names_of(container, scope))
             case ast.Call(ast.Name("getattr"), [owner, ast.Constant(str(name)), *_]):
                 if name.isidentifier():
                     yield from self.names_of(ast.Attribute(owner, name), scope)
@@ -115,17 +113,14 @@ class _Search:
                 yield from (name for value in values for name in self.names_of(value, scope))
 
     def _stored_result(self, name: str) -> str:
-        """Return a name for the result of a class, cached function or dict method, or ""."""
+        """Return a name for the result of a class or a cached function, or ""."""
         called = self._look_up(name)
         if issubclass(type(called), type):
             return f"{name}.{source.NEW}"
         if source.is_cache(called):
             function = self._look_up(f"{name}.__wrapped__")
-            is_constant = type(function) is FunctionType and not signature(function).parameters
-            return f"{name}.{source.CACHED if is_constant else source.MEMBER}"
-        owner, _, method = name.rpartition(".")
-        if method in _DICT_METHODS and issubclass(type(self._look_up(owner)), dict):
-            return owner if method == "values" else f"{owner}.{source.MEMBER}"
+            if type(function) is FunctionType and not signature(function).parameters:
+                return f"{name}.{source.CACHED}"
         return ""
 
     def _aliases(self, variable: str, scope: _Scope) -> list[str]:
@@ -187,8 +182,7 @@ class _Search:
                         name, _ = _unwrap(f"{instance}.<{index}>.{method}", self._look_up)
                         yield name, [instance]
             case _:
-                split = (source.split_members(x, self._look_up, _HANDLERS_MAX) for x in names)
-                for each in chain.from_iterable(split):
+                for each in names:
                     name, bound = _unwrap(each, self._look_up)
                     if bound and bound[0].endswith(source.NEW):
                         # When the item is acked, one of the other names may refer to the instance.
@@ -224,9 +218,7 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
     while pending:
         scope = pending.popleft()
         for node in late_commit.connections_in(scope.node):
-            # The other connections in a container may belong to other work, so check none of them.
-            names = search.names_of(node, scope)
-            found.connections.update(name for name in names if source.MEMBER not in name)
+            found.connections.update(search.names_of(node, scope))
         for call, is_optional in _calls_in(scope):
             suffix = buffered_output.OPTIONAL if is_optional else ""
             outputs = search.names_of(buffered_output.output_of(call), scope)
@@ -253,8 +245,8 @@ def _add_call(seen: dict[object, set[object]], function: object, arguments: obje
 def _assignments(function: ast.AST) -> dict[str, list[ast.AST | None]]:
     """Return the expressions that each variable of a function may be equal to.
 
-    They are its default, the values that are assigned to it, and the places in which it is stored.
-    For example, `file = files[key] = open(path)` makes `file` equal to `files[key]`.
+    They are its default, the values that are assigned to it, and the attributes that store it.
+    For example, `file = self.log = open(path)` makes `file` equal to `self.log`.
     """
     found = defaultdict[str, list[ast.AST | None]](list)
     for node in ast.walk(function):
@@ -265,14 +257,12 @@ def _assignments(function: ast.AST) -> dict[str, list[ast.AST | None]]:
                 found[parameter.arg].append(default)
         elif isinstance(node, ast.Assign | ast.AnnAssign | ast.NamedExpr):
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
-            places = [each for each in targets if isinstance(each, ast.Attribute | ast.Subscript)]
+            places = [each for each in targets if isinstance(each, ast.Attribute)]
             for target in targets:
                 others = (each for each in places if each is not target)
                 found[source.dotted_name(target)] += node.value, *others
             if isinstance(node.value, ast.Name):
                 found[node.value.id] += places
-        elif isinstance(node, ast.For | ast.comprehension):
-            found[source.dotted_name(node.target)].append(ast.Subscript(node.iter, ast.Constant(0)))
     return found
 
 

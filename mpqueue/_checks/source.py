@@ -11,9 +11,9 @@ import linecache
 import re
 import sys
 from _thread import _local
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
-from itertools import islice, pairwise, takewhile
+from itertools import pairwise, takewhile
 from tokenize import TokenError
 from types import CodeType, FrameType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
@@ -28,11 +28,9 @@ UNREADABLE = SyntaxError, ValueError, RecursionError, SystemError, ImportError
 _VARIABLE_LOADS = frozenset({"LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_GLOBAL", "LOAD_NAME"})
 
 # These parts of a dotted name select objects that are not attributes.
-MEMBER = "<*>"  # Any value in a dict, list or tuple, or any result in a function's cache.
 CACHED = "<=>"  # The result in the cache of a function that has no parameters.
 NEW = "<+>"  # A future instance of a class. The class stands in for it, to find its methods.
 _LOCAL_INIT = inspect.getattr_static(_local, "__init__")
-_MEMBERS_MAX = 4096  # Limits the time that an ack spends on one container.
 
 
 def definition(code: CodeType) -> ast.AST:
@@ -152,59 +150,21 @@ def look_up(frame: FrameType, name: str) -> object:
     return follow(value, attributes)
 
 
-def look_up_all(frame: FrameType, name: str) -> Iterator[object]:
-    """Like `look_up()`, but yield one value for each object that MEMBER selects in `name`."""
-    container, found, rest = name.partition(f".{MEMBER}")
-    value = look_up(frame, container)
-    return _follow_all(value, f"{MEMBER}{rest}".split(".")) if found else iter([value])
-
-
-def _follow_all(value: object, attributes: list[str]) -> Iterator[object]:
-    if MEMBER not in attributes:
-        yield follow(value, attributes)
-        return
-    index = attributes.index(MEMBER)
-    for member in _members(follow(value, attributes[:index]), _MEMBERS_MAX):
-        yield from _follow_all(member, attributes[index + 1 :])
-
-
-def split_members(name: str, look_up: Callable[[str], object], limit: int) -> list[str]:
-    """Return a separate name for each of up to `limit` objects if `name` ends with MEMBER."""
-    container = name.removesuffix(f".{MEMBER}")
-    if container == name:
-        return [name]
-    return [f"{container}.<*{index}>" for index in range(len(_members(look_up(container), limit)))]
-
-
 def is_cache(value: object) -> bool:
     """Return whether `value` is a function with `functools.cache` or `functools.lru_cache`."""
     return type(value) is functools._lru_cache_wrapper
 
 
-def _members(value: Any, limit: int) -> list[object]:
-    """Return up to `limit` values of a container or results of a cache, newest first."""
-    if is_cache(value):
-        value = _cached_results(value)
-    # Call the methods of the base class, because a subclass may override them.
-    if issubclass(type(value), dict):
-        while True:
-            with suppress(RuntimeError):  # Another thread has changed the dict's size.
-                return list(islice(reversed(dict.values(value)), limit))
-    base: Any = list if issubclass(type(value), list) else tuple
-    newest = slice(None, -limit - 1, -1)
-    return list(base.__getitem__(value, newest)) if issubclass(type(value), base) else []
+def _cached_result(function: Any) -> object:
+    """Return the result in the cache of a function without parameters, or None if there is none.
 
-
-def _cached_results(function: Any) -> object:
-    """Return a dict or list with the results in a function's cache, which has no public accessor.
-
-    The garbage collector lists the wrapper's type, then a key, a result and a type for each entry
-    of a bounded cache, then the cache's dict, and then the wrapped function. See
-    lru_cache_tp_traverse() in CPython's _functoolsmodule.c.
+    The cache has no public accessor. The garbage collector lists the wrapper's type, then a key, a
+    result and a type for each entry of a bounded cache, then the cache's dict, and then the wrapped
+    function. See lru_cache_tp_traverse() in CPython's _functoolsmodule.c.
     """
     wrapped = vars(function).get("__wrapped__")
     parts = list(takewhile(lambda each: each is not wrapped, gc.get_referents(function)))
-    return parts[2:-1:3] or parts[-1]
+    return parts[2] if parts[2:-1] else parts[-1].get(())
 
 
 def module_name(function: FunctionType) -> str:
@@ -228,15 +188,13 @@ def follow(value: object, attributes: Iterable[str]) -> object:
 
     - "<log>" is a global or nonlocal variable of a function.
     - "<1>" is the class at that index in an object's method resolution order.
-    - "<*1>" is the value at that index in a container, counting from the newest value.
-    - MEMBER and CACHED are the same as "<*0>", and NEW is the class itself.
+    - CACHED is the result in a function's cache, and NEW is the class itself.
     """
     for attribute in attributes:
         if attribute == NEW:
             continue
-        if attribute.startswith(("<*", CACHED)):
-            index = int(attribute[2:-1] or 0)
-            value = next(iter(_members(value, index + 1)[index:]), None)
+        if attribute == CACHED:
+            value = _cached_result(value) if is_cache(value) else None
             continue
         if attribute.startswith("<") and attribute[1].isdigit():
             value = next(iter(type(value).__mro__[int(attribute[1:-1]) :]), None)

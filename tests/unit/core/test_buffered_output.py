@@ -23,7 +23,7 @@ from mpqueue._util.readiness import readable, writable
 from mpqueue.stores import MemoryStore, StoreQueue
 
 PROGRAM = """
-import codecs, collections, contextlib, csv, functools, json, sys, tempfile, threading, types
+import codecs, contextlib, csv, functools, json, sys, tempfile, threading, types
 
 def save(file):
     file.write("1")
@@ -73,19 +73,15 @@ def visit(node):
     if not hasattr(node, "left"): return
     left = node.left; right = node.right; visit(left); visit(right)
 
-FILES, LOCAL, LAZY = {{}}, threading.local(), None
-def stored(key):
-    if key not in FILES: FILES.update({{key: LOG}})
-    return FILES[key]
-def fill(key): file = hide(LOG); FILES[key] = file; file.write("1")
+LOCAL, LAZY = threading.local(), None
 def per_thread():
     file = getattr(LOCAL, "file", None)
     if file is None: file = LOCAL.file = hide(LOG)
     return file
 @functools.cache
 def cached(): return hide(LOG)
-@functools.lru_cache
-def cached_by(key): return hide(LOG) if key else None
+@functools.lru_cache(maxsize=1)
+def bounded(): return hide(LOG)
 def lazy():
     global LAZY
     if LAZY is None: LAZY = Writer(hide(LOG))
@@ -106,10 +102,8 @@ def main(q, out, path, check):
     def by_default(value, file=LOG): file.write("1")
     self = types.SimpleNamespace(out=out, callback=save)
     rows, records, late = csv.writer(out), csv.DictWriter(out, ["n"]), None
-    files, tables = collections.OrderedDict(a=out, b=None, c=[]), (rows, None)
     temporary = tempfile._TemporaryFileWrapper(out, path, delete=False)
-    nested, runner, temporary_rows = {{1: [writer]}}, Job(), csv.writer(temporary)
-    handlers = {{"save": save, "report": report, "other": hide}}
+    runner, temporary_rows = Job(), csv.writer(temporary)
     encoded = codecs.StreamReaderWriter(out.buffer, codecs.StreamReader, codecs.getwriter("utf-8"))
 {}
 """
@@ -128,28 +122,18 @@ WRITES = [
     "rows.writerow([1])",
     "records.writerow({'n': 1})",
     "late = late or out; late.write('1')",
-    "files['a'].write('1')",
-    "files.get('a').write('1')",
-    "[f and f.write('1') for f in files.values()]",
-    "tables[0].writerow([1])",
-    "nested[1][0].file.write('1')",
     "temporary.write('1')",
     "temporary_rows.writerow([1])",
     "encoded.write('1')",
     # The remaining statements write in other functions.
-    "stored(1).write('1')",
-    "fill(1)",
     "per_thread().write('1')",
     "cached().write('1')",
-    "file = cached_by(1); cached_by(0); file.write('1'); del file",
+    "bounded().write('1')",
     "lazy().add()",
     "Job().run()",
     "Job().send(out)",
     "job = Writer(hide(out)); job.add()",
     "runner.lazily()",
-    "nested[1][0].add()",
-    "handlers['save'](out)",
-    "handlers.get('report')()",
     "save(out)",
     "self.callback(self.out)",
     "report()",
@@ -272,17 +256,19 @@ def test_a_full_nonblocking_pipe_does_not_fail_the_item(
         assert (len(q), os.read(reading, 9)) == (0, b"1")
 
 
-def test_a_pipe_in_a_container_is_not_flushed(tmp_path: Path, pipe: tuple[int, int]) -> None:
-    reading, writing = pipe
+def test_an_unused_file_in_a_container_is_not_flushed(tmp_path: Path) -> None:
+    """After a fork, its buffer could hold data that the parent will write too."""
     with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer:
         q.put(b"job")
-        outputs = [(tmp_path / "out").open("wb"), open(writing, "wb")]
-        outputs[1].write(b"unrelated")
-        with consumer.reserve():
-            outputs[0].write(b"1")
-        assert ((tmp_path / "out").read_text(), readable(reading, timeout=0)) == ("1", [])
-        for each in outputs:
-            each.close()
+        with (tmp_path / "used").open("wb") as used, (tmp_path / "other").open("wb") as other:
+            other.write(b"unrelated")
+            _write_to_first(consumer, [used, other])
+            assert (tmp_path / "other").read_bytes() == b""
+
+
+def _write_to_first(consumer: mpqueue.Consumer[Any], outputs: list[Any]) -> None:
+    with consumer.reserve():
+        outputs[0].write(b"1")
 
 
 def test_the_search_does_not_initialize_a_thread_local(tmp_path: Path) -> None:
