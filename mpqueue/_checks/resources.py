@@ -243,11 +243,7 @@ def _add_call(seen: dict[object, set[object]], function: object, arguments: obje
 
 
 def _assignments(function: ast.AST) -> dict[str, list[ast.AST | None]]:
-    """Return the expressions that each variable of a function may be equal to.
-
-    They are its default, the values that are assigned to it, and the attributes that store it.
-    For example, `file = self.log = open(path)` makes `file` equal to `self.log`.
-    """
+    """Return the expressions that a function assigns to each variable, including defaults."""
     found = defaultdict[str, list[ast.AST | None]](list)
     for node in ast.walk(function):
         if isinstance(node, ast.arguments):
@@ -256,13 +252,8 @@ def _assignments(function: ast.AST) -> dict[str, list[ast.AST | None]]:
             for parameter, default in *zip(*last_first, strict=False), *keywords:
                 found[parameter.arg].append(default)
         elif isinstance(node, ast.Assign | ast.AnnAssign | ast.NamedExpr):
-            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
-            places = [each for each in targets if isinstance(each, ast.Attribute)]
-            for target in targets:
-                others = (each for each in places if each is not target)
-                found[source.dotted_name(target)] += node.value, *others
-            if isinstance(node.value, ast.Name):
-                found[node.value.id] += places
+            for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                found[source.dotted_name(target)].append(node.value)
     return found
 
 
