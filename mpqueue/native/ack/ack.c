@@ -130,9 +130,10 @@ static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struc
 
 static MPQ_NOINLINE void resolve_mark(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    /* Before a held item is resolved, commit the resolution of any earlier item. The resolved mark
-     * overwrites the attempt count in the item's header, so that count must stay backed up until
-     * the next commit, and all held items share one backup field (I2 in attempts.c).
+    /* Before a held item is resolved, commit any earlier resolution. Resolving an item overwrites
+     * the attempt count in its header, so the count is backed up in case the consumer dies before
+     * the commit. All held items share one backup field (I2 in attempts.c). Without this commit,
+     * this item's backup could overwrite one that is still needed.
      *
      * write_record() commits without waking waiting producers. It leaves record_changed set, so the
      * next mpq_resolve_commit() wakes them. */

@@ -10,9 +10,9 @@
  * - The item's lease expired, and no other lease expired at the same time.
  * - This was the item's last allowed attempt, and nothing else was in flight.
  *
- * While an item has attempts left, it is retried no matter which item is to blame. Such an attempt
- * is therefore also flagged as attributed, unless it ends because the consumer crashes or closes
- * with an error.
+ * An item that has attempts left is retried no matter which item caused the failure. Every attempt
+ * before the last allowed one is therefore also flagged as attributed when it ends. The exception
+ * is an attempt that ends because the consumer crashes or closes with an error.
  *
  * If the consumer dies with several items in flight, their attempts remain unattributed (see
  * ack/fairness.c and retry/isolation.c).

@@ -7,8 +7,9 @@
 #include "ack/reread.h"
 
 /* Decodes an element of the shared table of attempt counts. The result has the attempt count in its
- * low 16 bits, and has MPQ_ATTEMPTS_ATTRIBUTED set if the last attempt was attributed. Returns 0 if
- * the element describes an item other than `seq`. */
+ * low 16 bits, and has MPQ_ATTEMPTS_ATTRIBUTED set if the item itself is blamed for a failure of
+ * its last attempt (see attempts.c). Returns 0 if the element describes an item other than
+ * `seq`. */
 static inline uint64_t mpq_attempts_decode(uint64_t word, uint64_t seq)
 {
     word ^= MPQ_ATTEMPTS_TAG(seq);
@@ -45,9 +46,11 @@ void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *ou
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Call this instead of mpq_attempts_increment() for a delivery whose attempt will be counted later,
- * as in a worker pool. An item that is alone in flight on its last allowed attempt is blamed for a
- * crash. If there is such an item (consumer->sole_seq), this function removes that blame, because
- * the new delivery could also cause the crash. */
+ * as in a worker pool.
+ *
+ * Another item (consumer->sole_seq) may have been alone in flight on its last allowed attempt. That
+ * item is flagged so that it would be blamed if the consumer crashed. This function clears the
+ * flag, because the newly delivered item could now cause a crash too. */
 void mpq_attempts_defer(struct mpq_consumer *consumer);
 
 /* Subtracts the current delivery from the item's attempt count, in memory only. The count is
@@ -55,9 +58,10 @@ void mpq_attempts_defer(struct mpq_consumer *consumer);
  * count with mpq_entry_store(). */
 void mpq_attempts_refund(struct mpq_entry *entry);
 
-/* Records that the items in flight were interrupted by a normal close, so that the next consumer
- * does not assume a crash. It does so by flagging their attempts as attributed (see attempts.c).
- * Does nothing after mpq_consumer_set_failed().
+/* Called when the consumer closes. Sets the `attributed` flag of the items in flight (see
+ * attempts.c). Without the flag, the next consumer would assume that this one crashed while it was
+ * processing those items. Does nothing after mpq_consumer_set_failed(), because that close must be
+ * treated as a crash.
  *
  * Two kinds of delivery are not flagged:
  * - A delivery that was not counted as an attempt.

@@ -378,12 +378,14 @@ static void release_keys(struct mpq_consumer *consumer, const struct mpq_segment
 /* Returns the generation of the missing file that held the items of `range`, or 0 if it is unknown.
  * This is normally the generation in which the range starts.
  *
- * The exception is a range that starts in a placeholder generation. A rebuild that finds items
- * missing at the end of the log skips one generation, so that the consumer finds a file missing
- * there and reports the loss. That placeholder never had a file or a ring entry, and the segment
- * after it starts a new epoch. If the latest rebuild created the placeholder, the result is the
- * generation that the rebuild saved in control->missing_generation. If an earlier rebuild did, the
- * result is 0. */
+ * The exception is a range that starts in a placeholder generation, which never had a file or a
+ * ring entry. When a rebuild of the control file finds items missing at the end of the log, it
+ * skips one generation number. The consumer then finds no file for that number and reports the
+ * loss. A placeholder can be recognized because the segment after it starts a new epoch. For a
+ * placeholder, the result depends on which rebuild created it:
+ * - For the latest rebuild, it is the generation that the rebuild saved in
+ *   control->missing_generation.
+ * - For an earlier rebuild, it is 0. */
 static uint64_t missing_generation(struct mpq_queue *queue, const struct lost_range *range)
 {
     const uint64_t generation = MPQ_POSITION_GEN(range->from);

@@ -21,9 +21,10 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
 bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment *segment,
                               uint64_t seq);
 
-/* Recomputes the totals of resolved items and bytes, by subtracting the unresolved items from the
- * totals at the tail, and commits them. If some unresolved items cannot be counted, the total of
- * resolved items is never raised. The caller holds consumer->mutex. */
+/* Recomputes and commits the totals of resolved items and bytes. To do so, it counts the unresolved
+ * items and subtracts them from the totals of all items ever put. If some unresolved items cannot
+ * be counted, the result would be too high, so the total of resolved items is then never raised.
+ * The caller holds consumer->mutex. */
 void mpq_recount(struct mpq_consumer *consumer);
 
 /* Reports a loss: increments the loss_events statistic, posts MPQ_EVENT_LOSS, describes the loss in

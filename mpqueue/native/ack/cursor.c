@@ -186,10 +186,11 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
         if (head->number >= consumer->cursor_number) {
             consumer->cursor_number = head->number;
             consumer->moves_flushed = head->moved_items;
-            /* Find a time by which previous consumers had stored all their retry delays. timer.c
-             * uses that time to detect that the clock was set back. The slot's timestamp is such a
-             * time if no delivery, nack or lease expiry has happened since the slot was written.
-             * Otherwise the time is unknown (0). */
+            /* Set retries_stored_at to a wall-clock time that is no earlier than the moment when a
+             * previous consumer last stored a retry delay. If the clock later shows an earlier
+             * time, timer.c knows that the clock was set back. The slot's timestamp qualifies only
+             * if no delivery, nack or lease expiry has happened since the slot was written.
+             * Otherwise store 0, which means unknown. */
             const bool current =
                 head->delivered_items + head->nacked_items + head->expired_leases ==
                 activity_count(queue->control);
@@ -442,8 +443,9 @@ static void wake_writer(struct mpq_consumer *consumer)
         (void)consumer->queue->io->futex_wake(consumer->queue->io, &consumer->writer_event, 1);
 }
 
-/* Puts the cursor writer thread to sleep until it is woken or its next periodic check is due. In
- * the latter case, flushes overdue puts and tries again to reclaim resolved segments. */
+/* Puts the cursor writer thread to sleep until it is woken or its next periodic check is due. If
+ * the thread was not woken, it then flushes any items that are overdue under the policy `interval`.
+ * It also tries again to free the segments that an earlier reclamation could not free. */
 static void writer_idle(struct mpq_consumer *consumer)
 {
     const bool unreclaimed = has_unreclaimed(consumer);

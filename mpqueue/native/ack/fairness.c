@@ -38,7 +38,8 @@
  * I3. Demoted items do not starve each other: they are delivered in the order in which they became
  *     due. An inherited item may have no due time, as after a crash. Inherited items therefore form
  *     two groups. Items with a due time are sorted by that time, and items without one by their
- *     attempts, fewest first. Each consumer picks the first group pseudorandomly.
+ *     attempts, fewest first. Each consumer chooses pseudorandomly which of the two groups it
+ *     delivers first.
  * I4. An application that always releases the first item still reaches the later items. Once one
  *     item has been released RELEASE_LOOP times, the consumer demotes every released item. This
  *     state, a release loop, ends when the item that began it is resolved or delayed.
@@ -142,8 +143,8 @@ void mpq_fairness_begin_pass(struct mpq_consumer *consumer)
         fairness->next_pass_turn_seq = consumer->read_seq + OTHERS_PER_FAILURE;
 }
 
-/* Returns the limit for an inherited item, which is a seq. Unread items below the limit are
- * delivered before the inherited item (I1 and I2).
+/* Decides how long a demoted item that an earlier consumer left unacked must wait. The result is a
+ * limit on seqs: the unread items below that limit are delivered before `item` (I1 and I2).
  *
  * If the item has failed at least twice, the limit is saved in control->retry_turn_seq, and later
  * consumers reuse it. If each consumer chose a new limit, frequent restarts could keep the item
@@ -218,9 +219,10 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
         seq >= consumer->read_seq || !is_demoted(consumer, next->attempts, false) ||
         mpq_tree_min(&consumer->ready) < MPQ_RANK_INHERITED)
         return false;
-    /* End the batch here with a probability of 1 / choices. If the batch has no repeatedly failed
-     * item yet, the probability is 1/2. Otherwise it is about 1 / (number of ready items), so that
-     * batches can still reach their full size when many retries are waiting. */
+    /* End the batch before `next` with a probability of 1 / choices. If no item in the batch has
+     * failed at least MPQ_SEPARATE_ATTEMPTS times, the probability is 1/2. Otherwise it is about
+     * 1/n for n ready items, so that batches can still reach their full size when many retries are
+     * waiting. */
     const uint64_t choices = consumer->fairness.batch_has_retry ? consumer->ready.count + 1 : 2;
     /* Use a hash instead of a random number, because the calls that fill one batch must agree on
      * where it ends. */

@@ -10,7 +10,8 @@
 /* Ready items are delivered in order of their rank in consumer->ready, lowest first. An item's rank
  * is normally its seq. An item that has failed or been postponed at least twice is usually
  * "demoted" (see fairness.c): it gets a rank in one of three higher ranges, which start at the
- * values below.
+ * values below. The first two ranges are for the items that earlier consumers left unacked. Those
+ * with a due time share one of the two ranges, and those without share the other.
  *
  * The first range is also used for items that had to wait while another item was retried alone.
  * They are moved there when their wait ends (see retry/isolation.c). */
@@ -78,10 +79,15 @@ void mpq_fairness_demote(struct mpq_consumer *consumer, struct mpq_entry *entry)
 bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_scan_result *next);
 
 /* Called when an item returns to the queue. `failed` is true if the delivery counted as an attempt,
- * and `delayed` is true if the item returns with a delay. If the item has now failed or been
- * postponed at least twice, arranges for a limited number of unread items to be delivered before
- * the demoted items. For postponements, that happens only once per round (I1 in fairness.c). It
- * never happens if reordering is disabled (I6 in that file). */
+ * and `delayed` is true if the item returns with a delay.
+ *
+ * Lets a limited number of further unread items be delivered before the demoted items, in two
+ * cases:
+ * - The item has now failed at least twice.
+ * - The item has now been postponed (released with a delay) at least twice. This case applies only
+ *   once per round, which is one delivery of each retry that is ready.
+ *
+ * Neither case applies if mpq_fairness_may_reorder() is false. */
 void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry, bool failed,
                               bool delayed);
 
@@ -92,8 +98,11 @@ void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *e
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Returns true if the next unread item should be delivered before a ready item whose rank is
- * `rank`. That is always so if isolation has deferred the ready item. If the ready item is demoted,
- * only unread items with a seq below others_end go first. */
+ * `rank`. The result depends on the ready item:
+ * - If it has its normal rank, the result is false.
+ * - If it is demoted, the result is true only if the unread item's seq is below others_end.
+ * - If it was ranked last so that an item can be retried alone (MPQ_RANK_DEFERRED), the result is
+ *   true. */
 static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t rank)
 {
     return rank >= (consumer->read_seq < consumer->fairness.others_end ? MPQ_RANK_INHERITED
@@ -104,8 +113,9 @@ static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint
  * scan has selected the item.
  *
  * An unread item precedes the demoted items (see fairness.c) only if its sequence number is below
- * others_end. The scan can pass that limit when it skips delayed or resolved items, so this
- * function raises the limit to include the selected item. */
+ * others_end. While the scan skips delayed or resolved items, it can pass that limit and select an
+ * item beyond it. A peek would return that item, but the next reserve would choose a demoted item.
+ * This function therefore raises the limit to include the selected item. */
 static inline void mpq_scan_keep_turn(struct mpq_consumer *consumer)
 {
     if (consumer->fairness.others_end <= consumer->read_seq)

@@ -13,8 +13,8 @@
  * I2. A mark and its frame are durable before the cursor slot that depends on them is written.
  * I3. record.held_items is the number of unresolved held entries, plus held.missing. If a new
  *     consumer finds fewer held items, it reports the difference as lost (see held_load.c).
- * I4. Every marked entry keeps its segment mapped unless its file is
- *     missing or unusable. Updating a mark therefore never returns an error.
+ * I4. If an entry has a mark, its segment stays mapped, unless the segment's file is missing or
+ *     unusable. Updating a mark therefore never returns an error.
  *
  * The Spin model is tests/models/spin/held.pml. */
 #include "ack/held.h"
@@ -253,8 +253,9 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
     /* Flush the log first in either of these cases:
      * - A frame with a mark has not been flushed.
      * - A delayed put below the window start has not been flushed. Suppose that a producer died
-     *   while it published a batch of delayed items, and the consumer canceled the batch. Unless
-     *   that cancellation is on disk, the items could reappear after a power cut. */
+     *   while it published a batch of delayed items, and the consumer canceled the batch. The
+     *   frames that were already published had marks that said that they were held. If those marks
+     *   are on disk but the cancellation is not, the items would reappear after a power cut. */
     const uint64_t puts_end =
         mpq_min64(mpq_load(queue->control->delayed_end), consumer->record.window_position);
     const bool unflushed =

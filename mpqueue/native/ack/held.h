@@ -81,9 +81,9 @@ struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_
 /* Like mpq_held_segment(), but creates the state if necessary. Returns NULL on error. A missing or
  * unusable file is not an error, but the new state then has no mapping.
  *
- * `seq` must be higher than the seq of every item in earlier segments, and no higher than that of
- * any item in later segments. The reason is that `seq` becomes the first_seq of a newly created
- * state, and lookups use first_seq to find the segment that contains an item. */
+ * A newly created state gets `seq` as its first_seq, which lookups use to find the segment that
+ * contains an item. `seq` must therefore be higher than the seq of every item in earlier segments,
+ * and no higher than that of any item in later segments. */
 struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uint64_t generation,
                                               uint64_t seq, struct mpq_error *error);
 void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);

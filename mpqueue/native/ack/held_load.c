@@ -84,8 +84,9 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
 }
 
 /* If `iter` has skipped corrupt data where item `seq` was expected, releases that item's
- * deduplication key. The caller also releases keys by their seq, but that misses an item that was
- * moved to the tail, whose key is listed under the item's original seq. */
+ * deduplication key. This is needed for an item that was moved to the tail. The caller releases
+ * keys by looking up the current seqs of the missing items, but the key of a moved item is listed
+ * under the seq that the item had before the move. */
 static void release_corrupt(struct mpq_queue *queue, const struct mpq_frame_iter *iter,
                             uint64_t seq)
 {
@@ -154,8 +155,9 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
     /* Release the deduplication keys of the lost items, so that producers can put them again. It is
      * not known which items were lost, so there are two steps:
      * - Release the keys of all items in corrupt data.
-     * - If more items than that were lost, a whole file is missing. A lost file looks the same as a
-     *   reclaimed one, so release the keys of all items that are no longer on disk. */
+     * - If the corrupt data cannot account for all the lost items, a whole file is missing. A lost
+     *   file looks the same as a reclaimed one, so release the keys of all items that are no longer
+     *   on disk. */
     if (queue->dedup != NULL && release_unreadable(consumer, false) < items)
         (void)release_unreadable(consumer, true);
     mpq_defer_held_loss(consumer, position, items);

@@ -84,8 +84,12 @@ struct mpq_copies {
 struct mpq_fairness { /* see fairness.c */
     /* Unread items below this sequence number are delivered before the demoted items. */
     uint64_t others_end;
-    uint64_t inherited_turn_seq; /* control->retry_turn_seq when the consumer opened */
-    bool undelayed_first; /* see I3 in fairness.c */
+    /* The value of control->retry_turn_seq when this consumer opened. Unless it is 0, unread items
+     * below this seq go before the items that failed twice under earlier consumers. */
+    uint64_t inherited_turn_seq;
+    /* This orders the demoted items that earlier consumers left. If it is true, those without a due
+     * time are delivered before those with one (I3 in fairness.c). */
+    bool undelayed_first;
     /* How many more times items can be postponed (released with a delay) before others_end is
      * raised to let more unread items go first. The first postponement of an item does not
      * count. */
@@ -162,9 +166,10 @@ struct mpq_consumer {
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
     bool compacting; /* A thread is copying delayed items out of an old segment to free it. */
     /* The number of items that compaction has moved to the tail during the current reserve. A
-     * reserve of n items stops compacting once this count reaches n, which limits its delay. Each
-     * batch of moves adds BATCH_ITEMS, even if the batch was smaller. The count is reset when a
-     * reserve delivers an item or finds none. */
+     * reserve of n items stops compacting once this count reaches n, so that compaction cannot
+     * delay the reserve for long. Each batch of moves adds BATCH_ITEMS (see retry/compaction.c),
+     * even if the batch was smaller. The count is reset when a reserve delivers an item or finds
+     * none. */
     uint64_t compacted;
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t open_first, open_end; /* bounds on the seqs that can be acked; see deliveries.h */

@@ -30,7 +30,8 @@
 
 /* Returns true if the file of a freed segment may be kept for reuse instead of being deleted. Both
  * of these conditions must hold:
- * - The segment is close enough to the start of the ring for producers to find its file.
+ * - The segment is recent enough for producers to find its file. They search for reusable files
+ *   only in the MPQ_KEPT_RANGE generations before oldest_generation.
  * - Keeping the file exceeds neither keep_segments nor max_segments. The check of max_segments
  *   allows for one preallocated segment after the tail. */
 static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
@@ -54,10 +55,10 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
         return true;
     if (mpq_load(control->durability) != MPQ_DURABILITY_NONE)
         return false;
-    /* The file will be reused, so make sure that it still counts as slow to flush afterward. It
-     * must be deleted if the policy later changes from `none`. Only files up to generation
-     * large_body_generation count as slow, and reuse gives the file a higher generation. Raise
-     * large_body_generation to the highest generation that the file can get. */
+    /* The file will be reused now, but must be deleted if the policy later changes from `none`. It
+     * must therefore still be recognized as slow to flush after the reuse. Only files up to
+     * generation large_body_generation count as slow, and reuse gives the file a higher generation.
+     * Raise large_body_generation to the highest generation that the file can get. */
     mpq_atomic_max(&control->large_body_generation, MPQ_POSITION_GEN(mpq_tail_position(control)) +
                                                         mpq_load(control->keep_segments) + 1);
     return true;
@@ -220,9 +221,10 @@ static void start_retention(struct mpq_consumer *consumer, uint64_t end)
     mpq_mutex_unlock(&consumer->mutex);
 }
 
-/* Returns true if the `retain` option keeps this segment, which also keeps all later segments from
- * being freed. Returns false for a segment that still has held items. That segment is detached
- * instead, so that later segments can be freed. */
+/* Returns true if the `retain` option keeps this segment. The caller frees segments in order, so
+ * the later segments are then kept too. Returns false for a segment that still has unresolved
+ * items, because its retention period has not started. The caller keeps the file of such a segment,
+ * but goes on to free the later ones. */
 static bool retained_in_ring(struct mpq_queue *queue, uint64_t generation)
 {
     const uint64_t since = mpq_load(mpq_ring_at(queue, generation)->freed_at);
@@ -299,7 +301,9 @@ static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
  * Starts the segment's retention period if it has not started yet.
  *
  * The start time is stored in the segment's ring entry, so that the period does not restart with
- * each new consumer. If producers may soon reuse that entry, the time is kept only in memory. */
+ * each new consumer. However, the ring table is circular, so a new segment eventually takes over
+ * that entry. If the tail is at least MPQ_RING / 2 generations ahead, the time is therefore kept
+ * only in memory. */
 static bool retained_detached(struct mpq_queue *queue, struct mpq_held_segment *segment)
 {
     if (retention_ns(queue) == 0)

@@ -33,7 +33,8 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
         return NULL;
     mpq_segment_release(consumer->segment);
     consumer->segment = segment;
-    /* Reading the epoch can raise SIGBUS, so the consumer must already own the reference. */
+    /* Reading the epoch can raise SIGBUS and abort this function. The segment was therefore stored
+     * in consumer->segment first, so that its reference cannot leak. */
     return mpq_segment_load_epoch(consumer->queue, segment, error) == MPQ_OK ? segment : NULL;
 }
 

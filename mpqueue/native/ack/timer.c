@@ -39,8 +39,9 @@ uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer)
  * clock was not set.
  *
  * The monotonic clock is read before and after the wall clock, so that a pause between the reads is
- * not mistaken for a change. Such a pause can only make the result too low. A delay may therefore
- * end slightly late, but never early. */
+ * not mistaken for a change. If the clock really was set, such a pause can only make the result too
+ * low. The consumer then underestimates the wall-clock time, so a delay may end slightly late, but
+ * never early. */
 static int64_t clock_step(const struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;

@@ -9,8 +9,8 @@
  * I2. The state word of a hole is durable before its blocks are released, so no reader mistakes the
  *     zeros for corruption.
  * I3. No hole is made while a zero-copy view, a backup or a hard link may need the resolved frames.
- *     In the meantime, the segment counts toward max_segments as before, and each reclamation tries
- *     again. A corrupt segment gets no holes either, but counts as trimmed.
+ *     In the meantime, the segment's share of max_segments is not reduced, and each reclamation
+ *     tries to trim it again. A corrupt segment gets no holes either, but counts as trimmed.
  * I4. Trimming first stores trimmed_bytes in the roll record, and then checks that no backup has
  *     locked the file (MPQ_BYTE_VIEWS). So either trimming sees the backup's lock and makes no
  *     holes, or the backup sees trimmed_bytes and knows that the segment may have holes. */

@@ -52,8 +52,8 @@ static int reserve_standard_streams(void)
 /* Gives a new file the owner and group of the queue, so that the queue's other users can access the
  * file. The owner and group are copied from the meta file or, if there is none, from the directory
  * `dirfd`. `inside_queue` is false if `dirfd` is the queue's parent directory, which has no meta
- * file to copy from. Only root can change the owner, and other users can only choose one of their
- * groups. */
+ * file to copy from. A process that does not run as root sets only the group, and can do so only if
+ * it belongs to that group. */
 static void inherit_owner(int fd, int dirfd, bool inside_queue)
 {
     struct stat model;
@@ -66,7 +66,8 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
          * - The directory is world-writable, like /tmp.
          * - The directory is the queue's parent, and its group cannot write to it.
          *
-         * Root ignores those two cases if the directory belongs to another user. */
+         * If this process runs as root and the directory belongs to another user, copy the owner
+         * and group even in those two cases. */
         const bool shared =
             (model.st_mode & S_IWOTH) == 0 && (inside_queue || (model.st_mode & S_IWGRP) != 0);
         if (!shared && !(root && model.st_uid != 0))

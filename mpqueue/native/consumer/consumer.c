@@ -205,8 +205,9 @@ static mpq_status release_role(struct mpq_consumer *consumer, struct mpq_error *
     /* If this fails, the next consumer treats the items in flight as if this one had crashed. */
     (void)commit_on_close(consumer);
     mpq_status status = MPQ_OK;
-    /* A poisoned queue cannot save acks. That is an error here only if the failed flush ran in the
-     * background, where no caller could be told. */
+    /* After a failed flush, the queue is poisoned and cannot save acks, so the sync is normally
+     * skipped. However, if that flush ran in the background (writer_failed), no caller received its
+     * error. Attempt the sync in that case, so that the close reports the failure. */
     if (mpq_load(queue->control->poison_errno) == 0 || consumer->writer_failed)
         status = mpq_cursor_sync_on_close(consumer, error);
     if (status == MPQ_REMOVED) /* The queue was deleted, so the acks no longer matter. */

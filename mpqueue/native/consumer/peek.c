@@ -42,8 +42,8 @@ static bool awaits_dead_letter(const struct mpq_consumer *consumer, const struct
     return entry->attributed && mpq_attempts_exhausted(consumer, entry->attempts);
 }
 
-/* Returns the rank of the first ready item that is demoted or deferred, or UINT64_MAX if there is
- * none. */
+/* Returns the rank of the first ready item that was moved back in the delivery order, or UINT64_MAX
+ * if there is none. Such an item was demoted (ack/fairness.c) or deferred (retry/isolation.c). */
 static uint64_t first_retry_rank(struct mpq_consumer *consumer)
 {
     const struct mpq_entry *retry = mpq_tree_search(&consumer->ready, MPQ_RANK_INHERITED);
@@ -51,8 +51,8 @@ static uint64_t first_retry_rank(struct mpq_consumer *consumer)
 }
 
 /* Advances the scan until the next `count` items to be delivered are in the ready tree. Returns
- * MPQ_EMPTY if the scan runs out of items first, and MPQ_AGAIN if it stops for a demoted item
- * (I3). */
+ * MPQ_EMPTY if the scan runs out of items first, and MPQ_AGAIN if a demoted item must be delivered
+ * before the next unread item. Scanning further would then change the delivery order (I3). */
 static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count,
                                    struct mpq_error *error)
 {
@@ -100,7 +100,8 @@ static bool is_deliverable(struct mpq_consumer *consumer, struct mpq_scan_result
            mpq_delay_deadline(consumer, out->segment, out->offset, header) == 0;
 }
 
-/* Appends the ready items that the scan has not reached, up to the first unfinished put (I3). */
+/* Reads the ready items that the scan has not reached, without advancing the scan (I3), and appends
+ * them to `items`. Stops at the first unfinished put, or when *found reaches `count`. */
 static mpq_status read_unscanned(struct mpq_consumer *consumer, struct mpq_item *items,
                                  uint32_t count, uint32_t *found, struct mpq_error *error)
 {

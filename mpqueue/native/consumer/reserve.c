@@ -95,8 +95,9 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
 /* Returns the first demoted item (one that was placed behind the others, see ack/fairness.c).
  * Returns NULL if there is none, or if that item was demoted during the current drain().
  *
- * The demoted items are now getting their turn, so this function also restarts their wait. The next
- * drain() then does not treat them as overdue (I7 in ack/fairness.c). */
+ * A drain() delivers the demoted items first only if many other items have overtaken them (I7 in
+ * ack/fairness.c). This function also resets that count of overtaking items, because the demoted
+ * items are now getting their turn. */
 static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry;
@@ -110,8 +111,9 @@ static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
 }
 
 /* Finds the next ready item in a range of seqs, and sets range->next to the value that the next
- * call should pass as range->first. Demoted items, and items that isolation has deferred, normally
- * come last (see I7 in ack/fairness.c). */
+ * call should pass as range->first. Two kinds of item normally come last: those that were demoted
+ * after repeated failures or postponements (see I7 in ack/fairness.c), and those that were deferred
+ * so that an item can be retried alone (see retry/isolation.c). */
 static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range *range,
                                 struct mpq_scan_result *out, struct mpq_error *error)
 {
@@ -185,9 +187,10 @@ static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mp
     if (status != MPQ_OK || !mpq_copies_unread(consumer) || !mpq_copies_may_tie(consumer, out))
         return status;
     status = mpq_copies_scan(consumer, error);
-    /* A peek must return the same item as a reserve would, even if the search for unread copies has
-     * run into corruption. If the next item is already known and no unread copy can precede it, a
-     * reserve would deliver that item before it reports the corruption. */
+    /* mpq_copies_scan() reads ahead to find the delayed items that compaction copied to the tail,
+     * and may run into corruption. A peek must then still return what the next reserve would. If
+     * there is a next item and no unread copy can precede it, that reserve would deliver the item
+     * and report the corruption later, so return the item. */
     if (status == MPQ_CORRUPT && consumer->peeking && next_known(consumer, out, error) == MPQ_OK &&
         !mpq_copies_may_tie(consumer, out))
         return MPQ_OK;
@@ -359,7 +362,8 @@ static mpq_status empty_or_sealed(struct mpq_consumer *consumer, const struct mp
         if (must_compact(consumer, 1) || mpq_head_orphaned(consumer, false) ||
             mpq_cursor_writer_retry_due(consumer))
             return MPQ_AGAIN;
-        consumer->compacted = 0; /* The next reserve continues the compaction. */
+        /* Reset the count of compacted items, so that the next reserve may compact more. */
+        consumer->compacted = 0;
         return MPQ_EMPTY;
     }
     return mpq_fail(error, MPQ_SEALED, "%s: %s; no more items will arrive", queue->path,

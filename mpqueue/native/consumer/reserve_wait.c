@@ -44,9 +44,9 @@
 /* If items remain unflushed after this many waits (of 1, 2 and 4 ms), the consumer flushes them
  * instead of waiting for their producer to do so. */
 #define WAITS_BEFORE_FLUSH 3
-/* The longest sleep of a waiting thread that is not the poller. Normally the poller notices an item
- * whose wake-up was lost. If the poller is busy processing an item, the other threads notice the
- * new item after this time. */
+/* One waiting thread, the poller, checks the queue every MPQ_WAIT_INTERVAL_NS, and so normally
+ * notices an item whose wake-up was lost. This is the longest sleep of the other waiting threads.
+ * It limits how long such an item goes unnoticed if the poller is busy processing another item. */
 #define BACKUP_INTERVAL_NS (5 * MPQ_WAIT_INTERVAL_NS)
 
 bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
@@ -69,7 +69,8 @@ bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
 static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t *waits)
 {
     mpq_mutex_lock(&consumer->mutex);
-    /* Memory ordering (wait): `closing` is set before mpq_notify_stop() wakes this thread. */
+    /* Memory ordering (wait): a close sets `closing` before mpq_notify_stop() wakes this thread, so
+     * this load sees the flag after that wakeup. */
     bool ready = atomic_load(&consumer->closing) != 0 || mpq_reserve_has_work(consumer, false);
     *pending = mpq_tail_read(consumer->queue->control).position > consumer->read_position &&
                !consumer->isolation.blocking;

@@ -29,9 +29,9 @@ mpq_status mpq_check_replaced(struct mpq_consumer *consumer, struct mpq_error *e
  * thread that sees an item but does not take it must call this. */
 void mpq_reserve_wake_another(struct mpq_consumer *consumer);
 
-/* Returns true if mpq_reserve_wait() timed out in this thread while dead-lettering or compacting
- * items, and clears that state. The reserve then looks for a ready item one last time, without
- * first moving the remaining items. */
+/* Returns true if this thread's call of mpq_reserve_wait() timed out while it was dead-lettering or
+ * compacting items. Each timeout is reported only once. After a true result, the reserve looks for
+ * a ready item one last time, without first finishing the dead-lettering or compaction. */
 bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer);
 
 #endif

@@ -53,7 +53,8 @@
 
 /* ---- Offsets of byte-range locks, far beyond the end of the file ----------------------------- */
 
-#define MPQ_BYTE_TESTS (1ULL << 60) /* in meta: see byte_to_test() in shm/file_lock.c */
+/* In meta: the first of the bytes that a handle may lock to test its locks (shm/file_lock.c). */
+#define MPQ_BYTE_TESTS (1ULL << 60)
 #define MPQ_BYTE_OPEN (1ULL << 61) /* in meta: the open lock, held to open, repair or destroy */
 #define MPQ_BYTE_CONSUMER ((1ULL << 61) + 1) /* in meta: held by the consumer */
 #define MPQ_BYTE_META ((1ULL << 61) + 2) /* in meta: held while a member writes the file */

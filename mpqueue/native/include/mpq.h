@@ -88,7 +88,7 @@ struct mpq_error {
  * - mpq_reserve_wait() does its usual work after a sleep, such as flushing overdue items, before it
  *   returns MPQ_TIMEOUT. */
 #define MPQ_DEADLINE_REPEAT UINT64_C(1)
-/* A deadline that acts like 0, except that a put does not increment the `full` statistic. */
+/* Like a deadline of 0, but a put increments the `full` statistic only if the disk is full. */
 #define MPQ_DEADLINE_UNCOUNTED UINT64_C(2)
 
 struct mpq_call {
@@ -492,10 +492,10 @@ bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t to
 bool mpq_grants_leases(const struct mpq_consumer *consumer);
 /* Returns the seq of an item whose lease has expired since the previous call, or 0. */
 uint64_t mpq_take_expiry(struct mpq_consumer *consumer);
-/* Returns the seq of the last suspect that was delivered (see retry/isolation.c), so that the
- * caller can log a warning. Returns 0 if no suspect was delivered.
- * Only one call per consumer returns a seq, and all later calls return 0. The result is always 0
- * after mpq_supervise or mpq_keep_order. */
+/* Returns the seq of the last suspect that was delivered, or 0, so that the caller can log a
+ * warning. A suspect is an item that is retried alone to find out whether it caused a failure (see
+ * retry/isolation.c). Once a call has returned a seq, all later calls return 0. The result is
+ * always 0 after mpq_supervise or mpq_keep_order. */
 uint64_t mpq_take_suspect(struct mpq_consumer *consumer);
 /* Returns true if an expired lease appears to have ended the delivery. Call this only for a
  * delivery that the application has not settled. The core does not always remember how a delivery
@@ -622,9 +622,9 @@ uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);
 MPQ_CHECKED mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    struct mpq_error *error);
 /* Sets *ns to the time until the caller should reserve again. It is 0 if an item is ready or a
- * reserve has other work to do, such as skipping corrupt data. It is at most 100 ms while isolation
- * keeps items waiting, and UINT64_MAX if no delay or lease is running. Returns the status of
- * mpq_consumer_peek, except that MPQ_EMPTY, MPQ_AGAIN and MPQ_CORRUPT become MPQ_OK. */
+ * reserve has other work, such as skipping corrupt data. It is at most 100 ms while items wait for
+ * one to be retried alone, and otherwise UINT64_MAX if no delay or lease is running. Returns the
+ * status of mpq_consumer_peek, but MPQ_EMPTY, MPQ_AGAIN and MPQ_CORRUPT become MPQ_OK. */
 MPQ_CHECKED mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns,
                                       struct mpq_error *error);
 /* Like mpq_nack, but does not count the delivery as an attempt. */

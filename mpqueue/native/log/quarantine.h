@@ -4,10 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Copies the segment's bytes [from, to) into corrupt/. Older ranges there may be deleted to make
- * space. If the range is larger than 64 MiB or cannot be saved, increments
- * control->corrupt_skipped, as does each deletion of an older range. Returns true if the bytes were
- * saved. */
+/* Copies the segment's bytes [from, to) into corrupt/. Returns true if the bytes were saved. A
+ * range of more than 64 MiB is never saved. Older ranges in corrupt/ may be deleted to make space.
+ * control->corrupt_skipped is incremented for each range that is deleted or cannot be saved. */
 bool mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, uint64_t from,
                     uint64_t to);
 

@@ -207,7 +207,9 @@ bool mpq_roll_read_file(struct mpq_queue *queue, uint64_t generation, struct mpq
     const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDONLY, 0);
     if (fd < 0)
         return false;
-    if (io->advise_file != NULL) /* Readahead would create large folios (see map_file()). */
+    /* Disable readahead, which would cache the file in large folios (groups of pages). A store to
+     * such a folio can raise SIGBUS on a full disk (see map_file()). */
+    if (io->advise_file != NULL)
         io->advise_file(io, fd, POSIX_FADV_RANDOM);
     for (int i = 0; i < 2 && !valid; i++)
         valid = mpq_io_read(io, fd, roll, sizeof *roll, roll_offsets[i]) == 0 &&
@@ -403,8 +405,9 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
             error->generation = generation;
         return status;
     }
-    /* An earlier read() of a trimmed file may have cached an item and part of a hole in one large
-     * folio. A store to the item would then allocate blocks for the whole folio, which raises
+    /* A trimmed file has holes, which are ranges without disk blocks. An earlier read() may have
+     * cached an item and part of a hole in one large folio (a group of pages that the kernel treats
+     * as a unit). A store to the item would then allocate blocks for the whole folio, which raises
      * SIGBUS on a full disk. Drop the cached data, so that the mapping loads single pages. */
     if ((uint64_t)now.st_blocks * 512 < (uint64_t)now.st_size && io->advise_file != NULL &&
         mpq_segment_trimmed_bytes(queue, generation) != 0)

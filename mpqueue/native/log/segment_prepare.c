@@ -107,8 +107,8 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
 }
 
 /* Returns how much disk space a dead-letter queue must leave free when it creates a segment of
- * `bytes`. If dead letters filled the disk, they could not be redriven: a redrive may need a new
- * segment in the main queue before it can free any space.
+ * `bytes`. If dead letters filled the disk, they could not be redriven (returned to the main
+ * queue). A redrive may need a new segment in the main queue before it can free any space.
  *
  * The result is enough to redrive the dead letter that is being stored, or any earlier one that
  * fits in segment_size. The formula must match for_dead_letter() in doctor/space.py. */

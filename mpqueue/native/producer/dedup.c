@@ -14,9 +14,10 @@
  * I2. An insertion writes the slot, then `count`, then the bucket. A bucket thus never refers to
  *     a key above `count`, and a key can be missing from its bucket only if its producer died
  *     during the insertion.
- * I3. A key is ignored if its put failed and left a gap. A lookup normally reads the frame to check
- *     this, but a frame below the window start may have been reclaimed. The consumer therefore
- *     invalidates a gap's key before it resolves the gap.
+ * I3. A key is ignored if its put failed and left a gap. To find out whether a put left a gap, a
+ *     lookup normally reads the put's frame. It cannot do so below the window start, where the
+ *     frame may have been reclaimed. The consumer therefore invalidates a gap's key before it
+ *     resolves the gap.
  * I4. A lookup decides whether a put has finished by reading the put's first frame, because that
  *     frame is published last.
  * I5. Dead-lettering an item releases its key, so the next put of that key adds a new item. That
@@ -476,7 +477,9 @@ struct mpq_lost_key mpq_dedup_identify(const struct mpq_queue *queue,
                                          : mpq_min64(end - offset - MPQ_FRAME_HEADER, UINT16_MAX);
     size_t length;
     bool has_attempts = false;
-    /* Look for entries at every aligned offset, because a corrupt entry hides the later ones. */
+    /* Search the extension for an original seq and an attempt count, either of which shows that the
+     * item is a copy. Try every aligned offset instead of following the list of entries, because a
+     * corrupt entry would hide the later ones. */
     for (size_t at = 0; at + 8 <= ext_length && !has_attempts; at += 8) {
         if (lost.original_seq == seq)
             lost.original_seq =
@@ -531,7 +534,10 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
     const uint64_t offset = MPQ_POSITION_OFF(keyed->wait_position);
     struct mpq_segment *segment = mpq_segment_acquire(queue, generation, error);
     if (segment == NULL) {
-        keyed->lost_generation = generation; /* The consumer will count the lost items. */
+        /* If the segment's file is missing or corrupt, the other put cannot be inspected. Record
+         * the generation, so that the next lookup treats the key as a duplicate instead of waiting
+         * again. The consumer will count the segment's items as lost. */
+        keyed->lost_generation = generation;
         *status = error->status == MPQ_CORRUPT ? MPQ_OK : error->status;
         return 0;
     }

@@ -267,7 +267,9 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
         first = mpq_max64(saved, mpq_excess(count, lookback)) + 1;
         end = mpq_dedup_end_below(queue, first, window_start);
     } while (atomic_load(&keys->count) - count >= MPQ_BATCH_MAX / 2);
-    /* If the file was lost, the keys that it contained must be saved again. */
+    /* Return if there are no new keys to save. However, if keys were saved earlier and the file is
+     * now missing or has the wrong size, continue, so that update_file() writes those keys
+     * again. */
     if (end <= first && (saved == 0 || mpq_dedup_file_is_complete(queue)))
         return MPQ_OK;
     const mpq_status status = update_file(queue, first, end, end, error);

@@ -334,8 +334,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             extended.deadline_ns =
                 mpq_max64(call->deadline_ns, queue->io->monotonic_ns(queue->io) + MPQ_GRACE_NS);
         if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_SEGMENT) {
-            /* The consumer requests a roll only if the window start has reached the tail. The queue
-             * is then idle, so a small segment is enough. */
+            /* The consumer uses MPQ_CLAIM_ROLL to start a new segment, and does so only after it
+             * has read the whole log. The queue is then idle, so a small segment is enough. */
             if (claim_kind == MPQ_CLAIM_ROLL)
                 attempt.claim.need_bytes = mpq_min64(queue->segment_size, MPQ_SMALL_SEGMENT_BYTES);
             status = keyed != NULL

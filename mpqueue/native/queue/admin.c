@@ -149,8 +149,9 @@ static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
      * if that item was flushed. */
     (void)mpq_flush_now(queue, NULL);
     found.torn_items = queue->event_info.torn_items;
-    /* Stop the clock for `retain` at the start of 1970, so that no retained item expires. A
-     * forwarder that is not running now may have to resend those items later. */
+    /* Keep all acked items that the `retain` option has preserved, because a forwarder that is not
+     * running now may have to resend them later. The call below keeps every item whose retention
+     * period ends after the given time, which is 1 ns after the start of 1970. */
     mpq_limit_retention(queue, 1);
     if (mpq_consumer_open(queue, &now, &consumer, NULL) == MPQ_OK) {
         if (mpq_take_pending_loss(consumer, &loss))
@@ -298,8 +299,9 @@ static mpq_status remove_directory(struct mpq_queue *queue, const char *name,
     return status;
 }
 
-/* The name to which a destroy renames `meta`. The destroy takes effect with that rename. The
- * process then removes the other files, and this file last, while holding the open lock on it.
+/* Destroying a queue begins by renaming the file `meta` to this name, after which the queue counts
+ * as destroyed. The process then removes the queue's other files, and removes the renamed file
+ * last. It holds the open lock on the renamed file throughout.
  *
  * A process that wants to create a new queue in the directory waits for that lock. If the
  * destroying process dies, the next destroy or create removes the remaining files. */

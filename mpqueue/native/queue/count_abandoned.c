@@ -54,10 +54,11 @@ static uint64_t search(struct mpq_queue *queue, uint64_t position, uint64_t end,
                     return MPQ_POSITION(generation, iter.offset);
                 continue;
             }
-            /* If this frame belongs to a batch and is not a gap, count the next frame of the batch
-             * as abandoned too. A batch is published from its last frame to its first, so the later
-             * frames of a dead producer's batch can look complete. A gap implies nothing about the
-             * later frames, which may be intact. */
+            /* If this abandoned frame is not the last of its batch, count the next frame as
+             * abandoned too, even if that frame is published. A batch is published from its last
+             * frame to its first, so a producer that dies partway through leaves only the later
+             * frames published. Do not apply this rule to a gap, because the frames after a gap may
+             * be deliverable. */
             if (iter.frame.code != MPQ_GAP &&
                 (header->flags & (MPQ_FLAG_BATCH | MPQ_FLAG_BATCH_LAST)) == MPQ_FLAG_BATCH)
                 batch_next = header->seq + 1;

@@ -294,8 +294,9 @@ static void check_scanned(struct pass *pass, uint64_t read_position)
         .next = MPQ_POSITION_OFF(position),
         .limit = MPQ_POSITION_OFF(position) + MPQ_FRAME_HEADER};
     if (iter.segment != NULL && mpq_frame_next(pass->queue, &iter) && skip_if_delayed(pass, &iter))
-        /* The item's mark has a due time in the future, but the consumer reports that the item is
-         * ready or in flight. Marks round due times up, so the item has only just become ready. */
+        /* The due time stored in the item's frame header is in the future, but the consumer reports
+         * that the item is ready or in flight. The stored time is rounded up, so the exact due time
+         * must have passed only a moment ago. */
         pass->ready_since = pass->now;
 }
 

@@ -450,8 +450,9 @@ static mpq_status open_and_attach(struct mpq_queue *queue, const struct mpq_open
         status = mpq_options_check_match(queue, args->given, &args->options, error);
     if (status == MPQ_OK)
         status = attach(queue, call, error);
-    /* mpq_fail_copy_on_write() uses the status of a handle that must be reopened. This call returns
-     * no handle, so the caller only has to free space and try again. */
+    /* After a SIGBUS on a full disk, mpq_fail_copy_on_write() reports MPQ_REMOVED or MPQ_SYSTEM,
+     * because an open handle would have to be reopened. A failed open leaves no handle, and the
+     * caller only has to free space and try again, so report MPQ_NO_SPACE instead. */
     if ((status == MPQ_REMOVED || status == MPQ_SYSTEM) && error->os_errno == ENOSPC)
         status = error->status = MPQ_NO_SPACE;
     if (status == MPQ_SYSTEM && directory_is_gone(queue))
@@ -478,8 +479,9 @@ static mpq_status open_new(const struct mpq_open_args *args, const struct mpq_ca
         mpq_free(queue);
         return status;
     }
-    /* Enable the check for whether another queue has taken this path. A dead-letter queue leaves
-     * that check to its main queue. */
+    /* Record the process's root directory, which enables the later checks of whether another queue
+     * has replaced this one at its path. A dead-letter queue (`nested`) does not need those checks,
+     * because its main queue makes them. */
     if (!args->nested)
         mpq_remember_root(queue);
     mpq_settings_finish(queue);
@@ -540,10 +542,10 @@ static mpq_status last_flush(struct mpq_queue *queue, const struct mpq_call *cal
     return status == MPQ_INTERRUPTED ? MPQ_OK : status;
 }
 
-/* Returns true if an earlier call has told the application that the queue was removed. Normally the
- * flag `removed` proves that. It does not while the flush timer thread has items to flush, because
- * that thread can set the flag without telling the application. In that case the result is true
- * only if `failure_reported` is set too. */
+/* Returns true if an earlier call has told the application that the queue was removed. The flag
+ * `removed` is normally set by a call that also reports the removal. However, the background flush
+ * timer thread can set that flag without telling the application. While that thread has items to
+ * flush, the result is therefore true only if `failure_reported` is set too. */
 static bool removal_is_reported(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);

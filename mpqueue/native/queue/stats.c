@@ -172,9 +172,10 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_
     /* Read the consumer record first, so that a race can only overestimate the depth. */
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     /* Memory ordering (unfinished items): this acquire pairs with the release in
-     * mpq_set_unfinished. Read unfinished_items after the acks and before the tail. If a job puts a
-     * new item and then finishes, this order ensures that the statistics count the job, the new
-     * item or both. */
+     * mpq_set_unfinished. unfinished_items counts the items that are acked but still being
+     * processed. Read it after the consumer record, which has the acks, and before the tail. If the
+     * processing of an item puts a new item and then finishes, this order ensures that the
+     * statistics count at least one of the two items. */
     const uint64_t unfinished =
         atomic_load_explicit(&control->unfinished_items, memory_order_acquire);
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);

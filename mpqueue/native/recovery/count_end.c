@@ -35,10 +35,11 @@ static bool is_intact(struct mpq_rebuild_state *r, uint64_t generation)
 static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
 {
     uint64_t newest = MPQ_POSITION_GEN(r->scanned);
-    /* Handle a scan that ended at the start of a generation without an intact file. A rebuild that
-     * finds no items leaves such a generation, so the absent file is no loss. Examine the next
-     * generation instead, but only if the high-water mark in meta shows that its file was created.
-     * Otherwise nothing is known to be missing. */
+    /* The scan may have ended at offset 0 of a generation that has no intact file. That is not a
+     * loss in itself, because a rebuild that finds no items places the window start in a generation
+     * that never gets a file. Examine the next generation instead. Creating that generation's file
+     * would have raised generation_high_water to the generation plus MPQ_GENERATION_BLOCK. If the
+     * field has any other value, no file is known to be missing. */
     if (MPQ_POSITION_OFF(r->scanned) == 0 && !is_intact(r, newest) &&
         ++newest + MPQ_GENERATION_BLOCK != meta->generation_high_water)
         return false;
@@ -123,16 +124,18 @@ void mpq_rebuild_count_end(struct mpq_rebuild_state *r, const struct mpq_meta_sl
     uint64_t count = 0;
     if ((r->valid != 0 || r->bounds.resolved_known) && accepted > resolved + r->accounted)
         count = accepted - resolved - r->accounted;
-    /* If the cursor file is lost, the scan cannot tell which items were acked. Acked items are then
-     * included in both r->accounted and `resolved`, so they were subtracted twice above, and
-     * `count` is too low. Compute a second estimate from the sequence numbers. */
+    /* If the cursor file is lost, the scan cannot tell which items were acked, and counts the acked
+     * items that it finds in r->accounted. `resolved` includes those items too, so they were
+     * subtracted twice above, and `count` can be too low. Compute a second estimate from the
+     * sequence numbers, and use the larger one. */
     if (r->valid == 0 && r->bounds.resolved_known && r->bounds.window_start == 0) {
         const uint64_t window = r->queue->initial_options.window_items;
         count = mpq_max64(count, mpq_loss_bounds_items_from(&r->bounds, r->next, window));
     }
-    /* An interrupted rebuild may have removed the files or frames that revealed a loss. Use the
-     * number of accepted items that the interrupted rebuild saved in the intent record
-     * beforehand. */
+    /* An interrupted rebuild may have removed the files or frames that revealed a loss. Before
+     * doing so, that rebuild saved the number of accepted items in the intent record (see
+     * intent.c). Compare the saved number with this rebuild's count to find how many items are
+     * missing. */
     if (r->resumed.accepted != 0)
         count = mpq_max64(count, mpq_excess(r->resumed.accepted, mpq_rebuild_items_counted(r)));
     else if (count == 0 && (all_segments_missing(r, meta) ||

@@ -101,11 +101,12 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
     if (status == MPQ_OK && must_discard)
         status = scan_and_discard(r, found, meta, error);
     /* Put the item counts and r->bounds.position in the intent record, so that a crash cannot lose
-     * them. They may come from the old control file, which becomes invalid when
-     * mpq_rebuild_commit() writes the new epoch to meta. That same write saves the intent record.
+     * them. Their only other source may be the old control file, which becomes invalid when
+     * mpq_rebuild_commit() writes the new epoch to meta. The intent record is part of meta, so the
+     * same write saves these values.
      *
-     * The saved position asserts that the data before it is on disk. That will be true, because
-     * mpq_rebuild_commit() syncs the segments before it writes meta. */
+     * A later rebuild assumes that all data before the saved position is on disk. That assumption
+     * is safe, because mpq_rebuild_commit() syncs the segments before it writes meta. */
     if (status == MPQ_OK && (has_losses || r->bounds.position > r->durable)) {
         record_counts(r, &meta->intent);
         meta->intent.position = r->bounds.position;

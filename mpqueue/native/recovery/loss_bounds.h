@@ -28,8 +28,9 @@ struct mpq_loss_bounds {
  * The estimate counts sequence numbers. Every rebuild skips a range of numbers, but only the range
  * that the last rebuild skipped is known. The numbers are therefore counted in two parts:
  * - Each number after the skipped range counts as one item.
- * - Each number before the range also counts as one item, if there are at most `window` of them. A
- *   longer series may include a range that an older rebuild skipped, so it adds only 1 in total.
+ * - If at most `window` numbers come before the skipped range, each of them also counts as one
+ *   item. If there are more, they may include a range that an older rebuild skipped, so together
+ *   they count as a single item.
  *
  * The result never exceeds the number of items that were accepted but not resolved. */
 uint64_t mpq_loss_bounds_items_from(const struct mpq_loss_bounds *bounds, uint64_t next,
@@ -54,8 +55,8 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
  *
  * Only a segment with a valid roll record can count as leftover. The other conditions depend on the
  * kind of copy:
- * - For an mpqueue backup, the segment is at or above generation_high_water, or lacks the backup's
- *   tag.
+ * - For an mpqueue backup, the segment's generation is at or above generation_high_water, or its
+ *   header lacks the UUID that the backup wrote into each segment that it copied.
  * - For any other copy, such as one made with cp, the segment lies beyond the restored tail and
  *   belongs to another epoch. */
 mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_meta_slot *meta,

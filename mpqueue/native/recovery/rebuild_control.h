@@ -38,10 +38,10 @@ struct mpq_rebuild_state {
     int cursor_fd;
     uint64_t cursor_missing_bytes; /* the disk space that the cursor file still needs */
     uint64_t window_start, window_position, durable;
-    /* The seq that follows the last frame that a repair has kept. The consumer is told that the log
-     * ends at this seq, so that it does not count the items that the repair discarded after that
-     * frame as lost again. `next` cannot be used for this, because it advances past discarded
-     * items. */
+    /* The seq that follows the last frame that a repair has kept. The repair records this seq as
+     * the end of the log. It has already counted the items that it discarded after that frame, and
+     * the consumer would otherwise count them as lost a second time. `next` cannot be used for this
+     * purpose, because it also advances past discarded items. */
     uint64_t kept_end;
     uint64_t next; /* seq expected next */
     uint64_t last_epoch; /* the epoch that this rebuild ends */
@@ -102,9 +102,12 @@ bool mpq_rebuild_lose_key(struct mpq_rebuild_state *r, const struct mpq_segment 
 mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                              uint64_t next_seq, struct mpq_error *error);
 
-/* Rewrites the `keys` file from the rebuilt table. If that file is missing or incomplete and a
- * rebuild in memory has no disk space to replace it, sets r->keys_unsaved and returns MPQ_OK.
- * Whenever space is lacking, adds the segments that contain keys to r->held. */
+/* Rewrites the `keys` file from the rebuilt deduplication table.
+ *
+ * If the disk has no space for that, the segments that contain keys are added to r->held, so that
+ * the rebuild does not delete them. The function then normally returns MPQ_NO_SPACE. However, if
+ * the control file is being built in memory and the old `keys` file is missing or incomplete, it
+ * sets r->keys_unsaved and returns MPQ_OK. */
 mpq_status mpq_rebuild_save_keys(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                  struct mpq_error *error);
 
@@ -132,8 +135,10 @@ void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, u
                      uint64_t to);
 
 /* Saves the bytes [from, to) in corrupt/ and counts them in the report. A dry run only counts them.
- * The second scan does neither, because the first one has done both. The same applies if a rebuild
- * other than a repair resumes an interrupted one that found torn items. */
+ * The function does nothing if an earlier scan has already saved the bytes, which is assumed in two
+ * cases:
+ * - This is the rebuild's second scan (see intent.c).
+ * - This rebuild is not a repair, and it resumes an interrupted rebuild that found torn items. */
 void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                             uint64_t to);
 
@@ -172,9 +177,9 @@ static inline bool mpq_rebuild_is_resolved(const struct mpq_rebuild_state *r, ui
     return seq < r->window_start || mpq_is_acked(r->queue, seq);
 }
 
-/* Returns true if the scan may modify the segments. A dry run never may. The first scan may do so
- * only until it finds an item to discard, because the intent record must be saved before any item
- * is discarded (see intent.c). */
+/* Returns true if the scan may modify the segments. The result is always false in a dry run. During
+ * the first of a rebuild's two scans, it becomes false as soon as an item to discard is found,
+ * because the intent record must be saved before any item is discarded (see intent.c). */
 static inline bool mpq_rebuild_may_write(const struct mpq_rebuild_state *r)
 {
     return !r->options->dry_run && (r->discarding || r->torn + r->lost + r->lost_bytes == 0);

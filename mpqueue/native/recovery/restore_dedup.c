@@ -216,9 +216,11 @@ static mpq_status gather(struct mpq_rebuild_state *r, struct key_list *key_list,
 }
 
 /* Durably writes the deduplication keys numbered [1, end) to the `keys` file. Keys are numbered in
- * the order in which they were added to the table. If the disk is too full for a new file during a
- * rebuild in memory, overwrites the existing file in place. The previous control file is then
- * erased to hold the safety copy. */
+ * the order in which they were added to the table.
+ *
+ * If the disk is too full for a new `keys` file and the new control file is being built in memory,
+ * the function overwrites the existing `keys` file in place. To survive a crash during that write,
+ * it first erases the previous control file and stores a safety copy of the keys there. */
 static mpq_status save_keys(struct mpq_queue *queue, uint64_t end, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
@@ -281,9 +283,9 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
     return MPQ_OK;
 }
 
-/* Adds the segments that contain deduplication keys to r->held. Those whose items are all resolved
- * become detached segments, which the consumer frees once it has saved their keys. Returns false if
- * memory runs out. */
+/* Adds the segments that contain deduplication keys to r->held. Such a segment then stays on disk
+ * as a detached segment even if all its items are resolved. The consumer frees it after saving its
+ * keys. Returns false if memory runs out. */
 static bool keep_keyed_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found)
 {
     struct mpq_generations kept = {.io = r->queue->io};

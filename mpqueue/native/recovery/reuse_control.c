@@ -212,11 +212,12 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     if (fd >= 0)
         queue->io->close(queue->io, fd);
     queue->io->free(queue->io, slot);
-    /* Two rules limit how oldest_generation may change:
+    /* The result becomes the new oldest_generation. Two rules limit how that value may change:
      * - It must not decrease, because the earlier segments were already reclaimed or detached.
      * - If items are held or retained, it must not increase either, because only the consumer can
      *   tell which segments may be deleted. Items can be retained without the `retain` option (see
-     *   mpq_retain_at_least()), so also check whether a retention period has started. */
+     *   mpq_retain_at_least()). A nonzero freed_at detects that case, because it shows that the
+     *   oldest segment's retention period has started. */
     uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
     const bool keep_ring = *any_held || mpq_load(queue->control->retain_ns) != 0 ||
                            mpq_load(mpq_ring_at(queue, previous_oldest)->freed_at) != 0;
@@ -354,9 +355,11 @@ static void sync_interrupted_changes(struct mpq_queue *queue, const struct mpq_g
 {
     mpq_io *io = queue->io;
     const uint64_t active = MPQ_POSITION_GEN(mpq_tail_read(queue->control).position);
-    /* files_stamp is 0 during a rebuild or a write to meta, and is set only after the changes are
-     * synced. A value of 0 therefore suggests that one of those operations was interrupted. If a
-     * segment file after the tail is not flagged as ready, its creation was interrupted. */
+    /* Either of two signs suggests that a process was killed before it synced a change:
+     * - files_stamp is 0. The field is 0 during a rebuild or a write to meta, and is set only after
+     *   the changes are synced.
+     * - A segment file after the tail is not flagged as ready in the ring table, which means that
+     *   its creation was interrupted. */
     bool interrupted = mpq_load(queue->control->files_stamp) == 0;
     for (uint32_t i = 0; i < found->count; i++)
         interrupted |= found->list[i] > active && !mpq_ring_ready(queue, found->list[i]);

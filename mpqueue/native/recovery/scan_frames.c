@@ -250,9 +250,9 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
         keep_batch(r, segment, upto);
     else
         drop_batch(r, segment);
-    /* keep_batch() lets the interrupted batch continue with the frame after the corrupt bytes. Do
-     * not allow that if this frame is unpublished or may be torn, because it may then belong to
-     * another, incomplete batch. */
+    /* If the corrupt bytes interrupt a batch, keep_batch() assumes that the frame after them can
+     * belong to the same, complete batch. Withdraw that assumption if the frame is unpublished or a
+     * power cut may have torn it, because it may then belong to another, incomplete batch. */
     struct mpq_frame_info after;
     if (mpq_frame_read(r->queue, segment, to, upto, &after) == MPQ_FRAME_VALID &&
         (after.code == MPQ_CLAIMED || !is_guaranteed(r, segment->generation, to)))
@@ -558,9 +558,9 @@ static uint64_t infer_base_seq(struct mpq_rebuild_state *r, struct mpq_segment *
 static bool infer_roll(struct mpq_rebuild_state *r, uint64_t generation, uint64_t first_seq,
                        struct mpq_roll *roll)
 {
-    /* The segment is from the latest epoch if it is unflushed, or if its items are at or above that
-     * epoch's first sequence number. The previous control file, if there is one, supplies that
-     * number as skipped_to. */
+    /* The segment is from the latest epoch if it is unflushed, or if its first sequence number is
+     * at least r->bounds.skipped_to. That field is the first sequence number of the latest epoch,
+     * as read from the previous control file, or 0 if it is unknown. */
     const bool recent = !is_guaranteed(r, generation, MPQ_SEGMENT_FIRST) ||
                         (r->bounds.skipped_to != 0 && first_seq >= r->bounds.skipped_to);
     *roll = (struct mpq_roll){.base_seq = first_seq,
@@ -571,8 +571,9 @@ static bool infer_roll(struct mpq_rebuild_state *r, uint64_t generation, uint64_
                                              &r->map_error) == MPQ_OK;
 }
 
-/* Replaces a roll record that did not reach the disk. The record has the epoch of the segment's
- * items, so their IDs would otherwise change with every rebuild. */
+/* Replaces a roll record that did not reach the disk. The record stores the epoch in which the
+ * segment was written, and that epoch is part of each item's ID. Without the record, the IDs of the
+ * segment's items would change with every rebuild. */
 static void restore_torn_roll(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                               uint64_t first_seq)
 {
@@ -668,9 +669,10 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
         /* The items from r->next up to `ended` are missing. Normally their segment file has
          * disappeared. A power cut cannot cause that, so they count as lost rather than torn.
          *
-         * The exception (`here`) applies if the previous rebuild found no items, and placed the
-         * window start in a generation without a file, directly before this segment. The missing
-         * items were then at the start of this segment, and a power cut may have torn them. */
+         * The variable `here` is true in the one case in which no file has disappeared. If the
+         * previous rebuild found no items, it placed the window start in a generation that never
+         * gets a file. If that generation directly precedes this segment, the missing items were at
+         * the start of this segment, and a power cut may have torn them. */
         const bool here = r->last == 0 && r->window_position == MPQ_POSITION(found->list[i] - 1, 0);
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
         const uint64_t first = here ? first_torn_seq(r, segment, ended) : r->next;

@@ -6,12 +6,13 @@
 
 /* Removes the segment files in `found` whose generation is below `oldest`, except for those listed
  * in `held`, which are still needed. Up to `keep` of the unneeded files are kept for reuse instead
- * of being removed, if their size is segment_size and their generation is within MPQ_KEPT_RANGE of
- * `oldest`. A file that cannot be unlinked is quarantined. */
+ * of being removed. A file qualifies for reuse if its size is segment_size and its generation is at
+ * most MPQ_KEPT_RANGE below `oldest`. A file that cannot be unlinked is quarantined. */
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
                         const struct mpq_generations *held, uint64_t oldest, uint32_t keep);
 
-/* Returns the number of bytes that a detached segment counts toward max_segments. */
+/* Returns the size, in bytes, that is charged for a detached segment against the space that
+ * max_segments allows. */
 uint64_t mpq_detached_file_bytes(struct mpq_queue *queue, uint64_t generation);
 
 /* Stores in the control file how much of max_segments the detached segments take up. These are the

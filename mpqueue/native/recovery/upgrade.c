@@ -114,10 +114,11 @@ static mpq_status load_control(struct mpq_rebuild_state *r, const char *boot_id,
         status = mpq_fail_errno(error, "%s: cannot read the control file", queue->path);
     } else if (record != NULL) {
         update_slot(r, &old, record);
-        /* Flag these attempts as unattributed, because the consumer may have crashed with several
-         * items in flight. The bit MPQ_ATTEMPTS_ATTRIBUTED had another meaning in format 1, so its
-         * old value cannot be kept. The caller sets the bit again for the attempts that the cursor
-         * lists. */
+        /* Clear MPQ_ATTEMPTS_ATTRIBUTED, the bit that blames an item for its last failed attempt.
+         * The consumer may have crashed with several items in flight, any one of which could be the
+         * cause. The bit's old value cannot be kept, because it had another meaning in format 1.
+         * The caller sets the bit again for each item whose attempt count matches the count in the
+         * cursor slot. */
         for (uint64_t i = 0; i < items; i++)
             mpq_store(queue->attempts[i], mpq_load(queue->attempts[i]) & ~MPQ_ATTEMPTS_ATTRIBUTED);
         r->has_old_attempts = true;

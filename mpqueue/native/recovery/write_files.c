@@ -58,8 +58,9 @@ static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_ge
         mpq_roll_repair(queue, segment);
         if (generation == r->last && r->end >= MPQ_SEGMENT_FIRST)
             mpq_rebuild_pad(r, segment, r->end, segment->bytes);
-        /* Clear the last segment's successor flag, because remove_unused_segments() removes the
-         * later files. The next rebuild could otherwise report them as lost. */
+        /* Clear the last segment's successor flag, which states that the log continues in the next
+         * segment. remove_unused_segments() removes the later files, and if the flag stayed set,
+         * the next rebuild could report them as lost. */
         if (generation == r->last)
             mpq_segment_set_successor(queue, segment, false);
         if (r->options->poisoned)
@@ -221,7 +222,7 @@ static bool is_blank(const struct mpq_rebuild_state *r, const struct mpq_segment
 /* Removes the unused segment files after the last item, except for those in r->held. Such a file is
  * quarantined instead of deleted if it may contain lost data, which is so in two cases:
  * - Its header is invalid.
- * - Items are missing at the end of the log, and is_blank() is false for the file.
+ * - Items are missing at the end of the log, and the file may have contained them (see is_blank()).
  *
  * Also quarantines the files between the window start and the last item that cannot be mapped. A
  * file of size 0 is never quarantined. A dry run only counts the files that it would quarantine. */
@@ -489,8 +490,9 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         status = mpq_control_install(queue, error);
     if (status != MPQ_OK)
         return status;
-    /* The removed segments may have made room for the `keys` file. The control file had to be
-     * installed first, because the queue cannot be opened without it. */
+    /* If there was no space for the `keys` file earlier, try again, because removing segments may
+     * have freed enough. The control file was given that space first, because the queue cannot be
+     * opened without a control file. */
     struct mpq_error unsaved;
     if (r->keys_unsaved)
         (void)mpq_dedup_save(queue, &unsaved);

@@ -10,12 +10,13 @@
  * of its resolved frames instead.
  *
  * I1. Compaction cannot go on forever in an idle queue, by copying the same items from file to
- *     file. A file is compacted only if the copies of its items would take at most half of it. For
- *     the file that receives copies to be compacted in turn, the tail must leave that file while it
- *     is at least half empty. That happens only if the next batch of copies needs more than half of
- *     the receiving file. The same batch took at most half of its source file, so the receiving
- *     file is smaller than the source. (Files can be smaller than segment_size.) Each batch thus
- *     leaves at most one more file to compact, and those files keep getting smaller.
+ *     file. A file is compacted only if the copies of its items would take at most half of it. A
+ *     file that receives copies can therefore be compacted itself only if the tail moves on to the
+ *     next file while the receiving file is at least half empty. That happens only if a batch of
+ *     copies does not fit, and thus needs more than half of the receiving file. The same batch
+ *     takes at most half of its source file, so the receiving file must be smaller than the source.
+ *     (Files can be smaller than segment_size.) Each batch thus leaves at most one more file to
+ *     compact, and that file is smaller than the batch's source, so the process must end.
  * I2. There is space for the copies, because they may use spare segments that producers cannot use.
  * I3. If an item is ready or the reserve is non-blocking, compaction delays the reserve by at most
  *     one batch of moves for every BATCH_ITEMS items that the caller requested. */
@@ -103,8 +104,8 @@ struct copies {
     uint64_t dues[BATCH_ITEMS]; /* in ns since 1970 */
     /* If limits[i] is not 0, copy i gets an attempt count below that value. limits[i] is
      * max_attempts for an item whose last failure may have been caused by another item. Such an
-     * item deserves another delivery, but a copy with a count of max_attempts would be
-     * dead-lettered without one. */
+     * item must be delivered once more, but a copy whose count had reached max_attempts would be
+     * dead-lettered without another delivery. */
     uint32_t limits[BATCH_ITEMS];
     struct mpq_item_copy *items[BATCH_ITEMS];
     struct mpq_item_in in[BATCH_ITEMS];

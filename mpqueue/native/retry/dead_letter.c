@@ -5,8 +5,9 @@
  * I2. Attempts are counted before delivery, so an item that crashes the consumer is also
  *     dead-lettered after max_attempts.
  * I3. If an automatic move fails, the item stays unresolved and the move is retried. Later items
- *     are still delivered. In the meantime, the item counts as delayed. A consumer that has called
- *     mpq_keep_order() receives the item again instead.
+ *     are still delivered. Until the move succeeds, the item counts as delayed. The exception is a
+ *     consumer that has called mpq_keep_order(): after a failed move, the item is delivered to it
+ *     again.
  * I4. Moves to the dead-letter queue run only in calls that may sleep: mpq_reserve_wait(),
  *     mpq_checkpoint(), mpq_peek_many(), mpq_dead_letter() and mpq_dead_letter_if_exhausted(). A
  *     move holds dead->mutex, which is acquired before any other lock.
@@ -344,9 +345,9 @@ static mpq_status schedule_if_exhausted(struct mpq_consumer *consumer, uint64_t 
     return status;
 }
 
-/* If a move to the dead-letter queue has failed, leaves it for a reserve to retry. Cancels the
- * pause that normally follows such a failure, and wakes a waiting reserve so that it retries at
- * once. That reserve, or the next one, also reports the failure. */
+/* Makes the next reserve call retry any failed move to the dead-letter queue at once. To do so,
+ * cancels the pause that normally follows such a failure, and wakes a thread that is waiting in a
+ * reserve call. That call, or the next one, also reports the failure. */
 static mpq_status pass_to_reserve(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
@@ -407,8 +408,9 @@ static void schedule_retry(struct mpq_consumer *consumer, uint64_t seq,
 }
 
 /* If the consumer has called mpq_keep_order(), gives one more attempt to an item that could not be
- * dead-lettered, and returns true. Later items must not overtake that item, because the forwarder's
- * sink would then mistake it for a duplicate and discard it. */
+ * dead-lettered, and returns true. The forwarder, which sends items to a sink, uses such a
+ * consumer. If later items reached the sink first, the sink would mistake this item for a duplicate
+ * and discard it. */
 static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
 {
     mpq_mutex_lock(&consumer->mutex);

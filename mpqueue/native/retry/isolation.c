@@ -16,9 +16,9 @@
  * I2. The time limit doubles with each attempt beyond max_attempts, up to a maximum. If a suspect
  *     runs for a long time and then crashes the consumer, the limit thus grows until the crash
  *     happens while the suspect is still alone.
- * I3. The time limit of I2 does not apply to other items that were in flight during a crash. Those
- *     items wait until the suspect is settled or isolation ends (I6). If one of them ran alongside
- *     the suspect and the consumer crashed again, the cause would still be unknown.
+ * I3. Other items that were in flight during a crash keep waiting even after the time limit of I2
+ *     has passed. They wait until the suspect is settled or isolation ends (I6). If one of them ran
+ *     alongside the suspect and the consumer crashed again, the cause would still be unknown.
  * I4. Suspects and other items take turns at being delivered, so that the time for which other
  *     items wait does not grow with the number of suspects. The turn of the suspects begins early
  *     if no other item is ready. Other items get no turn if the `backoff` option requires strict
@@ -168,8 +168,9 @@ static bool long_job_in_flight(struct mpq_consumer *consumer)
            mpq_token_is_valid(entry, seq, consumer->isolation.long_job_token);
 }
 
-/* Remembers the oldest delivery in flight as the long job, so that later suspects do not wait for
- * it again (I5). At least one item must be in flight. */
+/* Records the oldest delivery in flight as the "long job", which is a delivery that did not finish
+ * while a suspect was waiting for it. Later suspects do not wait for that delivery again (I5). At
+ * least one item must be in flight. */
 static void note_long_job(struct mpq_consumer *consumer)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
@@ -217,9 +218,9 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
         note_long_job(consumer);
     }
     const bool alone = consumer->in_flight == 0;
-    /* This item has just failed again, but cannot be dead-lettered, because another item in flight
-     * may have been the cause (I5). Delay it, or it would be retried in a tight loop until the
-     * others finish. */
+    /* This suspect has just failed again while other items were in flight (I5). It cannot be
+     * dead-lettered, because one of those items may have caused the failure. Delay the suspect, or
+     * it would be retried in a tight loop until the other items finish. */
     if (!alone && entry->seq == isolation->seq && entry->attempts > isolation->attempts) {
         isolation->seq = isolation->wait_end_ns = 0;
         return delay_item(consumer, entry, time_limit(consumer, entry), error);

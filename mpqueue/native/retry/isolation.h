@@ -39,8 +39,9 @@ static inline bool mpq_has_deliverable(struct mpq_consumer *consumer)
  * delivery order, to the front of the demoted items (see ack/fairness.c). */
 void mpq_isolation_end_deferral(struct mpq_consumer *consumer);
 
-/* Returns true if delivery is paused so that one item can be retried alone. The pause includes the
- * wait for earlier deliveries to finish, and ends at its time limit. */
+/* Returns true if delivery is paused so that one item can be retried alone. The pause covers both
+ * the wait for the items already in flight to finish and the retry itself. The result is false once
+ * the pause has reached its time limit. */
 bool mpq_isolation_blocks(struct mpq_consumer *consumer);
 
 /* Records whether delivery is paused so that one item can be retried alone. Also sets

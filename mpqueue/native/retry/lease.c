@@ -8,8 +8,9 @@
  *     and never started the others. The expiry therefore counts as a shared failure, for which no
  *     single item is blamed (see isolation.c and nack.c).
  * I4. Each time that an item is redelivered because its lease expired, its lease is twice as long.
- *     A slow job therefore gets enough time eventually. A job that hangs blocks one more thread
- *     with each redelivery, and the doubling makes that happen less and less often. */
+ *     A slow job therefore gets enough time eventually. If a job hangs instead, each redelivery
+ *     blocks one more application thread, and the doubling slows the rate at which threads become
+ *     blocked. */
 #include "retry/lease.h"
 
 #include "shm/handle.h"

@@ -132,8 +132,9 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
     if (delay_ns == 0)
         return false;
     mpq_tree_remove(&consumer->ready, entry);
-    /* Record the attempt as this item's own failure, because the item's mark cannot store a due
-     * time otherwise (see mpq_mark_held()). */
+    /* Set `attributed`, which blames this item for its last failure, only so that the delay can be
+     * saved. The mark in an item's frame header can store a due time only if that flag is set (see
+     * mpq_mark_held()). */
     entry->attributed = true;
     mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, delay_ns));
     mpq_entry_store(consumer, entry);
@@ -246,9 +247,10 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
             entry->token = 0; /* The lease has expired. Prevent a late ack. */
         } else if (!entry->prefetched) {
             /* A rewound item is redelivered at once for its first MPQ_BUSY_LOOP_ATTEMPTS attempts.
-             * After that, the backoff starts from its first step. The backoff ignores the earlier
-             * attempts, because a retry loop can make that many during a brief outage, and counting
-             * them would select the longest delay. */
+             * After that, the backoff applies, starting from its first step. The first
+             * MPQ_BUSY_LOOP_ATTEMPTS attempts do not count toward the backoff, because a retry loop
+             * can make that many during a brief outage, and counting them would select the longest
+             * delay. */
             const uint64_t delay_ns =
                 entry->attempts > MPQ_BUSY_LOOP_ATTEMPTS
                     ? mpq_backoff(consumer->queue, entry->attempts - MPQ_BUSY_LOOP_ATTEMPTS)

@@ -25,9 +25,11 @@ uint64_t mpq_expiry_backoff(struct mpq_queue *queue, uint32_t attempts);
  * was delayed. This spreads out the items that were in flight together when a consumer crashed, so
  * that the one that causes the crashes cannot keep the others from finishing.
  *
- * The item is delayed only if it was in flight during a crash, it has had at least three attempts,
- * and other items are in flight now. It is never delayed during a peek, if max_attempts is set or
- * if the backoff is 0. */
+ * The item is delayed only if all of these conditions hold:
+ * - It was in flight during a crash, and has had at least three attempts.
+ * - Other items are in flight now.
+ * - The consumer is not peeking.
+ * - max_attempts is not set, and the backoff is not 0. */
 bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 #endif

@@ -161,7 +161,8 @@ mpq_status mpq_move_commit(struct mpq_consumer *consumer, const uint64_t *seqs, 
 static mpq_status copy_to_tail(struct mpq_consumer *consumer, uint64_t seq, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
-    /* An explicit requeue always allows at least one more attempt. */
+    /* Passing max_attempts keeps the copy's attempt count below that limit, so that a requeued item
+     * is always delivered at least once more. */
     struct mpq_copy_args args = {.target = MPQ_COPY_TO_TAIL,
                                  .max_attempts = mpq_load(queue->control->max_attempts)};
     struct mpq_item_copy *item_copy;

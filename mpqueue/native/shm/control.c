@@ -398,8 +398,8 @@ mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error
      * The child must not write to that file. */
     if (queue->incarnation != 0 && mpq_forked(queue))
         return mpq_fail_rebuilt(queue, error);
-    /* Make all puts fail until every process has closed the queue and the next open has rebuilt the
-     * control file. */
+    /* Set the shared `fault` flag, which makes all puts fail until every process has closed the
+     * queue and the next open has rebuilt the control file. */
     mpq_store(queue->control->fault, 1);
     return mpq_fail(error, MPQ_INTERNAL,
                     "%s: the control file was overwritten while the queue was open; close the "

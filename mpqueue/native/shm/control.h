@@ -14,8 +14,9 @@ struct mpq_consumer_snapshot {
     struct mpq_totals totals;
 };
 
-/* Returns the index of `seq` in the ack window and the attempts table. It uses a mask where
- * possible, because division is slow and this runs three times per item. */
+/* Returns the index of `seq` in the ack window and the attempts table. A bit mask replaces the
+ * modulo operation if the window size is a power of two, because division is slow and this function
+ * runs three times per item. */
 static inline uint64_t mpq_window_index(const struct mpq_queue *queue, uint64_t seq)
 {
     return MPQ_LIKELY(queue->window_mask != 0) ? seq & queue->window_mask

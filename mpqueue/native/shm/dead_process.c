@@ -107,12 +107,13 @@ static bool control_is_current(struct mpq_queue *queue, int fd)
 }
 
 /* Returns true if a member that is listed in the control file `fd` still has this queue open. Being
- * listed is not enough, because the file may be stale or corrupt, so look for the member's marker
- * (see base/linux.h).
+ * listed is not enough, because the file may be stale or corrupt. The function therefore looks in
+ * /proc for the member's marker, a memory mapping that exists only while the member has the queue
+ * open (see base/linux.h).
  *
  * The kernel hides the marker of another user's process, and of a process that has called setuid().
- * Such a member counts as open if the control file is current and the process may still be
- * running. */
+ * Such a member is assumed to have the queue open if control_is_current() is true and the member's
+ * process may still be running. */
 static bool listed_member_is_open(struct mpq_queue *queue, int fd, const struct mpq_member *member)
 {
     const int marker = has_marker(queue, member);

@@ -8,11 +8,14 @@
  * assigned. Returns false if the member is alive or its lock cannot be tested. A member that was
  * reported dead never becomes alive again.
  *
- * exec() normally ends a member. However, if the member has a weak lock (see file_lock.c) and
- * belongs to another user, it can count as alive until its process exits. */
+ * A member normally counts as dead once its process has called exec(). However, if the member has a
+ * weak lock (see file_lock.c) and its process belongs to another user, the exec() cannot be
+ * detected. The member can then count as alive until its process exits. */
 bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
 
-/* Returns the ID of the marker (see base/linux.h) that accompanies a member's weak lock. */
+/* Returns the ID of a member's marker. A member with a weak lock creates a marker, which is a
+ * memory mapping that other processes can see in /proc, to show that it still has the queue open
+ * (see base/linux.h). */
 uint64_t mpq_member_marker(const struct mpq_queue *queue, uint64_t incarnation);
 
 /* Returns true if a member that has a weak lock and the given MPQ_ROLE_* still has the queue open

@@ -149,8 +149,9 @@ static void weak_lock_release(struct mpq_file_lock *file_lock)
     pthread_rwlock_unlock(&fork_lock);
 }
 
-/* Returns the byte to test in order to confirm that this handle holds its lock on byte `offset`. No
- * other handle may compete for the tested byte (I1).
+/* Returns the byte to test in order to confirm that this handle holds its lock on byte `offset`.
+ * The test shows only that some handle has locked a byte, so it must use a byte that no other
+ * handle can have locked (I1).
  * - For a member's lock or the exclusive lock, the result is `offset` itself. Each member has its
  *   own byte, and the exclusive lock is taken only under the open lock.
  * - For any other lock, the result is a pseudorandom byte. The caller locks that byte through the

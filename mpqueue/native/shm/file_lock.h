@@ -15,7 +15,7 @@ enum mpq_file_lock_kind {
 
 struct mpq_file_lock { /* The lock is held for as long as `map` or `weak` exists. */
     void *map;
-    struct mpq_weak_lock *weak; /* used only if a mapping cannot keep the lock alive */
+    struct mpq_weak_lock *weak; /* used only if a mapping cannot hold the lock; see file_lock.c */
     uint32_t kind; /* the lock's mpq_file_lock_kind, or 0 if it has none or is not held */
 };
 
@@ -27,11 +27,12 @@ int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
                       struct mpq_file_lock *file_lock);
 void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_lock);
 
-/* Locks the byte at `offset` in the meta file, retrying until the call's deadline. For the open
- * lock, it retries for at least MPQ_GRACE_NS. Returns MPQ_TIMEOUT if another handle still holds the
- * lock after that, MPQ_CLOSED if this handle starts closing during the wait, or MPQ_REMOVED if the
- * meta file was deleted or replaced. Returns MPQ_INTERRUPTED if call->check asks to stop.
- * `lock_name` is used in error messages. */
+/* Locks the byte at `offset` in the meta file, retrying until the call's deadline. If that byte is
+ * the open lock (MPQ_BYTE_OPEN), the function retries for at least MPQ_GRACE_NS, even if the
+ * deadline is earlier. Returns MPQ_TIMEOUT if another handle still holds the lock after that,
+ * MPQ_CLOSED if this handle starts closing during the wait, or MPQ_REMOVED if the meta file was
+ * deleted or replaced. Returns MPQ_INTERRUPTED if call->check asks to stop. `lock_name` is used in
+ * error messages. */
 mpq_status mpq_file_lock_acquire(struct mpq_queue *queue, uint64_t offset,
                                  const struct mpq_call *call, struct mpq_file_lock *file_lock,
                                  const char *lock_name, struct mpq_error *error);

@@ -106,8 +106,8 @@ struct mpq_queue {
     bool member_is_shared;
     struct mpq_file_lock member_lock;
     bool weak_lock; /* Whether the handle uses weak locks (see file_lock.c). */
-    /* Set for a dead-letter queue, which ignores max_item because its items were already
-     * accepted. */
+    /* Set for a dead-letter queue. Such a queue ignores the size limit max_item, because the main
+     * queue has already accepted the items that are moved to it. */
     bool stores_dead_letters;
     bool created; /* This handle created the queue. */
 
@@ -189,8 +189,9 @@ static inline bool mpq_forked(const struct mpq_queue *queue)
 /* Returns the handle's descriptor of the meta file, reopening the file if other code has closed the
  * descriptor. Returns -1 on failure. */
 int mpq_meta_fd(struct mpq_queue *queue);
-/* Stats the file `name` in the queue directory. `inode` is the inode number that the caller expects
- * the file to have. A correct number saves two system calls, and a wrong one does no harm. */
+/* Calls stat() on the file `name` in the queue directory. `inode` is the inode number that the
+ * caller expects the file to have. If the number matches, the function skips validating the
+ * directory's descriptor, which saves two system calls. The result is correct either way. */
 int mpq_stat_own_file(struct mpq_queue *queue, const char *name, uint64_t inode, struct stat *out);
 /* Like mpq_meta_fd, for the file `name` whose descriptor is stored in `file`. */
 int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char *name);

@@ -16,16 +16,16 @@ struct mpq_segment {
     uint64_t inode, device; /* identify the file, so that a reused file can keep its mapping */
     _Atomic uint32_t references;
     /* Set once a flush through this mapping has succeeded. Until then, each flush first marks the
-     * unflushed pages dirty again, so that the kernel writes them again. The reason is that a write
-     * of those pages may have failed before this mapping existed, and the kernel would not report
-     * that failure through this mapping. */
+     * unflushed pages as dirty, which forces the kernel to write them. That is necessary because a
+     * write of those pages may have failed before this mapping existed. The kernel would then treat
+     * the pages as clean, and would not report the failure to a flush through this mapping. */
     bool flushed_before;
     /* True if the file appeared to be newly created when it was mapped: its last page had never
      * been written, and producers had not moved on to a later segment. */
     bool is_new_file;
     uint64_t mapped_at_ns; /* monotonic time at which the mapping got its current generation */
-    /* The monotonic time until which the file's pages are assumed to be in the page cache, because
-     * the file was recently used for an earlier segment. It is 0 for any other file. */
+    /* If the file was recently reused from an earlier segment, its pages are assumed to be in the
+     * page cache until this monotonic time. For any other file, the value is 0. */
     uint64_t cached_until_ns;
     /* An upper bound on the end offset of the frames that existed when this handle mapped the file.
      * The first flush through the mapping rewrites any of those frames that are not yet durable

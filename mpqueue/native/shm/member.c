@@ -146,10 +146,10 @@ static void member_register(struct mpq_queue *queue)
 
 /* Locks this member's byte of the meta file, and returns the result of mpq_file_lock_try().
  *
- * The byte can briefly appear to be taken. This handle may have just released the exclusive lock,
- * which covers the bytes of all members. If another thread called vfork() or posix_spawn() while
- * that lock was being acquired, the child keeps the lock until it calls exec(). The function
- * therefore retries for a short time. */
+ * The function retries for a short time, because the byte can still be covered by the exclusive
+ * lock (the lock on the bytes of all members) that this handle has just released. That happens if
+ * another thread called vfork() or posix_spawn() while the exclusive lock was being acquired. The
+ * child process then inherited the lock's descriptor, and keeps the lock until it calls exec(). */
 static int lock_member_byte(struct mpq_queue *queue, uint64_t incarnation)
 {
     for (uint64_t waited_ns = 0;; waited_ns += MPQ_MS) {
@@ -231,9 +231,9 @@ static mpq_status check_same_control(struct mpq_queue *queue, struct mpq_error *
 /* thread_calls counts this thread's calls in progress on each queue. A count can exceed 1, because
  * a signal handler can call the queue during another call.
  *
- * A forked child uses the count to correct queue->active_calls, which counts the calls of all
- * threads. The inherited value includes calls of the parent's other threads, which do not exist in
- * the child. */
+ * queue->active_calls counts the calls of all threads, so the value that a forked child inherits
+ * includes calls of threads that do not exist in the child. The child therefore replaces that value
+ * with the forking thread's count from thread_calls. */
 #define MAX_NESTED_QUEUES 16
 static _Thread_local struct {
     const struct mpq_queue *queue;

@@ -32,9 +32,9 @@ mpq_status mpq_enter(struct mpq_queue *queue, const struct mpq_call *call, struc
 mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *call,
                                struct mpq_error *error);
 
-/* A handle that was inherited through fork() joins the queue on its first use. Closing a handle
- * calls this function to prevent any further attempts to join, and to wait for those in progress.
- * Afterward, the handle cannot join, although it can still leave through mpq_leave. */
+/* A handle that was inherited through fork() joins the queue on its first use. mpq_close calls this
+ * function to prevent any further attempts to join, and to wait for those in progress. A handle
+ * that has already joined stays a member until mpq_leave is called. */
 void mpq_stop_joins(struct mpq_queue *queue);
 
 /* Runs the call->check callback during a wait, and returns MPQ_INTERRUPTED if the callback asks to

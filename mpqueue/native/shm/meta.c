@@ -96,8 +96,9 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
 }
 
 /* Writes and syncs one slot and then the other. Each update starts with the slot that the previous
- * update wrote last. If the previous update was interrupted, that slot may not be durable, so the
- * other slot must stay intact until this update has synced its first write (I2). */
+ * update wrote second. If the previous update was interrupted, that slot may be incomplete or not
+ * durable, and the other slot is the only good copy. The good copy is thus overwritten only after
+ * this update has synced its first write (I2). */
 static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *meta)
 {
     meta->number++;

@@ -20,12 +20,14 @@ mpq_status mpq_meta_read_durable(struct mpq_queue *queue, struct mpq_meta_slot *
                                  struct mpq_error *error);
 
 /* Returns a fingerprint that is used to detect files restored from a copy, or 0 if it cannot be
- * computed. It changes when the meta file is written or the control file is replaced. */
+ * computed. The fingerprint changes when the meta file is written or the control file is
+ * replaced. */
 uint64_t mpq_files_stamp(struct mpq_queue *queue);
 
-/* Returns true if `meta` belongs to a backup that has not been opened yet. A backup includes no
- * control file. If its directory has one, the backup was copied over another queue, and the control
- * file is left over from that queue. */
+/* Returns true if `meta` belongs to a backup that has not been opened yet.
+ *
+ * A backup includes no control file. If the directory of an unopened backup has one nevertheless,
+ * the backup was copied over another queue, and the control file is left over from that queue. */
 static inline bool mpq_meta_is_unopened_backup(const struct mpq_meta_slot *meta)
 {
     return meta->previous_uuid_count != 0 &&

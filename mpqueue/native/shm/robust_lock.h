@@ -8,8 +8,9 @@
 #define MPQ_LOCK_WARN_NS 10000000000ULL
 
 struct mpq_lock_wait {
-    /* Set once the caller has waited. Acquiring the lock must then set the waiters bit in the owner
-     * word, because other threads may still be waiting (see I2 in robust_lock.c). */
+    /* Set once the caller has waited for the lock. Other threads may be waiting too. When the
+     * caller acquires the lock, it must therefore set the waiters bit in control->owner, so that
+     * releasing the lock wakes the next waiter (see I2 in robust_lock.c). */
     bool contended;
     uint64_t last_owner;
     uint64_t interval_ns;

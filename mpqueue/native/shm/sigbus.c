@@ -147,8 +147,9 @@ static void take_default_action(int signal_number, bool fault)
  * overflow the stack. `depth` counts the nested calls of our handlers. Each of them normally
  * forwards a signal at most once, so a depth above ENTRIES indicates a cycle.
  *
- * A handler that exits by longjmp leaves stale values here. A call therefore counts as nested only
- * if its stack frame is deeper than `frame`. Otherwise `depth` restarts at 0. */
+ * A handler that exits by longjmp leaves stale values in this structure. A handler call therefore
+ * counts as nested only if its stack frame is deeper than the one saved in `frame`. Otherwise
+ * `depth` restarts at 0. */
 static MPQ_THREAD_LOCAL struct {
     uintptr_t frame; /* stack frame of the innermost handler that is forwarding a signal, or 0 */
     unsigned depth;
@@ -281,7 +282,8 @@ void mpq_guard_install(void)
     }
 }
 
-/* A store can need space for a whole folio (a multi-page unit of the page cache) of this size.
+/* The size of the largest folio, which is a multi-page unit of the page cache. Writing to one byte
+ * of a mapped file can require enough free disk space for a whole folio.
  * cli/commands/doctor/space.py uses the same value. */
 #define LARGEST_FOLIO (2u << 20)
 

@@ -70,8 +70,9 @@ void mpq_guard_register(struct mpq_queue *queue);
 void mpq_guard_unregister(struct mpq_queue *queue);
 mpq_status mpq_fail_truncated(struct mpq_queue *queue, struct mpq_error *error);
 
-/* SIGBUS carries no errno. If the disk is so full that a store to a mapped file may have failed for
- * lack of space, fills in *error with `status` and ENOSPC and returns true. */
+/* Checks whether a full disk may have caused a SIGBUS, which the signal itself does not reveal. If
+ * the disk is so full that a store to a mapped file may have failed for lack of space, fills in
+ * *error with `status` and ENOSPC and returns true. Otherwise returns false. */
 bool mpq_fail_copy_on_write(struct mpq_queue *queue, mpq_status status, struct mpq_error *error);
 
 /* Assert that this thread holds, or does not hold, the header lock. The assertions check the

@@ -29,8 +29,9 @@ static void abandon_claim(struct mpq_guard *guard, struct mpq_queue *queue)
     }
     MPQ_GUARD_ARM(&second);
     uint8_t *at = (uint8_t *)(uintptr_t)claimed;
-    /* Go from the last frame to the first. The consumer waits at the first frame until it changes,
-     * and therefore sees the whole batch become gaps at once. */
+    /* Turn the frames into gaps in reverse order. The consumer cannot move past the first frame
+     * while that frame is unpublished, so changing it last makes the consumer see the whole batch
+     * become gaps at once. */
     for (; left > 0; left = left - 1) {
         uint64_t offset = 0;
         for (uint32_t i = 1; i < left; i++) {

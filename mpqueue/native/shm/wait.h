@@ -59,9 +59,9 @@ void mpq_wake_flush_waiters(struct mpq_queue *queue);
 
 /* Call this when flush `number` has completed. It wakes all threads that wait for that flush.
  *
- * It also wakes threads that wait for the next flush, so that one of them runs it. `in_order` says
- * that flush `number` - 1 was the highest completed flush until now. In that case only one of those
- * threads is woken, and otherwise all of them are. */
+ * The function also wakes threads that wait for the next flush, so that one of them starts that
+ * flush. If `in_order` is true, only one of those threads is woken, and otherwise all of them are.
+ * Pass true if the highest flush that had completed before this one was `number` - 1. */
 void mpq_wake_flush_tickets(struct mpq_queue *queue, uint64_t number, bool in_order);
 
 #endif

@@ -1,11 +1,11 @@
 /* batch_loop.c - The BatchLoop type: an iterator that notices `break` and `return`.
  *
- * A batch must not ack its last item if the loop was left before that item was processed. Counting
- * calls to next() cannot detect this. After a `break` at the last item, the iterator has returned
- * every item but has not raised StopIteration. The same is true after a complete loop over
- * zip(results, batch), because zip() stops when `results` ends. BatchLoop therefore checks which
- * bytecode instruction discards the iterator. For `break` and `return`, that instruction is
- * POP_TOP.
+ * The `with` block of a batch must not ack the batch's last item if the application left its loop
+ * over the batch before processing that item. Counting calls to next() cannot detect this. After a
+ * `break` at the last item, the iterator has returned every item but has not raised StopIteration.
+ * The same is true after a complete loop over zip(results, batch), because zip() stops when
+ * `results` ends. BatchLoop therefore checks which bytecode instruction discards the iterator. For
+ * `break` and `return`, that instruction is POP_TOP.
  *
  * The type is written in C because a finalizer in Python could swallow a KeyboardInterrupt.
  *

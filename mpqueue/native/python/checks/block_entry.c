@@ -1,8 +1,10 @@
 /* block_entry.c - Refuse to enter a `with` block that would ack too early.
  *
- * check_block() in mpqueue/_checks/block_entry.py inspects the block. It returns False if no block
- * of the calling function can be refused. Calling it for every block would double the cost of
- * `with item:`, so this file remembers the last such function, and skips the call for its blocks.
+ * check_block() in mpqueue/_checks/block_entry.py inspects the block. It returns False if none of
+ * the `with` blocks in the application's current function needs to be checked. Calling
+ * check_block() for every block would double the cost of `with item:`. This file therefore
+ * remembers the last function for which the result was False, and skips the call for that
+ * function's blocks.
  *
  * I1. state->plain_code is NULL or a code object for which check_block() returned False. */
 #include "python/checks/block_entry.h"

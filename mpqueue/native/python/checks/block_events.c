@@ -5,9 +5,9 @@
  * put that has not finished. To detect these cases, the numbers of interrupts, cancellations and
  * started puts are read when the block begins and compared when it ends.
  *
- * I1. Calling mpqueue's Python code would double the cost of `with item:`. Outside an event loop,
- *     the checks therefore do so only if `puts_started` or the active exception changed during the
- *     block. */
+ * I1. Outside an event loop, these checks call Python code only if `puts_started` or the active
+ *     exception changed during the block. Calling Python code for every block would double the cost
+ *     of `with item:`. */
 #include "python/checks/block_events.h"
 
 #include "python/support/error.h"

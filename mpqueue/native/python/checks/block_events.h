@@ -13,10 +13,13 @@ bool may_run_loop(struct state *state);
 struct block_events block_events(struct state *state);
 /* Implements __exit__() by calling settle(object, args), normally with `args` unchanged.
  *
- * In `finally: stack.close()`, however, an ExitStack tells __exit__() that nothing was raised, even
- * if an exception is propagating. `settle` then receives the propagating exception, so that it does
- * not ack. An exception that was already being handled when the block began is ignored. `on_entry`
- * is the id() of that exception, or 0. */
+ * A special case is a block that is closed by `finally: stack.close()`, where `stack` is an
+ * ExitStack. The ExitStack tells __exit__() that nothing was raised, even if an exception is
+ * propagating. This function then passes the propagating exception to `settle`, so that `settle`
+ * does not ack.
+ *
+ * `on_entry` is the id() of the exception that was already being handled when the block began, or
+ * 0. That exception does not count as propagating. */
 PyObject *block_exit(PyObject *object, PyObject *args, size_t on_entry, PyCFunction settle);
 /* Called when mpqueue refuses to enter a `with` block or to ack at its end, and has set an
  * exception. Calls `settle` as if the block itself had raised that exception, and returns NULL with

@@ -6,9 +6,9 @@
  * I1. Every signal still reaches the application's own handler, so the application behaves as it
  *     would without this file.
  * I2. Only the main thread can wrap an existing Python handler. If another thread calls
- *     interrupts_watch() first, it installs a C handler that increments `signals_handled` and calls
- *     the previous handler. The C handler is installed at most once per signal, so it cannot end up
- *     calling itself. */
+ *     interrupts_watch() first, that call instead installs a C handler for SIGINT and SIGTERM,
+ *     which increments `signals_handled` and calls the previous C handler. The C handler is
+ *     installed at most once per signal, so it cannot end up calling itself. */
 #include "python/checks/interrupts.h"
 
 #include "python/support/error.h"

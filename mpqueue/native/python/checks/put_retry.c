@@ -69,9 +69,9 @@ static PyObject *key_object(PyObject *last, PyObject *key, const char *path)
     if (previous && PyObject_RichCompareBool(previous, key, Py_EQ) == 1)
         return Py_NewRef(previous);
     /* Create a unique bytes object, because retry_key_refuse() recognizes Item.key by its identity.
-     * Python normally uses one shared object for all equal one-byte values, but not if the object
-     * is allocated first and filled afterward. With a shared object, an unrelated put with key=b"a"
-     * would be refused too. */
+     * Python normally shares one object among all equal one-byte values, so an unrelated put with
+     * key=b"a" would be mistaken for a put with Item.key. Allocating the object first and filling
+     * it afterward prevents that sharing. */
     const Py_ssize_t size = PyBytes_Size(key);
     PyObject *copy = size < 0 ? NULL : PyBytes_FromStringAndSize(NULL, size);
     if (copy)

@@ -195,9 +195,9 @@ static PyObject *consumer_close(PyObject *object, PyObject *ignored)
     struct consumer_object *self = (struct consumer_object *)object;
     if (!self->role)
         Py_RETURN_NONE;
-    /* If another thread is already closing the consumer, skip reporting losses. Call role_close()
-     * even then, because it waits for that thread, so that the acks are durable when this close()
-     * returns. */
+    /* If another thread is already closing the consumer, do not report lost items, but still call
+     * role_close(). That function waits for the other thread to finish, so the acks are durable
+     * when this close() returns. */
     PyObject *reported =
         self->role->closing ? Py_NewRef(Py_None) : consumer_report_losses(object, ignored);
     PyObject *type = NULL, *value = NULL, *traceback = NULL;

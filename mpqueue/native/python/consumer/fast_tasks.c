@@ -337,10 +337,11 @@ PyObject *queue_set_tasks(PyObject *object, PyObject *tasks)
 /* ---- FastMethod, the descriptor of Queue.get and Queue.task_done ----------------------------- */
 
 /* get() and task_done() use a custom descriptor, so that code runs when `q.task_done` is looked up.
- * In `finally: await asyncio.to_thread(q.task_done)`, the call runs in another thread, so only the
- * lookup can see that an exception is propagating and that the item must not be acked. If that may
- * be the case, method_bind() returns the Python method, which remembers the exception (see
- * forwarding() in mpqueue/_checks/unwinding.py).
+ * This is needed for `finally: await asyncio.to_thread(q.task_done)`. If an exception is
+ * propagating there, the item must not be acked. The call runs in another thread and cannot see the
+ * exception, but the lookup can. Whenever an exception may be propagating, method_bind() therefore
+ * returns the Python method, which remembers the exception (see forwarding() in
+ * mpqueue/_checks/unwinding.py).
  *
  * A direct call such as `q.task_done()` needs no bound method. Because of the flag
  * Py_TPFLAGS_METHOD_DESCRIPTOR, Python skips method_bind() for it and calls method_vectorcall(). */

@@ -23,9 +23,9 @@
 
 /* ---- waiting --------------------------------------------------------------------------------- */
 
-/* The maximum number of gevent sleeps in one call of wait_for_items(), which checks for items
- * between them. Together, they last about as long as the one sleep in the core that the function
- * uses without gevent. */
+/* Under gevent, wait_for_items() polls for items and makes short gevent sleeps between the polls.
+ * One call makes at most this many sleeps. Without gevent, the function sleeps once in the core
+ * instead, for about the same total time. */
 #define GREENLET_ROUNDS 10
 
 #define STALL_CHECK_NS 500000000u
@@ -52,8 +52,9 @@ int wait_for_items(struct consumer_object *self, uint64_t deadline)
     if (greenlet_sleeper(self->state, deadline, &sleep) < 0)
         return -1;
     /* Under gevent, the core must not sleep, so pass a deadline of 0. The core still does pending
-     * work then, such as dead-lettering and compaction. If the caller's deadline has already
-     * passed, pass that deadline instead, which also makes the core stop such work. */
+     * work then, such as dead-lettering and compaction. If the caller's own deadline has already
+     * passed, pass that deadline instead of 0. Unlike 0, an expired deadline also makes the core
+     * stop the pending work. */
     struct mpq_call call = {.deadline_ns = sleep && mpq_monotonic_ns() < deadline ? 0 : deadline};
     struct mpq_error error;
     mpq_status status;

@@ -191,8 +191,9 @@ static int collector_run(struct consumer_object *self, struct collector *collect
             continue;
         /* STEP_WORK means that the core has work to do before it can deliver more, such as
          * compaction or dead-lettering. Call wait_for_items() to do that work even if the deadline
-         * has passed, or the batch would end although items are ready. To bound the overrun, do so
-         * only if items have been collected since the previous call. */
+         * has passed, or the batch would end although items are ready. To limit how far the call
+         * runs past its deadline, do so only if more items have been collected since the previous
+         * call of wait_for_items(). */
         const bool work = step == STEP_WORK && worked_at != collector->got;
         if (!work && (last || (lingering && linger == 0)))
             break;

@@ -53,8 +53,9 @@ static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
     uint64_t *tokens = numbers + count;
     struct item_object **owners = (void *)(tokens + count);
     bool *stale = (void *)(owners + count);
-    /* Leave out the items that are already acked. A repeated ack must succeed, but the core rejects
-     * it as stale once the core has forgotten the delivery. */
+    /* Leave out the items that are already acked. A repeated ack must succeed, but the core
+     * remembers an acked delivery only for a limited time, and afterward rejects its token as
+     * stale. */
     uint32_t unacked = 0;
     for (Py_ssize_t i = 0; i < count; i++) {
         PyObject *object = at(items, i);

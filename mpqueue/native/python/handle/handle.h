@@ -5,9 +5,10 @@
 #include "python/handle/objects.h"
 
 void handle_release(struct handle *handle);
-/* Passes pending events to Queue._report_events for logging. An exception from that method is
- * passed to error_report() so that it does not fail the current operation. Does nothing if a close
- * has started or an exception is already set. */
+/* Passes the events that the core has recorded, such as a recovery or a loss of items, to
+ * Queue._report_events for logging. If that method raises, the exception goes to error_report()
+ * instead of failing the current operation. Does nothing if a close has started or an exception is
+ * already set. */
 void events_report(struct queue_object *queue);
 /* Returns the handle. Raises Closed if __init__() has not run or a close has started. */
 struct handle *handle_if_open(struct queue_object *queue);

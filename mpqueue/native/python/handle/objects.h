@@ -97,10 +97,11 @@ struct item_object {
      * true if the consumer's iterator will report the unsettled item, which suppresses the usual
      * RuntimeWarning. */
     PyObject *on_drop;
-    /* NULL, or a set with one entry for each output that mpqueue.pipeline has put while processing
-     * this delivery. mpqueue.pipeline uses it to reject a second output with the same destination
-     * queue and `part` argument. mpqueue.inbox also adds entries, to reject a second once() block
-     * that uses the same table. */
+    /* NULL, or a set that Python code uses to reject a repeated operation within this delivery:
+     * - mpqueue.pipeline adds an entry for each output item that it puts. It rejects a second
+     *   output with the same destination queue and `part` argument.
+     * - mpqueue.inbox adds an entry for each once() block. It rejects a second block that uses the
+     *   same table. */
     PyObject *outputs;
     PyObject *headers; /* NULL until Item.headers is read */
     /* NULL, or an object that identifies the application's latest read of this item.
@@ -113,9 +114,9 @@ struct item_object {
     uint32_t blocks; /* the number of open `with` blocks; only the outermost one acks */
     /* The event counters at the start of the outermost `with` block. Until a block is entered, only
      * two of them are set:
-     * - `interrupts` has its value from the delivery.
-     * - `puts` has its value from the application's first read of the item or, before that read,
-     *   from the delivery. */
+     * - `interrupts` is the value of interrupts_count() when the item was delivered.
+     * - `puts` is the value of `puts_started` when the application first read the item. Until that
+     *   read, it is the value when the item was delivered. */
     struct block_events entered;
     unsigned signals; /* the value of `signals_handled` at the delivery */
     char settled;

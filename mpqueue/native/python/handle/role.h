@@ -13,9 +13,10 @@ void role_auto_close(struct role *role);
 /* Returns MPQ_OK if the consumer is open, MPQ_STALE after role_auto_close() has closed it, or
  * MPQ_CLOSED once any other close has started. `error` may be NULL. */
 mpq_status role_check(const struct role *role, struct mpq_error *error);
-/* Logs a warning, once per consumer, if the consumer was closed other than by role_auto_close().
- * Logs nothing after Ctrl-C or SIGTERM. Call this when the application acks an item or batch, or
- * enters or leaves its `with` block. `role` may be NULL. Never raises. */
+/* Call this when the application acks an item or batch, or enters or leaves its `with` block. If
+ * the consumer has already been closed, logs a warning, at most once per consumer. Logs nothing if
+ * role_auto_close() closed the consumer, or after Ctrl-C or SIGTERM. `role` may be NULL. Never
+ * raises. */
 void role_report_closed(struct role *role);
 /* Returns the consumer's role, or raises Closed if the consumer is not open. */
 struct role *role_of(struct consumer_object *consumer);

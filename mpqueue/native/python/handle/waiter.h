@@ -28,9 +28,10 @@ int greenlet_sleeper(struct state *state, uint64_t deadline_ns, PyObject **sleep
  * the number of earlier sleeps in the same wait. Returns 1 after sleeping, 0 if the deadline had
  * already passed, or -1 on error. */
 int greenlet_sleep(PyObject *sleep, unsigned round, uint64_t deadline_ns);
-/* Reacquires the GIL, and performs a close that this thread deferred, unless the thread is inside
- * another call on the handle. Returns MPQ_INTERRUPTED if a Python exception is set, for example
- * because a signal handler raised one, and otherwise `status`. */
+/* Ends a blocking call and reacquires the GIL. If a signal handler in this thread called close()
+ * during the call, performs that close now, unless the thread is still inside another blocking call
+ * on the handle. Returns MPQ_INTERRUPTED if a Python exception is set, for example because a signal
+ * handler raised one, and otherwise `status`. */
 mpq_status waiter_end(struct waiter *waiter, mpq_status status);
 /* Returns whether this thread is inside a blocking call on the handle. */
 bool waiter_is_active(const struct handle *handle);

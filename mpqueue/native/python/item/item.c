@@ -209,9 +209,9 @@ static void item_dealloc(PyObject *object)
 
 /* ---- methods --------------------------------------------------------------------------------- */
 
-/* Returns the item to the queue without counting a delivery attempt. `loop_seq` may be NULL.
- * Otherwise, if there is no delay, it receives the seq of an item that the application keeps
- * reserving and releasing, or 0. */
+/* Returns the item to the queue without counting a delivery attempt. If `loop_seq` is not NULL and
+ * `delay_ns` is 0, also checks whether the application keeps reserving and releasing an item in a
+ * loop. *loop_seq then receives the seq of that item, or 0 if there is no such loop. */
 static mpq_status unreserve(struct item_object *self, uint64_t delay_ns, uint64_t *loop_seq,
                             struct mpq_error *error)
 {
@@ -284,11 +284,11 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     item_start(self, true);
     if (LIKELY(self->blocks++ == 0))
         self->entered = block_events(self->role->state);
-    /* The delivery may be stale because its lease expired and the item was redelivered. In that
-     * case, an item from reserve_many() still enters the block, because raising would abort the
-     * loop over the other items. An item that was reserved alone raises StaleItem. It probably
-     * waited in a busy thread pool until its lease expired, and processing both deliveries would
-     * increase the pool's backlog. */
+    /* The delivery may be stale because its lease expired and the item was redelivered. A stale
+     * item from reserve_many() still enters the block, because raising would abort the loop over
+     * the other items. A stale item that was reserved alone raises StaleItem instead. Such an item
+     * probably waited in a busy thread pool until its lease expired, and processing both deliveries
+     * would increase the pool's backlog. */
     if (LIKELY(item_in_flight(self)) || (item_is_lost(self) && !self->single)) {
         if (LIKELY(block_entry_check(self->role->state) == 0))
             return Py_NewRef(object);

@@ -4,7 +4,8 @@
 
 #include "python/handle/objects.h"
 
-/* mpqueue/stores/in_flight.py uses the same value. */
+/* The duration of the sleep in pause_busy_loop(). mpqueue/stores/in_flight.py uses the same
+ * value. */
 #define BUSY_LOOP_PAUSE_NS 1000000
 
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds);

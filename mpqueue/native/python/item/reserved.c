@@ -353,7 +353,8 @@ void reserved_unreserve(struct reserved_object *self)
     nack_remaining(self, OUTCOME_RELEASE);
 }
 
-/* Unlike reserved_unreserve(), this leaves `settled` unset, so that a `with` block that is still
+/* Releases the unsettled items to the queue just before the consumer closes. Unlike
+ * reserved_unreserve(), this function leaves `settled` unset, so that a `with` block that is still
  * running raises ConsumerGone at its end instead of appearing to ack the batch. */
 static void release_remaining(struct reserved_object *self)
 {
@@ -460,9 +461,10 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
         return NULL;
     if (refuse_settled(self, "enter"))
         return NULL;
-    /* Read the event counters before block_entry_check(). If that check finds a database
-     * transaction that must be committed before the ack, it records the transaction as a started
-     * put. The ack examines only the puts that were started after the counters were read. */
+    /* Read the event counters before calling block_entry_check(). That function may find a database
+     * transaction that must be committed before the ack, and records it as if it were an unfinished
+     * put. At the end of the block, only the puts that were recorded after the counters were read
+     * are checked, so reading the counters later would miss the transaction. */
     const struct block_events events = block_events(self->role->state);
     if (block_entry_check(self->role->state) < 0)
         return block_fail(object, settle_on_exit);

@@ -30,9 +30,9 @@ struct reserved_object {
     unsigned blocks; /* the number of `with` blocks that are running for the batch */
     unsigned signals; /* the value of `signals_handled` at the delivery */
     char iterated; /* The application has started a loop over the batch. */
-    /* Set if the application nacked an empty slice or range. For example, a loop that processed all
-     * n items may end with nack(positions=slice(n, None)). has_unread_item() takes this as proof
-     * that the last item was processed. */
+    /* Set if the application nacked an empty slice or range. An application that leaves its loop
+     * after n items nacks the rest with nack(positions=slice(n, None)). If that slice is empty, it
+     * has processed every item, so has_unread_item() treats the last item as processed. */
     char rest_is_empty;
     char refusals; /* how often entering the `with` block failed; see block_throttle_retry() */
     char uses_role; /* The batch keeps the consumer open; it is counted in role->users. */

@@ -39,8 +39,9 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
                              ? -1
                              : greenlet_sleep(sleep, round, deadline_ns);
         if (more == 0 && status == MPQ_FULL && call_deadline_ns == MPQ_DEADLINE_REPEAT) {
-            /* The timeout has expired. A waiting put does not take free space that is being kept
-             * for a larger put, but a non-blocking put may. Try once more as a non-blocking put. */
+            /* The timeout has expired, so try once more as a non-blocking put. That attempt may
+             * succeed, because a non-blocking put can use the free space that waiting puts must
+             * leave for a larger waiting put. */
             call_deadline_ns = MPQ_DEADLINE_UNCOUNTED;
             continue;
         }

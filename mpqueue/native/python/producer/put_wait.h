@@ -27,17 +27,18 @@ struct put_part {
  *
  * The part gets an expired deadline, so that it does not wait for space, in two cases:
  * - It has several items. The queue might never have room for all of them at once.
- * - `needs_flush` is true, which means that earlier parts are not flushed yet. The wait could
- *   stall, because the consumer, which frees the space, is not woken for those parts until they are
- *   flushed. */
+ * - `needs_flush` is true, which means that earlier parts are not flushed yet. The consumer is not
+ *   woken for those parts until they are flushed. A wait could therefore stall, because the
+ *   consumer would not process them and free their space. */
 struct put_part put_next_part(struct queue_object *self, const struct mpq_item_in *in,
                               uint32_t count, uint64_t deadline_ns, mpq_status previous,
                               bool needs_flush);
 
-/* Call this after a part has failed with *status. If put_next_part() did not let the part wait, and
- * that is why it failed, flushes the earlier parts, clears *needs_flush and returns true. The
- * caller then retries with a single item, which may wait. Returns false after any other failure, or
- * if the flush fails, in which case *status receives the flush's error. */
+/* Call this after a part has failed with *status. Returns true if the caller should retry with a
+ * single item, which is allowed to wait. That is the case if the part failed only because
+ * put_next_part() gave it an expired deadline. Before returning true, the function flushes the
+ * earlier parts and clears *needs_flush. If that flush fails, it stores the flush's error in
+ * *status and returns false. */
 bool put_prepare_to_wait(struct queue_object *self, struct put_part part, bool *needs_flush,
                          uint64_t ticket, mpq_status *status, struct mpq_error *error);
 

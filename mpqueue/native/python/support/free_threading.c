@@ -62,8 +62,9 @@ static void register_fork_handler(void)
 
 typedef void (*function)(void);
 
-/* Python passes no closure to a method or slot, so each one needs a wrapper with its own address. A
- * pool holds the wrappers of one signature. wrappers[i] calls targets[i]. */
+/* Python passes no user data to a method or slot function, so a shared wrapper could not tell which
+ * function to call. Each function therefore needs its own wrapper. A pool holds the wrappers for
+ * functions of one signature. wrappers[i] calls targets[i]. */
 struct pool {
     const function *wrappers;
     function *targets;

@@ -1,6 +1,7 @@
 /* semaphore.c - Create, check and remove named semaphores on free-threaded Python.
  *
- * Other builds use posix_ipc. Importing that module would enable the GIL.
+ * With a GIL, mpqueue uses the posix_ipc module for these operations. It avoids that module on
+ * free-threaded Python, because importing it would enable the GIL.
  *
  * I1. These functions never wait on a semaphore, post it or leave it open. */
 #include "python/support/semaphore.h"
