@@ -240,8 +240,9 @@ class _Snapshot:
         self._segments_missing = bool(missing)
         for generation in [number for number in self._files if not self._is_needed(number, window)]:
             os.close(self._files.pop(generation))
-        # Read the deduplication keys now. The file `keys` already has those of the reclaimed
-        # segments, and newer keys can overwrite them while the other segments are being copied.
+        # Read the file `keys` now, and not when the copy is written. The copy needs this file for
+        # the deduplication keys of the items whose segments were reclaimed. The queue could
+        # overwrite those keys with newer ones while the segments are being copied.
         if self._meta.options["key_window"]:
             self._contents["keys"] = read_file(self._directory / "keys")
         return True

@@ -65,13 +65,16 @@ class Batch(Generic[T]):
         self._queue = queue
         self._timeout = timeout
         self._entries: list[_Entry] = []
-        self._committed = [0]  # puts_started() as of the start of the last successful commit.
+        # The process-wide count of started puts when the last successful commit began. It is in a
+        # list so that record_append(), which keeps the list, sees later changes.
+        self._committed = [0]
         self._process = process_key()
         self._committing = threading.RLock()
         self._removing = threading.RLock()  # Held briefly, unlike `_committing`.
         self._moving = [False, False]  # Whether a commit, and whether a discard, is in progress.
         self._thread = threading.local()
-        self._blocks: list[tuple[int, object, _Loss]] = []  # The thread and task of each block.
+        # The thread ID, the asyncio task and the thread's `_Loss` list for each open `with` block.
+        self._blocks: list[tuple[int, object, _Loss]] = []
         self._failure: MpqueueError | None = None  # The last error that emptied the batch.
         self.seqs: range | list[int] | None = None
 
@@ -108,9 +111,10 @@ class Batch(Generic[T]):
         """
         self._check_process()
         # If another thread has discarded items that this thread appended, this call normally
-        # raises. Postpone that error while another thread is in a `with` block for the batch. The
-        # error could propagate to that block and discard its items. That would be a new loss, so
-        # each later block would fail in the same way.
+        # raises. Postpone that error while another thread is in a `with` block for the batch. That
+        # thread may be waiting for this call's result, so the error could end its block and discard
+        # the batch again. The second discard would cause the same error in the next block, and so
+        # on.
         earlier = loss[0] if (loss := self._own_loss()) else None
         if earlier and all(block[2] is loss for block in self._blocks[:1]):
             raise MpqueueError(loss.pop())
@@ -235,7 +239,9 @@ class Batch(Generic[T]):
         self._own_loss().clear()
 
     def _discard(self, cause: object) -> None:
-        if self._process != process_key():  # A thread of the parent may have held the lock.
+        # In a forked child, do not take the lock. A thread of the parent may have held it at the
+        # time of the fork, and would never release it in the child.
+        if self._process != process_key():
             self._entries.clear()
             return
         with self._removing:

@@ -505,7 +505,7 @@ class DeadLetters(Generic[T]):
 
 @dataclass
 class _Collection:
-    """The dead letters or IDs in `select`. If `reason` is set, only letters that have it match."""
+    """The dead letters or IDs that the user selected, and a `reason` they must have, if any."""
 
     members: Iterable[DeadLetter | str]
     reason: str | None

@@ -185,10 +185,13 @@ class StateFile:
         self._saved: State | None = None
         self._pending: list[bytes] = []
         if state.reboot > max(dict(self.reboots.confirmed), default=0):
-            # The journal lacks the newest reboot, so assume that no item was confirmed before it.
+            # The file's header records a newer reboot than its journal does. It is therefore
+            # unknown which items the sink had confirmed before that reboot, so assume that it had
+            # confirmed none.
             self.set_reboots(Reboots([(state.reboot, 0)]))
-        # Also accept the checksum that earlier versions of mpqueue wrote, which included the
-        # receipts of the bases.
+        # `state.bases` is a checksum of `self.bases` and `self.departures`, which were just loaded
+        # from the journal. Earlier versions of mpqueue included each range's `receipt` field in
+        # that checksum, so accept both forms.
         accepted = 0, self._checksum_bases(), _checksum(self.departures, self.bases)
         self.bases_lost = state.bases not in accepted
         outdated = self._size != state.size or state.running in (UNSAVED, PURGED)
@@ -237,8 +240,10 @@ class StateFile:
         return length
 
     def _checksum_bases(self) -> int:
-        # Omit the receipts, because any periodic check can change them. If a full disk or a power
-        # cut drops such a change, the ranges are still correct and the previous receipts apply.
+        # Leave out each range's receipt, the value with which the sink detects lost records. Any
+        # periodic check of the sink can change a receipt, and a full disk or a power cut can keep
+        # that change from reaching the journal. The checksum must still match in that case, because
+        # the ranges are correct and can be used with their previous receipts.
         departures = {key: _without_receipts(bases) for key, bases in self.departures.items()}
         return _checksum(departures, _without_receipts(self.bases))
 
@@ -297,7 +302,10 @@ class StateFile:
         self.resent = resend
 
     def set_watches(self, watches: list[Watch]) -> None:
-        """Replace the watched ranges. The next `save()` writes them."""
+        """Set the ranges of records to keep checking under the queue's former names or UUIDs.
+
+        The next `save()` writes them to the file.
+        """
         if watches != self.watches:
             self._pending.append(_named_entry(watches=watches))
             self.watches = watches
@@ -309,12 +317,19 @@ class StateFile:
             self.reboots = reboots
 
     def leave(self, last: LastReceipt) -> None:
-        """Remember the last receipt of a destination. The next `save()` writes it."""
+        """Remember the last receipt of a destination, for when the forwarder next uses it.
+
+        A receipt is a value with which the sink can later detect that it has lost records. The next
+        `save()` writes it to the file.
+        """
         self._pending.append(_named_entry(left=last))
         self.last_receipts[last.destination] = last
 
     def retract(self, ranges: list[tuple[Position, Position]]) -> None:
-        """Add ranges to `retracted`. The next `save()` writes them."""
+        """Remember ranges of records that were sent, but that the ledger no longer lists.
+
+        The next `save()` writes them to the file.
+        """
         if ranges:
             self._pending.append(_named_entry(retracted=ranges[-_MAX_RETRACTED:]))
             self.retracted += ranges
@@ -384,8 +399,9 @@ class StateFile:
         if self.name == NAME:
             self._write_progress(header)
         elif self._unsaved and state.sent and not os.fstat(self._fileno()).st_size:
-            # The header of `logd` could not be written, so extend the empty file to PLACEHOLDER to
-            # show that records were written. On a full disk, even that can fail.
+            # The state file `logd` is still empty, because the disk had no space for its header.
+            # Extend the file to one zero byte (PLACEHOLDER), so that the next run can tell that log
+            # records were written to the output. On a full disk, even that can fail.
             with contextlib.suppress(OSError):
                 os.ftruncate(self._fileno(), len(PLACEHOLDER))
                 os.fsync(self._fileno())

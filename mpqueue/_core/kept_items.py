@@ -86,7 +86,8 @@ class KeptItems:
     def keep(self, items: list[Any]) -> None:
         """Keep the unsettled ones of `items` in flight, and restart their leases."""
         self.by_seq.update((item.seq, item) for item in items if not item.settled)
-        # Restart the leases, which may have been suspended while acks were deferred.
+        # The leases may have been suspended because a task_done() call did not say which item was
+        # finished. Restart them, so that they can expire again.
         set_leases(items, lease_timeout(self._consumer))
 
     def interrupt(self, item: Any) -> None:

@@ -46,8 +46,9 @@ def complete(queue: Queue[Any], file: StateFile) -> None:
         change, confirmed = reconstruct(queue, known, header)
         confirmed = ledger.confirmed if file.purged else max(confirmed, ledger.confirmed)
         file.apply(change)
-        # Advance the confirmed position. The sink's receipt for that position is unknown, so
-        # `state.receipt`, which the sink uses to detect lost records, keeps its older value.
+        # Advance the position up to which the sink is known to have stored the records. Leave
+        # `state.receipt`, the value with which the sink detects lost records, unchanged, because
+        # its value for the new position is unknown.
         sent = file.state.sent + ledger.advance(confirmed)
         epoch, seq = offset_of(ledger.confirmed)
         file.state = file.state._replace(epoch=epoch, seq=seq, sent=sent)
@@ -68,7 +69,9 @@ def purging(queue: Queue[Any]) -> Iterator[None]:
     Errors are ignored. At worst, a purged item then counts as sent, which cannot hide the loss of
     another item. The caller must hold the consumer role.
     """
-    with ExitStack() as stack:  # Closing a state file retries a save that a full disk prevented.
+    # Keep the state files open until the purge has freed disk space. Closing them then retries any
+    # save that failed because the disk was full.
+    with ExitStack() as stack:
         for name in forward_file.NAMES:
             with suppress(OSError, MpqueueError):
                 state = forward_file.read(queue.path, queue._files_uuid, name)

@@ -346,7 +346,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def _init_tasks(self, auto_ack: bool) -> None:
         super()._init_tasks(auto_ack)
-        # The consumer and the lock of _temporary_consumer(), each keyed by process_key().
+        # The consumer that _temporary_consumer() has opened, and the lock that serializes calls of
+        # that method. Both are keyed by process, because a forked child must not use its parent's.
         self._temporary = weakref.WeakValueDictionary[int, Any]()
         self._temporary_locks: dict[int, threading.RLock] = {}
 

@@ -26,7 +26,9 @@ class ReadyCount:
     # qsize() has counted the items below this sequence number, so get_nowait() waits for them. The
     # value 0 means that there is nothing to wait for.
     _end = 0
-    _stuck_at = 0  # The sequence number at which the last wait timed out.
+    # The sequence number of the next unread item when the last wait timed out. reserve() does not
+    # wait again until the consumer has read past that item.
+    _stuck_at = 0
 
     def count(self, queue: Any) -> int:
         """Return the number of ready items, excluding the puts that dead producers abandoned.

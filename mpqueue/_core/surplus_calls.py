@@ -44,13 +44,15 @@ _REPEATED = (
 
 
 class SurplusCalls:
-    """Checks the foreign task_done() calls for one queue."""
+    """Checks the task_done() calls of threads and tasks that have no unfinished item."""
 
     def __init__(self) -> None:
-        self._accepted = False  # Whether check() has ever accepted a foreign call.
+        # Whether check() has ever accepted a task_done() call from a thread that had no item.
+        self._accepted = False
         # For each task that calls get() in a thread, the number of its unfinished items.
         self._owed: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
-        # The callers of each task's last failed get(), and the number of deliveries at that time.
+        # For each task, the call stack of its last get() that raised, and the number of items that
+        # get() had returned by then.
         self._failures: WeakKeyDictionary[Any, tuple[call_stack.Sites, int]] = WeakKeyDictionary()
 
     def note_get(self, task: Any) -> None:
@@ -96,10 +98,13 @@ class SurplusCalls:
         owners: Iterable[ThreadState],
         workers: Container[ThreadState],
     ) -> None:
-        """Raise ValueError if a foreign call is surplus, and otherwise record that it was accepted.
+        """Accept or reject a task_done() call from a thread that has no unfinished item.
 
-        An accepted foreign call shows that the application passes items between threads. From then
-        on, a foreign call is rejected only if the calling thread's last get() raised.
+        Raise ValueError if the call appears to be one too many, because the thread's last get()
+        raised or the thread has already finished its item.
+
+        An accepted call shows that the application passes items between threads. From then on, such
+        a call is rejected only if the calling thread's last get() raised.
 
         Args:
             thread: The calling thread.
@@ -114,7 +119,11 @@ class SurplusCalls:
 
 
 def _pairs_with_get(thread: ThreadState, stack: call_stack.Stack) -> bool:
-    """Return whether the caller runs at most once after each of this thread's get() calls."""
+    """Return whether this task_done() call can run at most once for each get() in its thread.
+
+    The result is False in asyncio code, and if the function that called get() is no longer on the
+    stack.
+    """
     if stack.task or call_stack.running_loop():
         return False
     gets = dict(thread.got_at)

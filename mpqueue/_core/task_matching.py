@@ -22,7 +22,7 @@ class ThreadState:
     """
 
     id: int
-    key: int  # The value of `threads.current.key`.
+    key: int  # Identifies the thread, even after its ID is reused. See `threads.current.key`.
     got_at: Sites = field(default_factory=list)  # The callers of the thread's last get().
     failed_get: bool = False  # Whether that call raised an exception.
     # The number of interruptions, such as Ctrl-C, at the time of the thread's last get().
@@ -74,7 +74,9 @@ class Call(NamedTuple):
     delivered: int  # The number of items that get() had returned before this call.
     failure: str | None  # The type name of the ordinary exception that was propagating, if any.
     interrupted: bool = False  # Whether an exit or a cancellation was propagating.
-    own_item: bool = False  # Whether the failed code used the thread's latest value from get().
+    # Whether the statement that raised `failure` used the result of the thread's last get(). If so,
+    # the failure is assumed to concern that item, and not one from another thread.
+    own_item: bool = False
 
 
 def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str]:
@@ -101,7 +103,7 @@ def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str
 
 
 def _pair_by_thread(deliveries: list[Delivery], calls: list[Call]) -> list[tuple[Delivery, Call]]:
-    """Pair each delivery with its thread's next call.
+    """Pair each item from get() with the next task_done() call of the thread that got it.
 
     Return [] unless every thread alternated between get() and task_done().
     """

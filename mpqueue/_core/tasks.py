@@ -460,7 +460,7 @@ class Tasks(FastTasks):
         task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
-        # Check this only if there is one item. Otherwise, the call may be for an earlier item.
+        # With only one item, refuse to ack it if its work was merely started in the background.
         if stack.frames and not found and self._count == 1:
             refuse_early_task_done(stack.frames[0])
         is_last = self._count - self.deferred == 1
@@ -746,7 +746,7 @@ class Tasks(FastTasks):
         return bool(self.deferred or not self.finished)
 
     def _relies_on_leases(self) -> bool:
-        """Return whether omitted task_done() calls may be deliberate, to retry by lease expiry."""
+        """Return whether the program may be skipping task_done() so that leases expire."""
         return not self._may_owe_acks() and lease_timeout(self.consumer) < math.inf
 
     def _at_limit(self) -> bool:

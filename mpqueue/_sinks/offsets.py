@@ -80,7 +80,7 @@ class Sequencer:
         """Take over a consumer that has not reserved any item yet.
 
         `was_sent(offset)` must return whether the item with that offset was sent to the sink. It is
-        called only for an item that a batch has already reached or passed over.
+        called only if a batch has already included that item or a later one.
         """
         consumer._keep_order()
         self._consumer = consumer
@@ -88,7 +88,8 @@ class Sequencer:
         self._warn = warn
         self._was_sent = was_sent
         self._last = _NO_OFFSET  # The highest offset that the sink has or is about to receive.
-        # The highest sequence number that a batch of an earlier connection has passed over.
+        # The highest sequence number that a batch left out during an earlier connection to the
+        # sink. For example, a batch of items 5 and 7 leaves out item 6.
         self._passed = 0
         self._returned = _NO_OFFSET  # The last offset that in_order() returned on this connection.
         # The latest error that prevented moving or dead-lettering an item for lack of space.
@@ -168,8 +169,9 @@ class Sequencer:
         Such an item must not be sent under its old offset. A server that has the later items would
         appear to have this one too (I5).
         """
-        # Suppose that a batch left out an item that has no delay. That item can reappear in the
-        # queue only if a power cut has undone its ack, and it then belongs to an earlier epoch.
+        # Only two kinds of items can be delivered after a batch has left them out. One is a delayed
+        # item. The other is an item that was acked without being sent, and whose ack a power cut
+        # then undid. An item of the second kind was put before the current epoch.
         return (
             item.seq <= self._passed
             and (_is_delayed(item) or item.seq < self._offsets.epoch_first_seq)
@@ -182,9 +184,11 @@ class Sequencer:
         # The offset is above the sink's, but its sequence number may be lower. For example, the
         # item's offset can be (9, 5) while the sink's is (2, 8). A rollback of the queue or a
         # corrupt segment header can cause that. Sinks count records by sequence number, so move the
-        # item to give it a higher one. An item of the current epoch stays in place, because a move
-        # would not necessarily raise its number enough. `reconciliation.decide()` refuses the sinks
-        # for which that matters.
+        # item to give it a higher one.
+        #
+        # Do not move an item of the current epoch, because its new number could be too low as well.
+        # If the current epoch reuses numbers that the sink already has, `reconciliation.decide()`
+        # refuses to continue with any sink that relies on those numbers.
         return offset[1] <= self._last[1] and offset[1] < self._offsets.epoch_first_seq
 
     def _move(self, item: Item[Any]) -> Full | NoSpace | None:

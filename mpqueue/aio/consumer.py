@@ -301,8 +301,9 @@ class AsyncConsumer(Generic[T]):
     def _dispatch(self, limit: int = RESERVES_PER_ITERATION) -> None:
         """Reserve items for up to `limit` waiting tasks, oldest first.
 
-        The loop calls this method when the descriptor is readable. An error in a reserve is passed
-        to the task that was waiting for it. If no task is waiting, stop watching the descriptor.
+        The event loop calls this method when the consumer's notification descriptor is readable,
+        which means that an item may be ready. An error in a reserve is passed to the task that was
+        waiting for it. If no task is waiting, stop watching the descriptor.
         """
         # A forked child shares the event loop's selector (its epoll descriptor) with the parent.
         # Removing the reader in the child would stop the parent from receiving items.
@@ -360,7 +361,7 @@ class AsyncConsumer(Generic[T]):
                 self._queue._reserve_blocked(blocks_thread=False)
 
     def _unwatch(self) -> None:
-        """Stop watching the descriptor. This must not be called in a forked child."""
+        """Make the event loop stop watching the consumer. Never call this in a forked child."""
         if self._watched and self._loop is not None and not self._loop.is_closed():
             self._loop.remove_reader(self._fd)
         self._watched = False

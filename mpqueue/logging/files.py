@@ -29,7 +29,7 @@ _TIMED = logging.handlers.TimedRotatingFileHandler
 # is before `until`.
 _POSTPONED = "mpqueue_postponed"
 # The name of an attribute that is set on a handler with a stream. Its value is a pair: the device
-# and inode of the stream's file, and whether records are lost if that file has no name. The second
+# and inode of the stream's file, and whether deleting that file would lose the records. The second
 # part is the result of descriptors.needs_name() when the file was first seen.
 _KNOWN_FILE = "mpqueue_known_file"
 

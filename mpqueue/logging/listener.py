@@ -198,7 +198,9 @@ class QueueListener(logging.handlers.QueueListener):
         # oldest one for each handler). Each value is the time at which a listener first stopped at
         # that record, and the queue's `items_dropped` at that time.
         self._outages: dict[tuple[int, float], list[Any]] = {}
-        self._counted: list[mpqueue.Item] = []  # The records dispatched since the last commit.
+        # The items for which an attempt was counted in case a handler crashes the process.
+        # _commit() undoes those counts after it has flushed the handlers.
+        self._counted: list[mpqueue.Item] = []
         # A record is dead-lettered after this many crashes. The limit is one more than the queue's
         # `max_attempts`, because another record of the same batch may have caused the first crash.
         # If the queue has no `max_attempts`, there is no limit, because the process may have been
@@ -380,8 +382,10 @@ class QueueListener(logging.handlers.QueueListener):
         """
         # Keep the oldest record, because retrying it shows when the handler has recovered.
         for write in list(islice(output.backlog, 1, limit + 1)):
+            # If another handler still has to write the record, or the record is one of the
+            # listener's own messages, only mark this write as failed. _settle() does the rest.
             if write.delivery.item is None or write.delivery.pending > 1:
-                output.finish(write, HandlerOutage())  # _settle() waits for the other handlers.
+                output.finish(write, HandlerOutage())
             elif not self._dead_letter(write.delivery, HandlerOutage()):
                 return
             output.backlog.remove(write)
@@ -543,7 +547,8 @@ class QueueListener(logging.handlers.QueueListener):
             return False
         del self._unsettled[delivery]
         self.dead_lettered += 1
-        if isinstance(error, HandlerOutage):  # The full backlog was already reported.
+        # Do not report each record of a handler's outage. _limit_backlogs() has reported it once.
+        if isinstance(error, HandlerOutage):
             return True
         cause = text if len(text := str(error)) <= 200 else f"{text[:200]}..."
         self._report(

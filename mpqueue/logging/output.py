@@ -199,9 +199,9 @@ class Output:
         writes = self.unflushed
         if writes:
             # The handler's flush() may log a message to the queue. To prevent a loop, QueueHandler
-            # drops that message if the record being written was itself logged by a handler. During
-            # a flush, `cause` counts as the record being written. Prefer a record that the
-            # application logged, so that QueueHandler keeps the message.
+            # drops that message if the record being written was itself logged by a handler. A flush
+            # covers several records, so one of them, `cause`, is chosen to count as the record
+            # being written. Prefer one that the application logged, so that the message is kept.
             cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
             if not self._run(self._flush, cause):
                 return self._fail(writes)

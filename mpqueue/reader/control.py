@@ -142,7 +142,7 @@ def read_tail(directory: Path) -> tuple[int, int, int]:
 
 
 def ring_entry(control: Control, generation: int, code: int) -> dict[str, Any] | None:
-    """Return the ring entry of a segment if its state is `code`, and otherwise None.
+    """Return a segment's entry in the control file, or None unless its state is `code`.
 
     `code` is one of the `layout.RING_*` constants, such as RING_KEPT.
     """

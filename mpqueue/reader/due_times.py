@@ -125,7 +125,9 @@ def _due(words: Array, at: Array) -> Array:
     pending = numpy.flatnonzero((due == 0) & (sizes >> 48 & layout.FLAG_DELAYED != 0))
     entry = at[pending] + layout.FRAME_HEADER // 8
     end = entry + (sizes[pending] >> 32 & 0xFFFF).astype(numpy.int64) // 8
-    while (inside := entry + 2 <= end).any():  # Each round examines one entry of every extension.
+    # Search the metadata of the frames in `pending` for a due time. Each iteration examines the
+    # next metadata entry of all those frames at once.
+    while (inside := entry + 2 <= end).any():
         pending, entry, end = pending[inside], entry[inside], end[inside]
         first = words[entry]
         found = first & 0xFFFFFFFF == (8 << 16 | layout.EXT_NOT_BEFORE)

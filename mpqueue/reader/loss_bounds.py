@@ -45,7 +45,8 @@ class LossBounds(NamedTuple):
 
         - The numbers in `skipped` do not count, because no item ever had them.
         - If more than `window` numbers (the size of the ack window) precede `skipped`, they count
-          as one item in total. An older rebuild may have skipped an unknown part of them.
+          as one item in total. So long a range may include numbers that an earlier rebuild of the
+          control file skipped, and it is unknown how many.
         - The result is at most the number of unresolved items, `accepted - resolved`.
 
         mpq_loss_bounds_items_from() applies the same rules.

@@ -275,9 +275,11 @@ class Scan:
                 if 0 <= expected < roll.previous_seq and end < roll.previous_end:
                     until, stop = roll.previous_seq, roll.previous_end
                     yield from self._lost(expected, until, end, stop, epoch)
-                # A new epoch skips sequence numbers, which must not count as lost.
+                # Recovery skips some sequence numbers when it starts a new epoch. No item had those
+                # numbers, so do not count them as lost.
                 expected = max(expected, roll.base_seq)
-                # A repair can leave only padding in a segment, and padding is not a loss (W4).
+                # A repair can replace all of a segment's items with filler frames (padding). Move
+                # `end` past any such frames, so that those items are not reported as lost (W4).
                 end = layout.position(generation, scan.end)
             if first is not None:
                 headless = roll is None and not inside
@@ -314,8 +316,9 @@ class Scan:
             last_seq = -1 if resolved else expected - 1
             scan = self._scan(segment, last_seq, window_at, segment.size)
             scan.epoch = self._epoch_of(segment)
-            # If a power cut destroyed the segment's roll record, the segment was started just
-            # before the power cut, so it belongs to the latest epoch.
+            # The header record that states the segment's epoch is missing. If a power cut can
+            # explain that, the record was never flushed. The segment was then started just before
+            # the power cut, so it belongs to the latest epoch.
             if roll is None and source.torn(layout.position(generation, layout.SEGMENT_FIRST)):
                 scan.epoch = epoch = source.meta.epoch
             frames = iter(scan)
@@ -342,7 +345,8 @@ class Scan:
                 opened = []
                 if roll is not None:
                     epoch = roll.epoch
-                    # A new epoch skips sequence numbers, which must not count as lost.
+                    # Recovery skips some sequence numbers when it starts a new epoch. No item had
+                    # those numbers, so do not count them as lost.
                     expected = max(expected, min(roll.base_seq, scan.first_valid_seq))
             entered = scan.first_valid_seq >= 0 or inside
             if entered:

@@ -70,12 +70,14 @@ def missing_before(
     for before, after in pairwise([*opened, into]):
         roll = before.roll if before.generation != window_generation else None
         if roll is not None and expected < roll.previous_seq <= first_seq:
-            # Files are missing before a segment that has no readable item.
+            # The header of `before` shows that it was preceded by items that the scan has not
+            # found. The segment files that held those items are missing.
             at = (*layout.position_parts(end), 0)
             frames.append(Frame(LOST, expected, roll.previous_seq - expected, *at))
             expected = roll.previous_seq
         if before.roll is not None and expected >= before.roll.previous_seq:
-            # A new epoch skips sequence numbers, which must not count as lost.
+            # Recovery skips some sequence numbers when it starts a new epoch. No item had those
+            # numbers, so do not count them as lost.
             expected = max(expected, min(before.roll.base_seq, first_seq))
         if after.generation != before.generation + 1:
             continue
@@ -119,9 +121,9 @@ def missing_before(
 def _first_torn_seq(source: Source, segment: ScannedSegment, expected: int) -> int:
     """Return the sequence number at which the missing items of a segment start.
 
-    The result is normally `expected`, the sequence number after the last frame scanned. It can be
-    higher if a power cut destroyed the segment's roll record, which would have shown whether a
-    rebuild skipped sequence numbers before the segment. In that case, the result is at least the
+    The result is normally `expected`, the sequence number after the last frame scanned. However,
+    recovery may have skipped some sequence numbers before this segment. Only the segment's header
+    records that, and a power cut can destroy the record. In that case, the result is at least the
     number of the first unflushed item according to the cursor file.
     """
     cursor = source.cursor

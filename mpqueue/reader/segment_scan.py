@@ -138,8 +138,8 @@ class SegmentScan:
         window_at = self._window_at or limit
         while offset + 48 <= limit:
             if offset >= window_at:
-                # A frame is known to begin at the window start (W8). If the scan has jumped past
-                # that offset, go back to it.
+                # A frame is known to begin at `window_at`, where the ack window starts (W8). If the
+                # scan has jumped past that offset, go back to it.
                 if offset > window_at:
                     yield from self._missing(self._source.acks.window_start, hole, window_at)
                     offset = hole = window_at
@@ -412,8 +412,8 @@ class SegmentScan:
     def _all_or_nothing(self, batch: list[Frame]) -> list[Frame]:
         """Return `batch`, with its items changed to TORN or GAP if a power cut left it incomplete.
 
-        If the consumer has resolved or held one of the items, the batch must have been complete
-        before the power cut, so its intact items are kept.
+        The consumer reads a batch only once it is complete. So if the acks show that the consumer
+        has processed or moved past one of the items, the batch's intact items are kept.
         """
         if not self._source.torn(batch[-1].position) and all(map(_is_published, batch)):
             return batch  # No power cut has occurred, so only corruption can have removed an item.

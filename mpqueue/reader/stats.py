@@ -127,7 +127,7 @@ def read_floor(view: Inspection) -> int:
 
 
 def _skip_unused(control: Control | None, seq: int) -> int:
-    """Return `seq`, or the next sequence number in use if the last rebuild skipped `seq`."""
+    """Return `seq` or, if the control file's last rebuild skipped it, the next number in use."""
     if control is None or seq < control.values["epoch_previous_seq"]:
         return seq
     return max(seq, int(control.values["epoch_first_seq"]))

@@ -86,8 +86,9 @@ class InFlight(Generic[T]):
         # The next sequence number when this consumer was opened. Items from this number on never
         # overtake the retries that an earlier consumer left.
         self._end_at_open = queue._written
-        # The number of releases with a delay that remain in the current round of retries. When the
-        # round ends, more unread items go before the retries; see _count_postponement().
+        # Items that are repeatedly released with a delay are redelivered in rounds. This is the
+        # number of such releases that remain in the current round. After each round, some unread
+        # items are delivered before the next one begins; see _count_postponement().
         self._round_left = 0
         self._in_flight: dict[int, Delivery] = {}
         # The deliveries whose lease has expired. Each can still be acked until its item is
@@ -219,7 +220,8 @@ class InFlight(Generic[T]):
         else:
             self._rank_retry(seq)
             self._return(seq)
-        # Without `lease_timeout`, extend_lease(0) is a nack.
+        # If the queue has no `lease_timeout`, only extend_lease(0) can have ended the lease. Count
+        # that as a nack instead of an expiry.
         self.queue._counters["expired_leases" if self.queue.lease_timeout else "nacked_items"] += 1
         self._expired[seq] = delivery
         # Count the expiry and schedule its warning, unless the application ended the lease on
@@ -299,16 +301,15 @@ class InFlight(Generic[T]):
                 self._returned.add(seq)
 
     def _rank_retry(self, seq: int) -> None:
-        """Demote an item if it has failed twice or more, or has been postponed twice or more.
+        """Place an item after the other ready items if it keeps returning to the queue.
 
-        It then goes after the other ready items. An item with no attempts left keeps its place, and
-        so does every item if `attempts.may_reorder()` is false.
+        That applies once the item has failed twice, or has been released with a delay twice. One
+        failure and one release are not enough. An item with no attempts left keeps its place. So
+        does every item if the queue requires strict order (see `attempts.may_reorder()`).
 
         Call this just before a failed or delayed item becomes ready. The caller holds the lock.
         """
         queue, count = self.queue, self.queue._counts.get(seq, 0)
-        # Place the item after the others if it has failed at least twice, or has been released with
-        # a delay at least twice. One failure and one release are not enough.
         demoted = attempts.failed_repeatedly(queue, max(count, queue._postponements.get(seq, 0)))
         # An item that has no attempts left keeps its place. It should be dead-lettered, or retried
         # alone, without waiting for the other items.
@@ -318,9 +319,10 @@ class InFlight(Generic[T]):
     def _count_postponement(self, seq: int) -> None:
         """Count that item `seq` was released with a delay. The caller holds the lock.
 
-        Items that are postponed repeatedly must not starve the unread items. From an item's second
-        postponement on, this method therefore calls `_let_others_go_first()`, but only once per
-        round. A round ends when every retry that was ready at its start has been delivered.
+        Items that are released in this way again and again must not starve the unread items. From
+        an item's second such release on, this method therefore schedules some unread items before
+        the retries. It does so only once per round of retries. A round ends when every retry that
+        was ready at its start has been delivered.
         """
         times = self.queue._postponements[seq] = self.queue._postponements.get(seq, 0) + 1
         if attempts.failed_repeatedly(self.queue, times):
@@ -464,11 +466,11 @@ class InFlight(Generic[T]):
         The item stays in flight, so the caller must return it to the queue.
 
         Pass false for `cause_known` if another item may have caused the failure. The argument
-        matters only if the item has no attempts left. If such an item was alone in flight, it is
-        blamed anyway. Otherwise, it is retried alone instead of being dead-lettered.
+        matters only if the item has no attempts left. Such an item is then retried alone instead of
+        being dead-lettered, unless it was already the only item in flight.
 
-        If the item has failed repeatedly, this method also calls `_let_others_go_first()`. It does
-        not change the item's own place in the delivery order; `_rank_retry()` does that.
+        If the item has failed repeatedly, some unread items are also scheduled before the items
+        that keep failing. The item's own place in the order is set by `_rank_retry()`, not here.
         """
         queue, count = self.queue, self._in_flight[seq].attempts
         self._returned.note_failure(seq)

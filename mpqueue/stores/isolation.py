@@ -49,6 +49,9 @@ def _time_limit(extra: int) -> float:
 class Isolation:
     """Schedules the retries of suspects, and pauses other deliveries so that each runs alone.
 
+    A suspect is an item that has reached `max_attempts` through a failure that another item may
+    have caused, such as a crash of the consumer.
+
     Args:
         in_flight: A live view of the deliveries in flight by sequence number, oldest first.
     """
@@ -91,8 +94,8 @@ class Isolation:
     def resume(self) -> bool:
         """Return whether deliveries may proceed, which is the opposite of `blocks()`.
 
-        Also set `refused` to whether they are paused. If they may proceed, record that no suspect
-        is waiting for the items in flight any longer.
+        Also set `refused` to whether they are paused. If they may proceed, end any wait for the
+        items in flight. Such a wait lets an item that may have caused a crash be retried alone.
         """
         self.refused = self.blocks()
         if self.refused:
@@ -101,19 +104,20 @@ class Isolation:
         return True
 
     def take_suspect(self) -> int:
-        """Return the seq of the latest suspect that was delivered, for a warning, or else 0.
+        """Return the seq of the item that was last retried to find a crash's cause, or 0 if none.
 
-        After one nonzero result, always return 0, so that the caller logs only one warning.
+        The caller logs a warning about that item. After one nonzero result, this method always
+        returns 0, so that only one warning is logged.
         """
         seq = 0 if self._reported else self._suspect
         self._reported |= seq != 0
         return seq
 
     def has_other_suspect(self, seq: int = 0) -> bool:
-        """Return whether a suspect other than item `seq` is in flight for its isolated retry.
+        """Return whether an item other than `seq` is being retried to find a crash's cause.
 
-        If so, the other items that were in flight during a crash must wait, so that a new crash has
-        only one possible cause (I3). The result is false once the total time limit for isolated
+        If so, the other items that were in flight during the crash must wait, so that a new crash
+        has only one possible cause (I3). The result is false once the total time limit for such
         retries has passed (I6).
         """
         other = self._suspect != seq and self._suspect in self._in_flight

@@ -23,8 +23,9 @@ def peek_after_retry(consumer: stores.role.Role[Any], seq: int) -> Iterator[Stor
 
     Return None, so that the caller continues to peek in the normal way, unless both of these hold:
 
-    - Item `seq` is demoted.
-    - No other item in the ready list is left, except deferred ones.
+    - Item `seq` was placed later in the delivery order, for example because it keeps failing.
+    - The ready list is now empty, apart from items that may have caused a crash and were placed
+      last until their turn comes (deferred items).
 
     The caller holds the reserve lock and has just taken `seq` from the ready list.
     """

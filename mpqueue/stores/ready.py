@@ -86,8 +86,9 @@ class ReadyItems:
         self._pass_failed = False  # Whether the item `_pass_seq` has failed since that delivery.
         # Unread items below this sequence number go before items that have failed repeatedly (I1).
         self._others_end = 0
-        # Choose which group of inherited items goes first (I3). Do not use `random`, because an
-        # application that seeds it would get the same choice after every restart.
+        # The retries that an earlier consumer left form two groups: those with a delay and those
+        # without. Choose at random which group is delivered first (I3). Do not use `random`,
+        # because an application that seeds it would get the same choice after every restart.
         self._undelayed_first = os.urandom(1)[0] < 128
 
     def __len__(self) -> int:
@@ -157,19 +158,19 @@ class ReadyItems:
         return len(self._sorted) - self._find((_DEFERRED_RANK, 0))
 
     def end_deferral(self) -> None:
-        """Move the deferred items from the end of the order to just ahead of the failing items."""
+        """Move the items that rank_deferred() placed last to just ahead of the failing items."""
         for _ in range(self.count_deferred()):
             seq = self._sorted.pop()[1]
             self._ranks[seq] = 1
             self.add(seq)
 
     def pop_deferred(self) -> int | None:
-        """Remove the first deferred item and return its seq, or return None if there is none."""
+        """Remove the first item that rank_deferred() placed last. Return its seq, or None."""
         count = self.count_deferred()
         return self._sorted.pop(-count)[1] if count else None
 
     def has_rank(self, seq: int) -> bool:
-        """Return whether a rank_*() method has demoted item `seq` since its last delivery."""
+        """Return whether item `seq` was placed later in the order since its last delivery."""
         return seq in self._ranks
 
     def clear_rank(self, seq: int) -> None:

@@ -143,7 +143,8 @@ class Role(SettleMixin[T], Generic[T]):
     def _has_deliverable(self) -> bool:
         """Return whether `_returned`, the ready items that were read before, has one to deliver.
 
-        Deferred items do not count while a suspect is being retried in isolation.
+        While one item is being retried alone to find the cause of a crash, the other items that may
+        have caused the crash must wait, and therefore do not count.
         """
         withheld = self._returned.count_deferred() if self._isolation.has_other_suspect() else 0
         return len(self._returned) > withheld
@@ -232,8 +233,8 @@ class Role(SettleMixin[T], Generic[T]):
 
         A batch of repeatedly failed items ends at a pseudorandom position, so that one bad item
         cannot make the same batch fail forever. The probability of ending here is 1/2 if `previous`
-        has had few attempts. Otherwise it is about 1 divided by the number of ready retries, so
-        that most batches are still full. The caller holds the lock.
+        has had at most SEPARATE_FROM attempts. Otherwise it is about 1 divided by the number of
+        ready retries, so that most batches are still full. The caller holds the lock.
         """
         queue, count = self.queue, self.queue._counts.get(seq, 0)
         if count < attempts.SEPARATE_FROM or not self._returned.has_rank(seq):
@@ -440,8 +441,9 @@ class Role(SettleMixin[T], Generic[T]):
             if to_blame:
                 self._sole_seq = item.seq
             if item.attempts > 2:
-                # An item that has failed twice is being retried. Clear `shared_turn`, the saved
-                # sequence number below which unread items had to go before such items.
+                # `shared_turn` makes the next consumer deliver some unread items before the items
+                # that have failed twice or more. One of those failed items is being retried now, so
+                # their wait is over. Clear the value.
                 self._returned.shared_turn = 0
         self._unstored.difference_update(seqs)  # close() no longer has to store these counts.
         return attempts.writes(self.queue, seqs) + self._turn_writes()

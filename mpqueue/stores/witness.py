@@ -101,7 +101,9 @@ class Witness:
             dead = max(0, min(old.dead_puts - new.dead_puts, old.dead_depth))
             lost = max(0, min(old.puts - new.puts, old.depth + dead))
             behind = old.commits > new.commits
-        else:  # The file is from another queue. Its items were lost only if the database is new.
+        else:
+            # The witness file describes another queue. If the database has no commits yet, it is
+            # assumed to have replaced that queue's database, whose items are therefore lost.
             lost, behind = 0 if new.commits else max(0, old.depth + old.dead_depth), False
         if lost or behind:
             warn(

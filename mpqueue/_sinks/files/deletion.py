@@ -36,7 +36,9 @@ class DeletionWatch:
         """Start watching a writer's data file. Call this before closing the writer."""
         if file is not None:
             with suppress(OSError):  # Other code has closed the descriptor.
-                # Open the file again, because dup() would share and overwrite the descriptor's tag.
+                # Open the file again instead of calling dup(). `Descriptor` sets an identifying
+                # number on each open file. A duplicate would share that number with `file` and
+                # change it, so `file` would appear to have been closed by other code.
                 self._open(path, descriptor_link(file.fileno()), os.fspath(file.path))
 
     def watch_path(self, path: str) -> None:
@@ -59,7 +61,8 @@ class DeletionWatch:
         file = self._file
         note_name(file)
         if file is not None and not file.lost and is_deleted(file.fileno()):
-            if was_unlinked(self._path, file):  # Otherwise the file was rotated first.
+            # A file that was renamed before its deletion was rotated, so its lines are not lost.
+            if was_unlinked(self._path, file):
                 self._deleted_inode = os.fstat(file.fileno()).st_ino
             self.release()
         if self._deleted_inode and locked:

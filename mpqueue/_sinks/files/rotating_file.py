@@ -687,7 +687,7 @@ class RotatingFile:
             self._audit.load(self._checkpoints.file.fileno(), saved)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
         if saved is None and self._choose_position and not self._position_of:
-            saved = describe(self.path, self._queue)  # To notice changes made while `resume` runs.
+            saved = describe(self.path, self._queue)  # The file may change while `resume` runs.
         if self._choose_position is not None:
             self._position = self._choose_position(queue, position)
         elif queue == self._queue:

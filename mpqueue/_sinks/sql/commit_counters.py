@@ -175,10 +175,10 @@ class CommitCounters:
         address.
         """
         with self._disabling_if_refused():
-            # Each counter ID starts with the name of its file of copies. The existing rows
-            # therefore lead to the files even if the database's address has changed (I4). There are
-            # several files only if the first inboxes reached the database through different
-            # addresses.
+            # Each counter's ID starts with the name of the file to which the counter is copied. The
+            # existing rows therefore lead to the files even if the database's address has changed
+            # (I4). There is normally one file. There are several if inboxes that used different
+            # addresses for the database started before it had any rows.
             if names := {counter_id.partition("/")[0] for counter_id in self._read_rows(key)}:
                 return sorted(names)
         address = os.fsencode(f"{key} {self._database.address()} {self._inbox_table}")
@@ -240,8 +240,9 @@ class CommitCounters:
                 break
         try:
             copies, unreadable = self._read_copies()
-            # If the file of copies is unreadable, commit without advancing a counter. The row may
-            # have been rolled back, and advancing it past its copy would hide that loss (I6).
+            # If the file in the queue directory with the counters' copies is unreadable, commit
+            # without advancing a counter. The counter's row may have been rolled back, and
+            # advancing it past its copy would hide that loss (I6).
             if self._names[0] in unreadable:
                 with self._database.transaction(before_commit, keep_isolation=True):
                     yield

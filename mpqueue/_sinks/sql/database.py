@@ -144,7 +144,8 @@ class Database(Protocol):
     def relay_step(self, table: str) -> contextlib.AbstractContextManager[bool]:
         """Keep other relays from reading the outbox `table` during the `with` block.
 
-        The block moves one batch of rows. It receives False if another relay has the lock.
+        The block moves one batch of rows. The context manager yields True, or False if another
+        relay has the lock.
         """
 
     def settings(self) -> tuple[dict[str, str], str]:

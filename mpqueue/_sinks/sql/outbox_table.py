@@ -17,7 +17,8 @@ def create_table(database: Database, table: str) -> str:
     name, columns = database.table(table), _COLUMNS[database.kind]
     statements = [
         f"CREATE TABLE IF NOT EXISTS {name} ({columns}, headers TEXT, refused TEXT)",
-        # Without this index, each poll of the relay would read every refused row.
+        # A row that the relay cannot put into the queue stays in the table, with `refused` set.
+        # This partial index keeps each poll of the relay from reading all of those rows.
         f"{database.index(table, 'id')} WHERE refused IS NULL",
     ]
     return database.create(table, *statements)

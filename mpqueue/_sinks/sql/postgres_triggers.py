@@ -14,8 +14,10 @@ BODY = (
 # - Earlier versions installed only this trigger, and passed it no argument. If there is no
 #   argument, it therefore inserts the outbox row itself.
 # - It omits virtual generated columns, which are always null in a trigger. Evaluating them could
-#   fail the application's write. json_each() rejects some escapes that a json column accepts, such
-#   as \u0000, so each \u is temporarily extended to the valid escape \u0001.
+#   fail the application's write.
+# - To remove those columns, it splits the row with json_each(). That function rejects some escapes
+#   that a json column accepts, such as \u0000. Each \u is therefore temporarily replaced with the
+#   valid escape \u0001.
 FORMAT_CHANGE = r"""() RETURNS trigger LANGUAGE plpgsql
 SET extra_float_digits = 3 SET bytea_output = hex SET DateStyle = ISO
 SET IntervalStyle = postgres SET lc_monetary FROM CURRENT AS $$

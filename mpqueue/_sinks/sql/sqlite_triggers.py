@@ -156,7 +156,9 @@ class _Mirror:
             # items to the outbox, because only the rowids have changed.
             aligned = f"EXISTS (SELECT 1 FROM {self._rowids} WHERE rowid = 2)"
             reporting = f"WHEN {aligned} "
-            lowest = f"(SELECT -9e999 WHERE NOT {aligned})"  # A NULL bound avoids a table scan.
+            # After a renumbering, `lowest` is minus infinity, so the comparisons below match every
+            # row. Otherwise it is NULL, so they match no row and SQLite need not scan the tables.
+            lowest = f"(SELECT -9e999 WHERE NOT {aligned})"
             before += [
                 f"DELETE FROM {self._name} WHERE mpqueue_id > {lowest}",
                 f"{self._copy} WHERE {self._rowid} > {lowest}",
@@ -191,14 +193,16 @@ class _Mirror:
         )
         exists = f"EXISTS (SELECT 1 FROM {table} WHERE"
         stale = f"NOT {exists} {live_stored} AND {self._equal(table, mirror)})"
-        # This is false if another trigger or a foreign key action has changed the row again. The
-        # trigger of that second write has then already copied the row.
+        # `current` tests whether the watched table still has the row as this write left it. It is
+        # false if another trigger or a foreign key action has changed the row again. The trigger of
+        # that second write has then already copied the row to the mirror.
         current = f"{exists} {live_new} AND {self._equal(table, 'NEW')})"
         # This selects the mirror row that an UPDATE changes in place. It selects nothing if the
         # update changed the key and another row now has the old key.
         source = f"{at_old} AND {current} AND ({same_key} OR NOT {exists} {live_old}))"
-        # This selects a row that REPLACE has overwritten. `stale` would miss that row if the new
-        # row were equal to it.
+        # `replaced` selects the mirror's copy of a row that REPLACE has overwritten. If the new row
+        # equals the old one, `stale` does not select that copy, although its deletion must be
+        # reported.
         replaced = f"{at_new} AND {current}"
         missing = f"NOT EXISTS (SELECT 1 FROM {mirror} WHERE {at_new})"
         copy = f"{self._copy} WHERE {live_new} AND {missing}"

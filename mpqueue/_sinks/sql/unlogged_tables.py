@@ -36,7 +36,9 @@ _ROWS_OF_LOCKED = (
     f"{_ROWS_OF_ALL} AND oid = ANY (ARRAY(SELECT relation FROM pg_locks "
     "WHERE pid = pg_backend_pid()))"
 )
-# A partitioned table stores no rows, so it is left out if one of its partitions was written.
+# This query lists the tables that the transaction has locked for writing, and whether each is
+# unlogged. Its two parameters name the inbox's own tables, which are left out. A partitioned table
+# stores no rows, so it is also left out if one of its partitions was written.
 _WRITTEN = (
     "WITH locked AS (SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() "
     "AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')) "
