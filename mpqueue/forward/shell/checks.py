@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise, takewhile
 
-from mpqueue.forward.shell.curl import overlooks_http_failure
+from mpqueue.forward.shell.curl import overlooks_http_failure, retries_upload
 from mpqueue.forward.shell.retries import (
     find_draining_program,
     has_second_reader,
@@ -83,8 +83,10 @@ _RETRIES_WITHOUT_INPUT = (
 )
 _HTTP_STATUS = (
     "curl can exit with status 0 after an HTTP error or a redirect, so the items that it sends "
-    "could be lost. Add '--fail --location --max-redirs 0' to each curl command that sends data. "
-    "To follow redirects, replace '--max-redirs 0' with '--post301 --post302'"
+    "could be lost. Add '--fail --location --max-redirs 0' to each curl command that sends data, "
+    "and also '--fail-early' if it has several URLs. Write these options in the command itself, "
+    "not in a variable. With '--digest' or '--anyauth', omit '--location' and test the status "
+    "instead, as in: curl -o /dev/null -w '%{http_code}' ... | grep -q ^2"
 )
 
 
@@ -190,7 +192,7 @@ def find_problem(command: str) -> str | None:
         return f"{problem}. {_OPT_OUT_HINT}"
     if program := find_draining_program(tree):
         return _DRAINED.format(program)
-    if reads_batch_twice(tree) or has_second_reader(command, tree):
+    if reads_batch_twice(tree) or has_second_reader(command, tree) or retries_upload(tree):
         return _RETRIES_WITHOUT_INPUT
     opts_out = any(DISABLES_ERREXIT.match(each.text) for each in tree.walk())
     return _HTTP_STATUS if not opts_out and overlooks_http_failure(tree) else None

@@ -1,7 +1,8 @@
 """Find a curl command that would succeed although the HTTP server did not store the items.
 
 By default, curl exits with status 0 for any HTTP response. With `--fail`, it still does so for a
-redirect. With `--location`, it follows most redirects with a GET request, which has no body.
+redirect, and for an error from any URL but the last. With `--location`, it follows most redirects
+with a GET request, which has no body.
 """
 
 from __future__ import annotations
@@ -12,13 +13,17 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import dropwhile, pairwise
 
-from mpqueue.forward.shell.simulation import ends_with_test, ignored_conditions, may_send, programs
+from mpqueue.forward.shell.simulation import ignored_conditions, may_send, programs
 from mpqueue.forward.shell.syntax import Node
 
-_CURL = re.compile(r"(?:^|[ /])curl ")  # A wrapper such as `sudo -u app` or `env` may come first.
+# A wrapper such as `sudo -u app` or `env` may come first.
+_CURL = re.compile(r'(?:^|[ /])"?curl"?(?: |$)')
 _OTHER_PROTOCOL = re.compile(r"(?!https?:|socks)\w+://")  # A SOCKS URL names a proxy.
-# Matches data from stdin or a file, as in `-d @-`, `-F file=@batch` or `-d "$(cat)"`.
-_FROM_FILE = re.compile(r"^@|^\w+=[@<]|@-$|\$\(cat\)")
+# Matches data from stdin, a file or a command, as in `-d @-`, `-F file=@batch` or `-d "$(cat)"`.
+_READ_DATA = re.compile(r"^\w*@|^[^=]+=[@<]|@-$|\$\((?!date|hostname)|\$\{?[@*1-9]")
+_RESPONSE_TEST = re.compile(
+    r"\[|(?:\S*/)?(?:test|cmp|[ef]?grep|jq\b.* (?:-[a-z]*e\w*|--exit-status))\b"
+)
 # One word can combine short options, as in `-fsSL`. A letter from this list takes a value, so the
 # rest of the word is not an option. The source is `curl --help all`.
 _SHORT_OPTIONS = re.compile(r"-([^-ACDEFHKPQTUXYbcdemortuwxyz]*.?)")
@@ -30,7 +35,10 @@ _ROLES = {
     "location": "L|location.*",
     "config": "K|config",
     "output": "o|output",
+    "setting": "[AEHXbemuwx]|header|user|proxy|cacert|cert|key|max-time|oauth2-bearer",
 }
+_TAKES_VALUE = "data", "upload", "output", "setting"
+_STDIN = "-", ".", "/dev/stdin"
 
 _Options = list[tuple[str, str]]
 
@@ -55,53 +63,104 @@ def _options(words: list[str]) -> Iterator[tuple[str, str]]:
 
 def _arguments(node: Node) -> list[str]:
     """Return the words of a curl command, without those of a wrapper such as `sudo`."""
+    source = node.source.replace("\\\n", "")
+    words = [word.strip("\"'") for word in source.split()]  # Used if shlex fails.
     for comments in False, True:  # A comment can have an unmatched quote.
         with suppress(ValueError):  # shlex does not understand every form of quoting.
-            words = shlex.split(node.source.replace("\\\n", ""), comments)
-            return list(dropwhile(lambda word: not _CURL.search(f"{word} "), words))
-    return []
+            words = shlex.split(source, comments)
+            break
+    return list(dropwhile(lambda word: not _CURL.search(word), words))
 
 
-def _sends_items(options: _Options, is_only_sender: bool) -> bool:
-    """Return whether curl sends stdin or a file, or sends data that must be the items.
+def _http_commands(script: Node) -> Iterator[tuple[Node, list[str]]]:
+    """Yield each curl command that must be checked, with its words.
 
-    If the script has another program that can send the items, other data is assumed to be something
-    else, such as an alert or a login.
+    A command that is marked as optional, as with `|| true`, is omitted. So is one whose options are
+    in a file, or that uses a protocol other than HTTP.
     """
-    data = [value for name, value in options if name == "data"]
-    uploads = any(name == "upload" for name, _ in options)
-    return uploads or any(is_only_sender or _FROM_FILE.search(value) for value in data)
+    ignored = _within(step for step, _ in ignored_conditions(script))
+    for node in set(script.walk()) - ignored:
+        words = _arguments(node) if _CURL.search(node.text) else []
+        is_http = words and not any(map(_OTHER_PROTOCOL.match, words))
+        if is_http and "config" not in dict(_options(words)):
+            yield node, words
 
 
-def _reports_failure(options: _Options, is_output_checked: bool) -> bool:
-    """Return whether an HTTP error or a redirect without the body makes the script fail."""
-    names = {name for name, _ in options}
-    if "location" not in names:
-        return is_output_checked
-    keeps_body = ("max-redirs", "0") in options or {"post301", "post302"} <= names
-    return keeps_body and (is_output_checked or "fail" in names)
+def _sends_items(script: Node, curl: Node, words: list[str]) -> bool:
+    """Return whether the data of the command `curl` may contain the items.
+
+    If another program in the script can send the items, then data that consists of fixed text and
+    environment variables is assumed to be something else, such as an alert or a login.
+    """
+    options = list(_options(words))
+    senders = set(filter(may_send, programs(script)))
+    senders -= _within(step for step, _ in ignored_conditions(script))
+    if senders == {curl} or "upload" in dict(options) or "$@" in words:
+        return True
+    return any(
+        "xargs " in curl.text or _READ_DATA.search(value) or _uses_script_variable(script, value)
+        for name, value in options
+        if name == "data"
+    )
+
+
+def _uses_script_variable(script: Node, word: str) -> bool:
+    """Return whether `word` contains a variable that the script reads or computes."""
+    sources = "\n".join(node.source for node in script.walk())
+    # The parser represents `for NAME in WORDS` as `true NAME in WORDS`.
+    setter = r"""\bread\b.* {0}\b|^true {0} in |\b{0}=["']?[^\s"']*[$`]"""
+    names = re.findall(r"\$\{?(\w+)", word)
+    return any(re.search(setter.format(name), sources, re.MULTILINE) for name in names)
+
+
+def _tests_response(script: Node, curl: Node, words: list[str]) -> bool:
+    """Return whether the script passes the output of the command `curl` to a test such as grep.
+
+    A negated test such as `! grep ERROR` does not count, because an empty response passes it.
+    """
+    negated = _within(node for node in script.walk() if node.kind == "!")
+    nodes = set(script.walk()) - negated
+    tests = {x for x in nodes if x.kind == "case" or (not x.kind and _RESPONSE_TEST.match(x.text))}
+    for node in (x for x in nodes if x.parts and curl in x.parts[0].walk()):
+        if (node.kind == "$(" and tests) or (node.kind == "|" and tests & _within(node.parts[1:])):
+            return True
+    files = [value for name, value in _options(words) if name == "output"]
+    files += re.findall(r"""\s> *["']?([^\s"'&>]+)""", curl.source)
+    checks = _within(tests | {x for x in nodes if x.kind == "|" and tests & _within(x.parts)})
+    mentioned = {
+        word for each in checks - {curl} for word in re.split(r"""[\s"'<()]""", each.source)
+    }
+    return bool(mentioned.intersection(files) - {"/dev/null", "-"})
+
+
+def _has_several_urls(words: list[str]) -> bool:
+    values = {value for name, value in _options(words) if name in _TAKES_VALUE}
+    return sum(x not in values and x.startswith(("http:", "https:", "$")) for x in words) > 1
+
+
+def _reports_failure(script: Node, curl: Node, words: list[str]) -> bool:
+    """Return whether an HTTP error or a redirect in the command `curl` makes the script fail."""
+    options = dict(_options(words))
+    if "location" in options and options.get("max-redirs") != "0":
+        return False
+    covers_all_urls = "fail-early" in options or not _has_several_urls(words)
+    fails = "location" in options and "fail" in options and covers_all_urls
+    return fails or _tests_response(script, curl, words)
 
 
 def overlooks_http_failure(script: Node) -> bool:
-    """Return whether `script` sends items with curl, and would succeed if the server refused them.
+    """Return whether `script` sends items with curl, and succeeds if the server refuses them."""
+    return any(
+        _sends_items(script, curl, words) and not _reports_failure(script, curl, words)
+        for curl, words in _http_commands(script)
+    )
 
-    A script is assumed to check the response itself if it captures curl's output, or passes it to a
-    test such as `grep`. Even such a script is reported if curl can follow a redirect without the
-    request body. A curl command that is marked as optional, as with `|| true`, is ignored.
-    """
-    nodes = set(script.walk())
-    ignored = _within(step for step, _ in ignored_conditions(script))
-    checked = _within(n for n in nodes if n.kind == "$(" or (n.kind == "|" and ends_with_test(n)))
-    tests = [node.source for node in nodes if not node.kind and ends_with_test(node)]
-    senders = set(filter(may_send, programs(script))) - ignored
-    senders -= {each for each in senders if each.text.startswith("jq ")}  # jq only converts items.
-    for node in (each for each in nodes if _CURL.search(each.text) and each not in ignored):
-        options = list(_options(words := _arguments(node)))
-        if any(name == "config" for name, _ in options) or any(map(_OTHER_PROTOCOL.match, words)):
-            continue
-        files = {value for name, value in options if name == "output"} - {"/dev/null", "-"}
-        is_checked = node in checked or any(file in test for file in files for test in tests)
-        if _sends_items(options, senders <= {node}) and not _reports_failure(options, is_checked):
+
+def retries_upload(script: Node) -> bool:
+    """Return whether curl retries an upload from stdin. The retry would upload an empty body."""
+    for _, words in _http_commands(script):
+        options = dict(_options(words))
+        if options.get("upload") in _STDIN and options.get("retry", "0") != "0":
             return True
     return False
 

@@ -5,6 +5,7 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
 
 import pytest
 
@@ -69,27 +70,57 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         f'code=$(curl {STATUS} -d @- URL); [ "$code" = 200 ]',
         f"curl {REMEDY} --data-binary @- URL",
         "curl -fsSL --max-redirs 0 -d@- URL",
-        "curl -fL --post301 --post302 -d @- URL",
+        f"curl {REMEDY} -d @- URL STORE",
+        f"curl {REMEDY} --fail-early -d @- URL STORE",
+        f'u=URL; curl {REMEDY} -H "$HOME: 1" -d @- "$u"',
+        'sed s/a/a/ | while read -r line || [ "$line" ]; do curl -d "$line" URL; done',
+        'body=$(sed s/a/a/); curl -d "$body" URL',
+        'words=$(sed s/a/a/); for word in $words; do curl -d "$word" URL; done',
+        'cat >batch; curl -d "$(cat batch)" URL',
+        'post() { curl "$@"; }; sed s/a/a/ | post -d @- URL',
+        '"curl" -d @- URL',
+        "sed s/a/a/ | xargs -I{} curl -d {} URL",
+        "options='-d @-'; curl $options URL",
+        """curl -H "A: $(echo 1 | tr -d '"')" -d @- URL""",
+        'reply=$(curl -d @- URL); echo "$reply"',
+        "curl -f -d @- URL | { ! grep error; }",
+        "curl -o r -d @- URL; grep -q root /etc/passwd",
+        f"curl {STATUS} -d @- URL >reply; grep -q ^2 reply",
+        f"curl {STATUS} -d @- URL | /bin/grep -q ^2",
+        f"case $(curl {STATUS} -d @- URL) in 2*) ;; *) exit 1;; esac",
     ],
 )
 def test_a_command_is_refused_exactly_if_curl_can_lose_the_batch(
-    template: str, address: str
+    template: str, address: str, tmp_path: Path
 ) -> None:
+    def fill(status: int) -> str:
+        return template.replace("URL", f"{address}/{status}").replace("STORE", f"{address}/200")
+
     def loses_batch(status: int) -> bool:
         Endpoint.stored = []
-        command = ["sh", "-ec", template.replace("URL", f"{address}/{status}")]
-        result = subprocess.run(command, input=b"item", capture_output=True)
-        return result.returncode == 0 and Endpoint.stored != [b"item"]
+        command = ["sh", "-ec", fill(status)]
+        result = subprocess.run(command, input=b"item", capture_output=True, cwd=tmp_path)
+        expected = [b"item"] * (1 + template.count("STORE"))
+        return result.returncode == 0 and Endpoint.stored != expected
 
     assert not loses_batch(200) and Endpoint.stored
     is_unsafe = any(map(loses_batch, [301, 302, 307, 401, 500]))
-    problem = find_problem(template)
+    problem = find_problem(fill(200))
     assert REMEDY in (problem or "") if is_unsafe else problem is None
 
 
-def test_curl_is_checked_if_jq_extracts_its_data() -> None:
-    command = 'jq -r .body | while read -r body; do curl -d "$body" URL; done'
-    assert REMEDY in (find_problem(command) or "")
+@pytest.mark.parametrize(
+    ("command", "remedy"),
+    [
+        ('jq -r .body | while read -r body; do curl -d "$body" URL; done', REMEDY),
+        ("gzip | curl -F 'log-file=@-;filename=b.gz' URL", REMEDY),
+        ("gzip >batch; curl --data-urlencode items@batch URL", REMEDY),
+        ("curl -fL --post301 --post302 -d @- URL", REMEDY),  # It could reach a login page.
+        (f"curl {REMEDY} --retry 3 -T - URL", "Do not retry"),
+    ],
+)
+def test_other_unsafe_commands_are_refused(command: str, remedy: str) -> None:
+    assert remedy in (find_problem(command) or "")
 
 
 @pytest.mark.parametrize(
@@ -99,6 +130,8 @@ def test_curl_is_checked_if_jq_extracts_its_data() -> None:
         'send || { curl -d "failed on $HOSTNAME" -d to=me@example.net URL; exit 1; }',
         f'token=$(curl -fL -d "key=$KEY" LOGIN); curl {REMEDY} -H "$token" -d @- URL',
         'send; { curl -d "$HOSTNAME" https://example.net/log || true; }',
+        f"curl {REMEDY} --retry 3 --data-binary @- URL",
+        "curl -d @- URL | jq -er .ok",
         "curl -T - ftp://example.net/batch",
         "set +e; curl -d @- https://example.net >reply && grep -q stored reply",
         "curl -K settings -d @- https://example.net",
