@@ -130,7 +130,7 @@ def connections_in_caller(code: CodeType, names: list[str]) -> list[object]:
     values = {name: source.look_up(frame, name) for name in names.copy()}
     names[:] = [name for name, value in values.items() if may_be_connection(value)]
     # unshared() is slow for a new SQLite connection, so skip those that have nothing to check.
-    return unshared(filter(_in_transaction, map(connection_of, values.values())))
+    return unshared(filter(_may_have_writes, map(connection_of, values.values())))
 
 
 def may_be_connection(value: object) -> bool:
@@ -182,9 +182,10 @@ def commit_check(
                 "`with item, db:`, or commit before the job returns or task_done() is called. To "
                 "commit several items together, call ack_many() or task_done() after the commit. "
                 "The cause can also be an earlier attempt that failed, or a write that changed "
-                "nothing but still holds a lock. In those cases, call rollback(). After a SQLite "
-                "statement with RETURNING, call fetchall(). If the writes may be lost, as in a "
-                "cache, call item.ack() at the end of the block"
+                "nothing but still holds a lock. In those cases, call rollback(). In SQLite's "
+                "autocommit mode, close any blob or unfinished cursor, for example after INSERT "
+                "with RETURNING. If the writes may be lost, as in a cache, call item.ack() at the "
+                "end of the block"
             )
         forget()
 
@@ -310,6 +311,14 @@ def _in_transaction(connection: Any) -> bool:
     return _is_open_sqlite(connection) and connection.in_transaction
 
 
+def _may_have_writes(connection: Any) -> bool:
+    return _in_transaction(connection) or (_is_open_sqlite(connection) and _autocommits(connection))
+
+
+def _autocommits(connection: Any) -> bool:
+    return connection.isolation_level is None or getattr(connection, "autocommit", None) is True
+
+
 def _is_open_sqlite(value: Any) -> bool:
     if _is_instance(value, _SQLITE):
         with suppress(value.ProgrammingError):  # The connection is closed.
@@ -399,9 +408,7 @@ def _is_returning_rows(connection: Any) -> bool:
     """
     import sqlite3
 
-    if connection.in_transaction or (
-        connection.isolation_level is not None and getattr(connection, "autocommit", 0) is not True
-    ):
+    if connection.in_transaction or not _autocommits(connection):
         return False
     # On a shared connection, executescript() could commit the transaction of another thread.
     if threading.active_count() > 1 and not sqlite_state.is_confined(connection):

@@ -29,9 +29,9 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, partial
-from inspect import signature
+from inspect import CO_VARARGS, CO_VARKEYWORDS
 from itertools import takewhile
-from types import FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import NamedTuple, TypeGuard
 
 from mpqueue._checks import buffered_output, late_commit, source
@@ -72,11 +72,18 @@ class _Search:
 
     def __init__(self, look_up: LookUp, module: object) -> None:
         self._look_up, self._module = cache(look_up), module
+        self._follows_new_objects = self.has_seen_class = False
         self._definition, self._assignments = cache(source.definition), cache(_assignments)
         self._variables: dict[tuple[_Scope, str], list[str]] = {}
         self._globals: dict[tuple[str, int, str], str] = {}
         self._returned: dict[_Scope, list[str]] = {}
         self._active: set[ast.AST] = set()  # The functions whose results are being translated.
+
+    def follow_new_objects(self) -> None:
+        """Start again with fresh limits, and also translate the calls of classes from now on."""
+        self._follows_new_objects = True
+        self._variables.clear()
+        self._returned.clear()
 
     def names_of(self, node: ast.AST | None, scope: _Scope) -> list[str]:
         """Return the outermost caller's names for the values that an expression may have."""
@@ -116,10 +123,11 @@ class _Search:
         """Return a name for the result of a class or a cached function, or ""."""
         called = self._look_up(name)
         if issubclass(type(called), type):
-            return f"{name}.{source.NEW}"
+            self.has_seen_class = True
+            return f"{name}.{source.NEW}" if self._follows_new_objects else ""
         if source.is_cache(called):
             function = self._look_up(f"{name}.__wrapped__")
-            if type(function) is FunctionType and not signature(function).parameters:
+            if type(function) is FunctionType and not _has_parameters(function.__code__):
                 return f"{name}.{source.CACHED}"
         return ""
 
@@ -163,12 +171,16 @@ class _Search:
 
     def callees(self, call: ast.Call, called: list[str], caller: _Scope) -> Iterator[_Scope]:
         """Yield the helpers that `call` may run. `called` has the names of `call.func`."""
-        for name, bound in self._targets(call.func, called, caller):
-            if name and _is_helper(self._look_up(name), self._module):
-                known = takewhile(lambda each: not isinstance(each, ast.Starred), call.args)
-                passed = ([bound] if bound else []) + [self.names_of(x, caller) for x in known]
-                named = {x.arg: self.names_of(x.value, caller) for x in call.keywords if x.arg}
-                yield from self._enter(name, passed, named)
+        targets = self._targets(call.func, called, caller)
+        helpers = [x for x in targets if x[0] and _is_helper(self._look_up(x[0]), self._module)]
+        if not helpers:
+            return
+        # Translate the arguments only once. Nested calls would otherwise take exponential time.
+        known = takewhile(lambda each: not isinstance(each, ast.Starred), call.args)
+        passed = [self.names_of(x, caller) for x in known]
+        named = {x.arg: self.names_of(x.value, caller) for x in call.keywords if x.arg}
+        for name, bound in helpers:
+            yield from self._enter(name, [bound, *passed] if bound else passed, named)
 
     def _targets(
         self, called: ast.AST, names: list[str], caller: _Scope
@@ -212,9 +224,28 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
     `look_up` returns the current value of a dotted name in `nodes`, and `module` is the name of
     their module. A call is followed only if the called name already refers to a function.
     """
-    found, search = Resources(set(), set()), _Search(look_up, module)
+    scopes, search = list(map(_Scope, nodes)), _Search(look_up, module)
+    found = _collect(scopes, search, look_up)
+    # Follow new objects in a second pass, because their many methods could otherwise use up the
+    # limits before a direct call is reached.
+    if search.has_seen_class:
+        search.follow_new_objects()
+        for names, more in zip(found, _collect(scopes, search, look_up), strict=True):
+            names.update(name for name in more if _can_have_value(name, look_up))
+    return found
+
+
+def _can_have_value(name: str, look_up: LookUp) -> bool:
+    """Return False for an attribute that only a new instance has, such as "Job.<+>.buffer"."""
+    _, is_new, rest = name.rpartition(source.NEW)
+    is_attribute = is_new and "<" not in rest
+    return not is_attribute or look_up(name.removesuffix(buffered_output.OPTIONAL)) is not None
+
+
+def _collect(scopes: list[_Scope], search: _Search, look_up: LookUp) -> Resources:
+    """Return the resources of `scopes` and of their helpers, in a breadth-first search."""
+    found, pending = Resources(set(), set()), deque(scopes)
     seen: dict[object, set[object]] = {}  # The sets of arguments for each function.
-    pending = deque(map(_Scope, nodes))
     while pending:
         scope = pending.popleft()
         for node in late_commit.connections_in(scope.node):
@@ -255,6 +286,12 @@ def _assignments(function: ast.AST) -> dict[str, list[ast.AST | None]]:
             for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
                 found[source.dotted_name(target)].append(node.value)
     return found
+
+
+def _has_parameters(code: CodeType) -> bool:
+    # inspect.signature() would evaluate the annotations on Python 3.14, which can raise NameError.
+    is_variadic = code.co_flags & (CO_VARARGS | CO_VARKEYWORDS)
+    return bool(code.co_argcount or code.co_kwonlyargcount or is_variadic)
 
 
 def _definer(instance: object, after: object, method: str) -> int:

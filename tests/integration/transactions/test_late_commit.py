@@ -546,6 +546,18 @@ def test_autocommit_does_not_cover_an_unfinished_statement(
     assert len(q) == left
 
 
+def test_an_unfinished_statement_is_found_on_a_connection_that_the_block_opens(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    (q := open_queue()).put(b"job")
+    with q.consumer() as consumer, pytest.raises(mpqueue.UnsettledItem), consumer.reserve():
+        db = sqlite3.connect(tmp_path / "db", isolation_level=None)
+        db.execute("CREATE TABLE effects (n)")
+        cursor = db.execute("INSERT INTO effects VALUES (1), (2) RETURNING n")
+    cursor.close()
+    db.close()
+
+
 def test_the_transaction_of_another_thread_does_not_prevent_an_ack(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:

@@ -19,6 +19,7 @@ from unittest import mock
 import pytest
 
 import mpqueue
+from mpqueue._checks import resources
 from mpqueue._util.readiness import readable, writable
 from mpqueue.stores import MemoryStore, StoreQueue
 
@@ -401,6 +402,39 @@ with mpqueue.Queue(sys.argv[1]) as q, q.consumer() as consumer:
             handle()
 os._exit(0)
 """
+
+
+FACTORY = """
+import functools
+LOG = open(PATH, "w")
+@functools.cache
+def log(): return globals()["LOG"]
+log.__wrapped__.__signature__ = 0  # inspect.signature() fails, as with a forward reference.
+class Text:
+    def join(self, other): return Text() if other else Bold() if self else Link() if LOG else self
+class Bold(Text): pass
+class Link(Text): pass
+def build(): text = Text().join(0); return {nested}
+{classes}
+def save(): log().write("1")
+def work(item):
+    with item: build(); {calls}; save()
+"""
+
+
+def test_new_objects_do_not_exhaust_the_search(tmp_path: Path) -> None:
+    numbers = range(resources._FUNCTIONS_MAX)
+    program = FACTORY.format(
+        nested="text.join(" * 30 + "0" + ")" * 30,
+        classes="\n".join(f"class C{n}:\n def run(self): pass" for n in numbers),
+        calls="; ".join(f"C{n}().run()" for n in numbers),
+    )
+    (tmp_path / "program.py").write_text(program)
+    names = runpy.run_path(str(tmp_path / "program.py"), {"PATH": tmp_path / "out"})
+    with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer, names["LOG"]:
+        q.put(b"job")
+        names["work"](consumer.reserve())
+        assert (tmp_path / "out").read_text() == "1"
 
 
 def test_a_file_is_still_flushed_after_one_of_its_writers_is_removed(tmp_path: Path) -> None:
