@@ -24,8 +24,9 @@ from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.output import append_to_stdout, sync_stdout_name, would_extend_partial_item
 
 _CHUNK = 1 << 20
-# If the output of a job does not end with a newline, this extended attribute records the size of
-# the file after that output. A later run can then tell such an end from an interrupted write.
+# If the output of a job does not end with a newline, this extended attribute records the size and
+# modification time of the file after that output. A later run can then tell such an end from an
+# interrupted write.
 _OUTPUT_END = "user.mpqueue.output_end"
 
 # This program copies stdin to stdout. It forks, so that the supervisor need not reap it later.
@@ -74,7 +75,9 @@ class FileRelay(OutputRelay):
                     _refuse_partial_line(self._descriptor, outputs[0])
                 append_to_stdout(_chunks(outputs))
                 if not _ends_with_newline(outputs[-1]):
-                    linux.try_set_attribute(self._descriptor, _OUTPUT_END, _size(self._descriptor))
+                    linux.try_set_attribute(
+                        self._descriptor, _OUTPUT_END, _version(self._descriptor)
+                    )
             except (OSError, UsageError) as error:
                 self._write_error = error
             else:
@@ -135,8 +138,9 @@ def _ends_with_newline(output: JobOutput) -> bool:
     return output.read(output.size - 1, 1) == b"\n"
 
 
-def _size(descriptor: int) -> bytes:
-    return b"%d" % os.fstat(descriptor).st_size
+def _version(descriptor: int) -> bytes:
+    status = os.fstat(descriptor)
+    return b"%d %d" % (status.st_size, status.st_mtime_ns)
 
 
 def _refuse_partial_line(descriptor: int, output: JobOutput) -> None:
@@ -150,7 +154,7 @@ def _refuse_partial_line(descriptor: int, output: JobOutput) -> None:
         not binary
         and _ends_with_newline(output)
         and would_extend_partial_item("lines")
-        and linux.attribute(descriptor, _OUTPUT_END) != _size(descriptor)
+        and linux.attribute(descriptor, _OUTPUT_END) != _version(descriptor)
     ):
         raise UsageError(
             "the file on stdout ends with an incomplete line, so nothing was appended. If an "

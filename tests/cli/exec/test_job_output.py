@@ -84,6 +84,7 @@ def test_a_complete_output_without_a_newline_does_not_block_the_next_run() -> No
     assert Path("out").read_text() == "onetwo\nthree"
     _fill(b"five\n")
     assert "incomplete line" in _shell(f"printf fo >>out; {EXEC} --raw -- cat >>out")
+    assert "incomplete line" in _shell(f"printf %12s x >out; {EXEC} --raw -- cat >>out")
 
 
 def test_a_job_is_warned_of_a_truncated_line() -> None:
