@@ -748,8 +748,8 @@ def _key_of(one: object) -> str | tuple[int, str]:
     if isinstance(one, str) and not one.removeprefix("d").isdecimal():
         return one
     raise TypeError(
-        f"select contains {one!r:.100}; pass a DeadLetter or an item's id. A sequence number or "
-        "label is not accepted, because items and dead letters are numbered separately"
+        f"select contains {one!r:.100}; pass a DeadLetter or an item's id. A sequence number such "
+        "as 7 or 'd7' is not accepted, because items and dead letters are numbered separately"
     )
 
 

@@ -95,7 +95,11 @@ def report_events(
             dead_letter_error,
         )
     if events & _native.EVENT_TAKEOVER:
-        log.warn_if_configured("%s: the header lock was taken over from a dead process", path)
+        log.warn_if_configured(
+            "%s: a process died while it held the header lock, and the lock has been recovered; "
+            "no action is needed",
+            path,
+        )
     if events & _native.EVENT_LOCK_WAIT:
         log.warn(
             "%s: waited more than 10 s for the header lock, held by process %d; "

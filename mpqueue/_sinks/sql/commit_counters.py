@@ -413,7 +413,7 @@ class CommitCounters:
         # after a commit but before it writes the copy (I1). Continue from the row's value.
         row = rows.get(counter_id, {}).get(last.branch, _Counter())
         if row.time == last.time:
-            raise _Unusable("the database ignored an update")
+            raise _Unusable("the database ignored an update, probably because of a trigger")
         return row._replace(epoch=last.epoch)
 
     def _replace(self, key: list[str], old: _Counter, new: _Counter) -> bool:

@@ -205,7 +205,8 @@ def test_lock_takeover_from_a_killed_owner_is_logged_once(
     q.flush()
     assert q.stats().lock_takeovers == 1
     messages = [record.getMessage() for record in caplog.records]
-    assert messages == [f"{q.path}: the header lock was taken over from a dead process"]
+    (message,) = messages
+    assert message.startswith(f"{q.path}: a process died while it held the header lock")
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     with q.consumer() as c:
         assert [item.body for item in c.drain(ack="on_read") if item.body] == [b"x", b"y"]
