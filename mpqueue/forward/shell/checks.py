@@ -81,6 +81,11 @@ _RETRIES_WITHOUT_INPUT = (
     "command, because the forwarder retries it. To send the batch more than once, first save it "
     "with 'cat >FILE', and give each program '<FILE'"
 )
+_RETRIES_UPLOAD = (
+    "curl cannot read stdin twice, so its retry would upload an empty body and the batch would be "
+    "lost. Remove '--retry', because the forwarder retries the command, or upload a file with "
+    "'-T FILE'"
+)
 _HTTP_STATUS = (
     "curl can exit with status 0 after an HTTP error or a redirect, so the items that it sends "
     "could be lost. Add '--fail --location --max-redirs 0' to each curl command that sends data, "
@@ -192,7 +197,9 @@ def find_problem(command: str) -> str | None:
         return f"{problem}. {_OPT_OUT_HINT}"
     if program := find_draining_program(tree):
         return _DRAINED.format(program)
-    if reads_batch_twice(tree) or has_second_reader(command, tree) or retries_upload(tree):
+    if reads_batch_twice(tree) or has_second_reader(command, tree):
         return _RETRIES_WITHOUT_INPUT
+    if retries_upload(tree):
+        return _RETRIES_UPLOAD
     opts_out = any(DISABLES_ERREXIT.match(each.text) for each in tree.walk())
     return _HTTP_STATUS if not opts_out and overlooks_http_failure(tree) else None

@@ -12,18 +12,20 @@ import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import dropwhile, pairwise
+from os.path import normpath
 
-from mpqueue.forward.shell.simulation import ignored_conditions, may_send, programs
+from mpqueue.forward.shell.simulation import ASSIGNED, ignored_conditions, may_send, programs
 from mpqueue.forward.shell.syntax import Node
 
 # A wrapper such as `sudo -u app` or `env` may come first.
-_CURL = re.compile(r'(?:^|[ /])"?curl"?(?: |$)')
+_CURL = re.compile(r'(?:^|[ /])"?curl"? ')
 _OTHER_PROTOCOL = re.compile(r"(?!https?:|socks)\w+://")  # A SOCKS URL names a proxy.
 # Matches data from stdin, a file or a command, as in `-d @-`, `-F file=@batch` or `-d "$(cat)"`.
-_READ_DATA = re.compile(r"^\w*@|^[^=]+=[@<]|@-$|\$\((?!date|hostname)|\$\{?[@*1-9]")
+_READ_DATA = re.compile(r"^[\w-]*@|^[^=]+=[@<]|@-$|\$\((?!date|hostname)|\$\{?[@*1-9]")
 _RESPONSE_TEST = re.compile(
-    r"\[|(?:\S*/)?(?:test|cmp|[ef]?grep|jq\b.* (?:-[a-z]*e\w*|--exit-status))\b"
+    rf"\[|{ASSIGNED}(?:\S*/)?(?:test|cmp|[ef]?grep|jq\b.* (?:-[a-z]*e\w*|--exit-status))\b"
 )
+_EXITS = re.compile(r"(?:exit|return|false)\b")
 # One word can combine short options, as in `-fsSL`. A letter from this list takes a value, so the
 # rest of the word is not an option. The source is `curl --help all`.
 _SHORT_OPTIONS = re.compile(r"-([^-ACDEFHKPQTUXYbcdemortuwxyz]*.?)")
@@ -35,9 +37,9 @@ _ROLES = {
     "location": "L|location.*",
     "config": "K|config",
     "output": "o|output",
-    "setting": "[AEHXbemuwx]|header|user|proxy|cacert|cert|key|max-time|oauth2-bearer",
+    "setting": "[AEHXbemuwx]|header|user|proxy|cacert|cert|key|oauth2-bearer|.*-(?:time.*|delay)",
 }
-_TAKES_VALUE = "data", "upload", "output", "setting"
+_TAKES_VALUE = "data", "upload", "output", "setting", "retry"
 _STDIN = "-", ".", "/dev/stdin"
 
 _Options = list[tuple[str, str]]
@@ -69,7 +71,7 @@ def _arguments(node: Node) -> list[str]:
         with suppress(ValueError):  # shlex does not understand every form of quoting.
             words = shlex.split(source, comments)
             break
-    return list(dropwhile(lambda word: not _CURL.search(word), words))
+    return list(dropwhile(lambda word: not _CURL.search(f"{word} "), words))
 
 
 def _http_commands(script: Node) -> Iterator[tuple[Node, list[str]]]:
@@ -95,6 +97,7 @@ def _sends_items(script: Node, curl: Node, words: list[str]) -> bool:
     options = list(_options(words))
     senders = set(filter(may_send, programs(script)))
     senders -= _within(step for step, _ in ignored_conditions(script))
+    senders -= {each for each in senders if each.text.startswith("jq ")}  # jq only converts items.
     if senders == {curl} or "upload" in dict(options) or "$@" in words:
         return True
     return any(
@@ -108,29 +111,44 @@ def _uses_script_variable(script: Node, word: str) -> bool:
     """Return whether `word` contains a variable that the script reads or computes."""
     sources = "\n".join(node.source for node in script.walk())
     # The parser represents `for NAME in WORDS` as `true NAME in WORDS`.
-    setter = r"""\bread\b.* {0}\b|^true {0} in |\b{0}=["']?[^\s"']*[$`]"""
+    setter = r"""\bread\b.* {0}\b|^true {0} in |^{0}=.*[$`]"""
     names = re.findall(r"\$\{?(\w+)", word)
     return any(re.search(setter.format(name), sources, re.MULTILINE) for name in names)
 
 
-def _tests_response(script: Node, curl: Node, words: list[str]) -> bool:
-    """Return whether the script passes the output of the command `curl` to a test such as grep.
+def _is_test(node: Node) -> bool:
+    return node.kind == "case" or (not node.kind and bool(_RESPONSE_TEST.match(node.text)))
 
-    A negated test such as `! grep ERROR` does not count, because an empty response passes it.
+
+def _decisive_tests(node: Node) -> set[Node]:
+    """Return the tests in `node`, such as grep, whose result can make the script fail.
+
+    A bare `! grep ERROR` does not count, because an empty response passes it. Neither does a grep
+    in the middle of a pipeline, which is only a filter.
     """
-    negated = _within(node for node in script.walk() if node.kind == "!")
-    nodes = set(script.walk()) - negated
-    tests = {x for x in nodes if x.kind == "case" or (not x.kind and _RESPONSE_TEST.match(x.text))}
-    for node in (x for x in nodes if x.parts and curl in x.parts[0].walk()):
-        if (node.kind == "$(" and tests) or (node.kind == "|" and tests & _within(node.parts[1:])):
-            return True
-    files = [value for name, value in _options(words) if name == "output"]
-    files += re.findall(r"""\s> *["']?([^\s"'&>]+)""", curl.source)
-    checks = _within(tests | {x for x in nodes if x.kind == "|" and tests & _within(x.parts)})
-    mentioned = {
-        word for each in checks - {curl} for word in re.split(r"""[\s"'<()]""", each.source)
-    }
-    return bool(mentioned.intersection(files) - {"/dev/null", "-"})
+    if _is_test(node):
+        return {node}
+    parts = {"!": [], "|": node.parts[-1:], "while": node.parts[1:]}.get(node.kind, node.parts)
+    if node.kind in ("if", "||"):
+        ends_with_test = node.kind == "||" and _decisive_tests(node.parts[1])
+        if ends_with_test or any(_EXITS.match(each.text) for each in node.walk()):
+            return set(filter(_is_test, node.walk()))
+        parts = node.parts[1:]
+    return {test for part in parts for test in _decisive_tests(part)}
+
+
+def _tests_response(script: Node, curl: Node, words: list[str]) -> bool:
+    """Return whether the script passes the output of the command `curl` to a decisive test."""
+    tests = _decisive_tests(script)
+    pipelines = {x for x in script.walk() if x.kind == "|" and tests & _within(x.parts[1:])}
+    captures = {x for x in script.walk() if x.kind == "$(" and tests}
+    if curl in _within(each.parts[0] for each in pipelines | captures):
+        return True
+    files = {value for name, value in _options(words) if name == "output"}
+    files.update(re.findall(r"""\s> *["']?([^\s"'&>]+)""", curl.source))
+    sources = " ".join(each.source for each in _within(tests | pipelines) - {curl})
+    tested = set(map(normpath, re.findall(r"""[^\s"'<()]+""", sources)))
+    return not tested.isdisjoint(map(normpath, files - {"/dev/null", "-"}))
 
 
 def _has_several_urls(words: list[str]) -> bool:

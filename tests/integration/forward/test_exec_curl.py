@@ -79,6 +79,12 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         'cat >batch; curl -d "$(cat batch)" URL',
         'post() { curl "$@"; }; sed s/a/a/ | post -d @- URL',
         '"curl" -d @- URL',
+        "curl -i -d @- URL | grep HTTP | cat",
+        "curl -d @- URL >out; if [ -s out ]; then cat out; fi",
+        "curl -d @- URL >out; grep ERROR out || true",
+        f"if ! curl {STATUS} -d @- URL | LC_ALL=C grep -q ^2; then exit 1; fi",
+        f'code=$(curl {STATUS} -d @- URL); [ "$code" = 200 ] || [ "$code" = 201 ]',
+        f"curl {REMEDY} --connect-timeout ${{T:-5}} -d @- URL",
         "sed s/a/a/ | xargs -I{} curl -d {} URL",
         "options='-d @-'; curl $options URL",
         """curl -H "A: $(echo 1 | tr -d '"')" -d @- URL""",
@@ -115,8 +121,10 @@ def test_a_command_is_refused_exactly_if_curl_can_lose_the_batch(
         ('jq -r .body | while read -r body; do curl -d "$body" URL; done', REMEDY),
         ("gzip | curl -F 'log-file=@-;filename=b.gz' URL", REMEDY),
         ("gzip >batch; curl --data-urlencode items@batch URL", REMEDY),
+        ('jq -R . | while read; do curl -d "$REPLY" URL; done', REMEDY),
+        ('body="items: $(sed s/a/a/)"; curl -d "$body" URL', REMEDY),
         ("curl -fL --post301 --post302 -d @- URL", REMEDY),  # It could reach a login page.
-        (f"curl {REMEDY} --retry 3 -T - URL", "Do not retry"),
+        (f"curl {REMEDY} --retry 3 -T - URL", "Remove '--retry'"),
     ],
 )
 def test_other_unsafe_commands_are_refused(command: str, remedy: str) -> None:
@@ -132,6 +140,7 @@ def test_other_unsafe_commands_are_refused(command: str, remedy: str) -> None:
         'send; { curl -d "$HOSTNAME" https://example.net/log || true; }',
         f"curl {REMEDY} --retry 3 --data-binary @- URL",
         "curl -d @- URL | jq -er .ok",
+        "send --via curl",
         "curl -T - ftp://example.net/batch",
         "set +e; curl -d @- https://example.net >reply && grep -q stored reply",
         "curl -K settings -d @- https://example.net",
