@@ -29,7 +29,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, partial
-from inspect import CO_VARARGS, CO_VARKEYWORDS
+from inspect import CO_VARARGS, CO_VARKEYWORDS, getattr_static
 from itertools import takewhile
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import NamedTuple, TypeGuard
@@ -231,15 +231,19 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
     if search.has_seen_class:
         search.follow_new_objects()
         for names, more in zip(found, _collect(scopes, search, look_up), strict=True):
-            names.update(name for name in more if _can_have_value(name, look_up))
+            names.update(name for name in more if not _needs_instance(name, look_up))
     return found
 
 
-def _can_have_value(name: str, look_up: LookUp) -> bool:
-    """Return False for an attribute that only a new instance has, such as "Job.<+>.buffer"."""
-    _, is_new, rest = name.rpartition(source.NEW)
-    is_attribute = is_new and "<" not in rest
-    return not is_attribute or look_up(name.removesuffix(buffered_output.OPTIONAL)) is not None
+def _needs_instance(name: str, look_up: LookUp) -> bool:
+    """Return whether `name` is an attribute that the class lacks, such as "Job.<+>.buffer".
+
+    Such a name never has a value, so looking it up before each ack would only waste time.
+    """
+    kind, is_new, rest = name.removesuffix(buffered_output.OPTIONAL).partition(f".{source.NEW}.")
+    if not is_new or rest.startswith("<"):
+        return False
+    return getattr_static(look_up(kind), rest.partition(".")[0], ...) is ...
 
 
 def _collect(scopes: list[_Scope], search: _Search, look_up: LookUp) -> Resources:

@@ -88,6 +88,10 @@ def lazy():
     if LAZY is None: LAZY = Writer(hide(LOG))
     return LAZY
 class Job:
+    log = None
+    def shared(self):
+        Job.log = hide(LOG)
+        self.log.write("1")
     def run(self): print(1)
     def send(self, file): file.write("1")
     def lazily(self):
@@ -132,6 +136,7 @@ WRITES = [
     "bounded().write('1')",
     "lazy().add()",
     "Job().run()",
+    "Job().shared()",
     "Job().send(out)",
     "job = Writer(hide(out)); job.add()",
     "runner.lazily()",
