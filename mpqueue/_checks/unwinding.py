@@ -33,6 +33,7 @@ class Unwinding(NamedTuple):
     kind: type[BaseException]
     thread: int  # The value of `threads.current.key`.
     notes: dict[str, Any]  # The exception's __dict__, in which count() keeps its counter.
+    canceled_by: str = ""  # The result of job_cancellation(), if `forwarding` has saved it.
 
     @property
     def is_failure(self) -> bool:
@@ -239,14 +240,20 @@ def _failure(error: BaseException | None) -> Unwinding | None:
     )
 
 
-def job_canceled() -> bool:
-    """Return whether the caller is handling a cancellation or timeout that is not a shutdown."""
+def job_cancellation() -> str:
+    """Return the class name of the cancellation or timeout that has ended the caller's job.
+
+    Return "" if there is none, or if it is part of a shutdown. Inside a method that is decorated
+    with `forwarding`, the exception may belong to the task that looked the method up.
+    """
     error = sys.exception()
     kinds = [("trio", "Cancelled"), ("gevent", "Timeout")]
     if running_loop():
         kinds.append(("asyncio", "CancelledError"))
     classes = tuple(getattr(sys.modules.get(module), name, ()) for module, name in kinds)
-    return isinstance(error, classes) and not is_shutdown(error)
+    if isinstance(error, classes):
+        return "" if is_shutdown(error) else type(error).__name__
+    return forwarded.canceled_by if (forwarded := _forwarded.get()) else ""
 
 
 def interruption() -> Unwinding:
@@ -334,6 +341,7 @@ class _Forwarding:
             found = done_callback(capture(1))[1] or found
         if found is None:
             return bound
+        found = found._replace(canceled_by=job_cancellation())
 
         @functools.wraps(bound)
         def call(*args: Any, **kwargs: Any) -> Any:

@@ -78,7 +78,8 @@ class KeptItems:
                 "%s: task_done() did not ack %s, because a signal, an exit or a cancellation may "
                 "have interrupted the work. Each interrupted item stays in flight, and join() in "
                 "other processes waits for it. Close and reopen the queue to have it delivered "
-                "again. If jobs can time out, call task_done(value), which retries only that job",
+                "again. To have a job retried after a timeout, call task_done(value) while the "
+                "timeout's exception is propagating, or use `with item:`",
                 self._path,
                 count(len(self.by_seq) - len(self.failed), "item"),
             )
@@ -99,12 +100,12 @@ class KeptItems:
         After any other interruption, keep the item in flight. Examples are Ctrl-C, sys.exit() and a
         cancellation that is part of an orderly shutdown.
         """
-        if unwinding.job_canceled():
+        if reason := unwinding.job_cancellation():
             with suppress(MpqueueError, OSError):  # Do not mask the cancellation.
                 if blame.is_shutdown_since(sys.exception(), item._signals):
                     item.release()
                 else:
-                    item.nack(reason=type(sys.exception()).__name__)
+                    item.nack(reason=reason)
         self.keep([item])
 
     def dead_letter(self, failed: dict[Any, str]) -> None:

@@ -548,7 +548,7 @@ def test_task_done_in_another_thread_sees_the_exception(opener: Open, kind: Any)
         q.put(b"job")
         with pytest.raises(kind):
             asyncio.run(work())
-        assert q.join(0)
+        assert q.join(0) == (kind is ValueError)  # A canceled job is nacked, so it is unfinished.
         assert (len(q), len(q.dead)) == ((0, 1) if kind is ValueError else (1, 0))
 
 

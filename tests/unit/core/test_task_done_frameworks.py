@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from typing import Any
 
@@ -53,6 +54,22 @@ def test_a_gevent_timeout_among_several_items_does_not_keep_them_queued(q: Any) 
         raise gevent.Timeout
     q.task_done()
     assert left(q) == (1, 2)
+
+
+@pytest.mark.parametrize("shield", [asyncio.shield, lambda call: call], ids=["shield", "plain"])
+def test_a_timeout_causes_a_retry_if_task_done_runs_in_a_thread(q: Any, shield: Any) -> None:
+    async def time_out() -> None:
+        job = q.get()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    await shield(asyncio.to_thread(q.task_done, job))
+
+    asyncio.run(time_out())
+    with next_job(q) as job:
+        assert job == b"a"
 
 
 def test_a_trio_timeout_causes_a_retry(q: Any) -> None:
