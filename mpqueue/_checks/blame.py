@@ -11,7 +11,9 @@ an expired lease.
 from __future__ import annotations
 
 import sys
+import threading
 import time
+from collections import deque
 from typing import Any
 from weakref import WeakSet
 
@@ -30,6 +32,16 @@ _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
 # The event loops in which is_shared() has found several canceled tasks during the loop's current
 # iteration. Without this cache, every canceled task would list all tasks, in quadratic time.
 _canceling_loops: WeakSet[Any] = WeakSet()
+
+
+class _Exits(threading.local):
+    """The items whose `with` block has ended in sys.exit() in this thread, as (path, seq)."""
+
+    def __init__(self) -> None:
+        self.items: deque[tuple[object, int]] = deque(maxlen=1024)
+
+
+_exits = _Exits()
 
 
 def is_shutdown_since(error: object, signals: int) -> bool:
@@ -79,6 +91,19 @@ def is_shared(error: object, depth: int = 0) -> bool:
         _canceling_loops.add(loop)
         loop.call_soon(_canceling_loops.discard, loop)
     return True
+
+
+def is_repeated_exit(path: object, seq: int, error: object) -> bool:
+    """Return whether `error` is this thread's second sys.exit() in the block of item `seq`.
+
+    The thread has then survived the first exit, for example because an executor caught it. The exit
+    is not a shutdown, so it must count as a failure, or the item would be retried without a pause.
+    """
+    if not isinstance(error, SystemExit) or "_mpqueue_reported" in vars(error) or was_signaled():
+        return False
+    if not (is_repeated := (path, seq) in _exits.items):
+        _exits.items.append((path, seq))
+    return is_repeated
 
 
 def report_exit(path: object, error: object) -> None:

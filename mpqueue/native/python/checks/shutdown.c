@@ -109,6 +109,18 @@ bool is_shared_failure(PyObject *error)
     return shared;
 }
 
+bool is_repeated_exit(struct role *role, uint64_t seq, PyObject *error)
+{
+    if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit) || role_check(role, NULL) != MPQ_OK)
+        return false;
+    PyObject *result = function_call("mpqueue._checks.blame", "is_repeated_exit", "(yKO)",
+                                     mpq_path(role->handle->queue), (unsigned long long)seq, error);
+    const bool repeated = result == Py_True;
+    error_ignore();
+    Py_XDECREF(result);
+    return repeated;
+}
+
 void exit_report(struct role *role, PyObject *error)
 {
     if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit) || role_check(role, NULL) != MPQ_OK ||

@@ -18,6 +18,9 @@ PyObject *module_is_shutdown(PyObject *module, PyObject *error);
 /* Returns true if the exception `error` may be ending the `with` blocks of several items, so that
  * it cannot be attributed to one of them. Never raises. */
 bool is_shared_failure(PyObject *error);
+/* Returns true if `error` comes from sys.exit(), and this thread has survived an earlier exit from
+ * a `with` block of the item `seq`. Such an exit is a failure. Never raises. */
+bool is_repeated_exit(struct role *role, uint64_t seq, PyObject *error);
 /* Logs a warning that an item was left unacked, if `error` comes from a call of sys.exit() with
  * status 0. Logs nothing if the program has received SIGINT or SIGTERM, or if the consumer is
  * closed or was inherited through fork(). Never raises. */

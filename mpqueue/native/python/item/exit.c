@@ -53,7 +53,8 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         PyObject *kind = PyTuple_GetItem(args, 0);
         PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
         role_report_closed(self->role);
-        const bool failed = !is_shutdown_since(value, self->signals);
+        const bool failed = !is_shutdown_since(value, self->signals) ||
+                            is_repeated_exit(self->role, self->seq, value);
         /* Every exception other than an orderly shutdown counts as a failure. That includes
          * GeneratorExit and cancellation, because they can result from an error or a timeout while
          * the item is being processed. */

@@ -510,11 +510,13 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
     struct reserved_object *self = (struct reserved_object *)object;
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
         PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
+        const bool repeated =
+            !self->settled && self->count && is_repeated_exit(self->role, seq_of(self, 0), value);
         if (!self->settled) {
             exit_report(self->role, value);
             role_report_closed(self->role);
         }
-        const bool failed = !is_shutdown_since(value, self->signals);
+        const bool failed = repeated || !is_shutdown_since(value, self->signals);
         PyObject *text = failed ? failure_text(self->role, PyTuple_GetItem(args, 0), value) : NULL;
         for (size_t i = 0; text && !self->settled && i < self->count; i++)
             if (!self->done || !self->done[i])
