@@ -55,6 +55,13 @@ job_id: Callable[[], str] = lambda: os.environ.get("MPQUEUE_ID", "")  # noqa: E7
 
 `mpqueue exec` passes the ID in the environment. A worker of a pool replaces this function.
 """
+BATCH_VARIABLE = "MPQUEUE_EXEC_BATCH"
+"""`mpqueue exec --batch` lists the IDs of the batch's keyed items here. put_retry.c uses it too."""
+is_piped_job: Callable[[str, int], bool] = lambda uuid, seq: False  # noqa: E731
+"""Return whether this process is reading the output of an item's job from a pipe.
+
+The arguments are the first and last parts of the item's ID. `mpqueue put` replaces this function.
+"""
 
 
 def record_read(uuid: bytes | str, seq: int) -> object:
@@ -111,12 +118,23 @@ def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, read_
 
     `read_id` is the result of `record_read()` if item `seq` is in flight, and otherwise None.
     """
-    is_job = isinstance(uuid, bytes) and job_id().split(":")[::2] == [uuid.hex(), str(seq)]
+    is_job = isinstance(uuid, bytes) and _is_job(uuid.hex(), seq)
     if (is_job or is_current(read_id)) and suggests_retry(delayed):
         return True
     if is_job or read_id or (delayed and seq <= _highest_read.get(uuid, 0)):
         warn_same_key(path)
     return False
+
+
+def _is_job(uuid: str, seq: int) -> bool:
+    """Return whether this process runs the job of an item, or stores the output of that job."""
+    ids = job_id() or os.environ.get(BATCH_VARIABLE, "")
+    return (uuid, str(seq)) in _parse_ids(ids) or is_piped_job(uuid, seq)
+
+
+@functools.lru_cache(1)
+def _parse_ids(ids: str) -> set[tuple[str, ...]]:
+    return {tuple(each.split(":")[::2]) for each in ids.split()}
 
 
 def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:

@@ -218,6 +218,7 @@ def run(args: argparse.Namespace) -> int:
         )
     key_file.require_key_in_job(args)
     stdlib_compat.pool_is_deadlocked = _is_deadlocked
+    retries.is_piped_job = functools.partial(pipe_format.carries_job, 0)
     headers = _headers(args.header)
     key_from, key = _keys(args)
     if key_from or key:
@@ -278,8 +279,9 @@ def run(args: argparse.Namespace) -> int:
             if isinstance(error, ValueError) and str(error).endswith(retries.ADVICE):
                 raise exit_codes.UsageError(
                     f"{args.path}: an item was not put, because it has the deduplication key of "
-                    "the running job and would be discarded as a duplicate. To retry the job, "
-                    "exit with status 75, or put the item with a different key"
+                    "a running job and would be discarded as a duplicate. To retry the job, "
+                    "exit with status 75, or put the item with a different key. To have the "
+                    "duplicate discarded, omit the delay"
                 ) from None
             raise
         finally:

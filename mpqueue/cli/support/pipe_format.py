@@ -16,6 +16,7 @@ Locks at other offsets carry further announcements:
 - A command that decrypts items announces that its output must not be stored as plaintext.
 - `export` announces that the pipe carries an export and, with `--frame u32`, the queue's codec.
 - `exec` and `work` announce that they cannot ack until the pipe is read; see announce_stall().
+- `exec` and `work` announce the keyed items whose output is unread; see announce_job().
 - `put` and `import` announce that a job's output is invalid; see announce_rejection().
 - `put` and `import` announce that they have only part of an item; see announce_incomplete().
 """
@@ -75,6 +76,7 @@ _NAME_MAX = 256
 _CODECS = 1 << 61
 _CODEC_SLOTS = (1 << 32) + 2
 _SOURCES = 1 << 62
+_JOBS = _SOURCES + (1 << 60)
 
 
 def announce(descriptor: int, form: str) -> None:
@@ -90,6 +92,21 @@ def announce_source(descriptor: int, uuid: str) -> None:
 def comes_from(descriptor: int, uuid: str) -> bool:
     """Return whether `get` writes the items of the queue `uuid` to the pipe."""
     return _locked(descriptor, _SOURCES + int(uuid[:12], 16), 1)
+
+
+def announce_job(descriptor: int, item_id: str, is_unread: bool) -> None:
+    """Announce that the output of an item's job is waiting to be read, or withdraw that.
+
+    This lets `put` refuse a delayed copy of the item, which would be discarded as a duplicate.
+    """
+    uuid, _, seq = item_id.split(":")
+    kind = fcntl.LOCK_EX if is_unread else fcntl.LOCK_UN
+    _lock(descriptor, _JOBS + int(uuid[:12], 16) + int(seq), kind)
+
+
+def carries_job(descriptor: int, uuid: str, seq: int) -> bool:
+    """Return whether the pipe's writer has called announce_job() for an item."""
+    return _locked(descriptor, _JOBS + int(uuid[:12], 16) + seq, 1)
 
 
 def announce_stall(descriptor: int, uuid: str, progress: int) -> None:
@@ -163,7 +180,7 @@ def _codec_offset(codec: str) -> int:
 
 def _lock(descriptor: int, offset: int, kind: int = fcntl.LOCK_EX) -> None:
     with contextlib.suppress(OSError):  # Some sandboxes do not support locks on pipes.
-        fcntl.lockf(descriptor, kind | fcntl.LOCK_NB, 1, offset)
+        fcntl.lockf(descriptor, kind if kind == fcntl.LOCK_UN else kind | fcntl.LOCK_NB, 1, offset)
 
 
 def announce_reader(descriptor: int, form: str) -> None:

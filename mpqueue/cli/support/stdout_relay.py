@@ -89,6 +89,7 @@ class StdoutRelay(OutputRelay):
             yield self._reader.descriptor, select.POLLOUT, self._pump
 
     def submit(self, items: Items, outputs: Sequence[JobOutput]) -> None:
+        self._announce_jobs(items, is_unread=True)
         for output in outputs:
             self._pending.append((output, items if output is outputs[-1] else ()))
             self._pending_bytes += output.size
@@ -109,6 +110,7 @@ class StdoutRelay(OutputRelay):
             self._acked, finished = self._sent.popleft()
             items += finished
             self._stop_by = math.inf
+        self._announce_jobs(items, is_unread=False)
         if items or not self.pending:
             return items
         now = time.monotonic()
@@ -143,6 +145,11 @@ class StdoutRelay(OutputRelay):
         self._pending.clear()
         self._pending_bytes, self._blocked = 0, False
         return awaiting
+
+    def _announce_jobs(self, items: Items, is_unread: bool) -> None:
+        for item in items:
+            if item.key is not None:
+                pipe_format.announce_job(self._reader.descriptor, item.id, is_unread)
 
     def _delivered(self) -> int:
         return self._written - self._reader.unread()

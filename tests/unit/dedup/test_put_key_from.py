@@ -164,6 +164,24 @@ def test_a_job_that_puts_its_own_key_is_told_how_to_retry(keyed: Path) -> None:
     assert b"nack" not in done.stderr
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("form", ["-- {} | {}", "--batch 3 -- sh -c '{} | {}'"])
+@pytest.mark.parametrize(
+    ("command", "kept"),
+    [("cat", 1), ("tr 123 231", 0)],  # With tr, the third job repeats the key of an acked item.
+)
+def test_a_job_cannot_be_lost_as_a_duplicate_of_itself(
+    keyed: Path, form: str, command: str, kept: int
+) -> None:
+    run("put", keyed, "--key-from", ":", stdin="1:x\n")
+    job = form.format(command, f"{forked.MPQUEUE} put {keyed} --key-from : --delay 1ms")
+    script = f"{forked.MPQUEUE} exec {keyed} --until-empty --max-attempts 1 {job}"
+    errors = forked.shell(script, stderr=subprocess.PIPE).stderr
+    assert (b"exit with status 75" in errors) == bool(kept)
+    with mpqueue.Queue(keyed) as q:
+        assert len(q) + len(q.dead) == kept
+
+
 def test_the_fields_next_to_a_nested_key_are_not_discarded(keyed: Path) -> None:
     put = "put", keyed, "--jsonl", "--key-from", "meta.id"
     run(*put, stdin='{"body": "x", "meta": {"id": 1}}\n')

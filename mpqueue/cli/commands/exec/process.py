@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 
 import mpqueue
+from mpqueue._core.retries import BATCH_VARIABLE
 from mpqueue._pool.capture import Capture
 from mpqueue._pool.monitor import OutputRelay
 from mpqueue._pool.supervisor import Child
@@ -22,7 +23,17 @@ from mpqueue.cli.commands.exec.batch_pipe import BatchPipe
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 
 PREFIX = b"MPQUEUE_H_"
-VARIABLES = ("ID", "SEQ", "ATTEMPT", "ENQUEUED_AT", "SOURCE", "KEY", "HEADERS", "COUNT")
+VARIABLES = (
+    "ID",
+    "SEQ",
+    "ATTEMPT",
+    "ENQUEUED_AT",
+    "SOURCE",
+    "KEY",
+    "HEADERS",
+    "COUNT",
+    "EXEC_BATCH",
+)
 _NAMES = frozenset(f"MPQUEUE_{name}".encode() for name in VARIABLES)
 
 
@@ -59,6 +70,14 @@ def item_environment(item: mpqueue.Item) -> dict[bytes, bytes]:
         if "\0" not in value:
             word = re.sub(r"[^A-Z0-9]", "_", name.upper(), flags=re.ASCII)
             found.setdefault(PREFIX + word.encode(), value.encode())
+    return found
+
+
+def batch_environment(items: Sequence[mpqueue.Item]) -> dict[bytes, bytes]:
+    """Return the environment variables that describe a batch."""
+    found = {b"MPQUEUE_COUNT": b"%d" % len(items)}
+    if keyed := " ".join(item.id for item in items if item.key is not None):
+        found[BATCH_VARIABLE.encode()] = keyed.encode()
     return found
 
 

@@ -30,7 +30,12 @@ from mpqueue._pool.supervisor import PollTarget, Supervisor
 from mpqueue._util import blocked_puts
 from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.cli.commands.exec.placeholders import expects_argument
-from mpqueue.cli.commands.exec.process import Command, base_environment, item_environment
+from mpqueue.cli.commands.exec.process import (
+    Command,
+    base_environment,
+    batch_environment,
+    item_environment,
+)
 from mpqueue.cli.commands.exec.retry_search import RetrySearch
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 from mpqueue.cli.formats import framing
@@ -236,7 +241,7 @@ class Runner(Supervisor):
         if self._args.batch is None:
             variables = item_environment(items[0])
         else:
-            variables = {b"MPQUEUE_COUNT": b"%d" % len(items)}
+            variables = batch_environment(items)
         parts = self._input(bodies)
         environ = {**self._environ, **variables, blocked_puts.VARIABLE: self._blocked.new_address()}
         self.deliveries.begin(items)
