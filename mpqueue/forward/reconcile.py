@@ -206,10 +206,11 @@ class Reconciler:
         """Open and examine the sink."""
         self.report, before = self.report._replace(rejected=0), self._omissions.saved
         found = self.prober.probe()
-        # If the sink's copy of the loss count has decreased, a second failover may have brought
-        # back records that were counted as lost. Keep the count, but report it as an upper bound.
-        # It cannot be lowered, because the ledger no longer lists those records, and the forwarder
-        # would not notice if the sink lost them again.
+        # The sink stores a copy of the loss count. If that copy has decreased, a failover may have
+        # brought back records that were counted as lost. The forwarder's own count may then be too
+        # high, but it cannot be lowered. The ledger no longer lists those records, so the forwarder
+        # would not notice if the sink lost them again. If the sink's list of omitted items has also
+        # changed, report the count as an upper bound.
         if self._file.state.unreported and found.counted < before.lost:
             omitted = self._omissions.saved.between(0, found.position)
             self.report = self.report.bounded(omitted == before.between(0, found.position))

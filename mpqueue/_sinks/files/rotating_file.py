@@ -730,8 +730,8 @@ class RotatingFile:
     def _find_interrupted_batch(self, saved: Checkpoint) -> str | None:
         """Open the data file that `saved` describes, and check for an interrupted batch.
 
-        Set `_resuming` if the bytes after the saved size may belong to such a batch. Return None,
-        or the file's path if its committed bytes have changed and no complete rotated copy exists.
+        Set `_resuming` if the bytes after the saved size may belong to such a batch. If the
+        committed bytes have changed and no complete rotated copy exists, return the file's path.
         """
         if (path := line_files.find_inode(self.path, saved.inode)) is None:
             return None

@@ -27,13 +27,13 @@ OIDs repeat across clusters and databases. The table's identity is therefore a h
 database's OID, the cluster's system identifier and the transaction that created the table. The
 transaction distinguishes clusters that were cloned from one image. A standby has the same values.
 
-Whenever the sink accepts a changed table, it stores a random value in an extra row of mpq_source.
-For a resend, the same transaction rewinds the queue's offset. The random value is part of the
-table's identity. A standby or backup that predates this transaction therefore counts as another
-table, and the operator is asked again.
+Once the sink has accepted a changed table, it must detect a standby or backup from before that
+decision. It therefore stores a random value in an extra row of mpq_source, and includes the value
+in the table's identity. An older copy lacks the value, so the operator is asked again. For a
+resend, the transaction that stores the value also rewinds the queue's offset.
 
-Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
-records. Any other name is a separate source, with a UUID derived from the queue's UUID and name.
+Both tables are keyed by UUID. The first `--name` under which a queue sends records uses the queue's
+own UUID. Each later name uses a UUID that is derived from the queue's UUID and that name.
 """
 
 from __future__ import annotations
