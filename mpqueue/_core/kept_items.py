@@ -94,17 +94,15 @@ class KeptItems:
     def interrupt(self, item: Any) -> None:
         """Handle an item whose work was interrupted before task_done().
 
-        If only its job was canceled, as by a timeout, nack the item. However, if SIGINT or SIGTERM
-        has been handled since the delivery, release the item so that no attempt is counted.
+        If only its job was canceled, as by a timeout, nack the item. A cancellation does not count
+        as a timeout if SIGINT or SIGTERM has been handled since the delivery.
 
         After any other interruption, keep the item in flight. Examples are Ctrl-C, sys.exit() and a
         cancellation that is part of an orderly shutdown.
         """
         if reason := unwinding.job_cancellation():
             with suppress(MpqueueError, OSError):  # Do not mask the cancellation.
-                if blame.is_shutdown_since(sys.exception(), item._signals):
-                    item.release()
-                else:
+                if not blame.is_shutdown_since(sys.exception(), item._signals):
                     item.nack(reason=reason)
         self.keep([item])
 

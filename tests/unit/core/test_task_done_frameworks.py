@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import mpqueue
+from conftest import RunPython
 from test_task_done_callers import left, next_job, q
 
 __all__ = ["q"]  # a fixture
@@ -70,6 +72,30 @@ def test_a_timeout_causes_a_retry_if_task_done_runs_in_a_thread(q: Any, shield: 
     asyncio.run(time_out())
     with next_job(q) as job:
         assert job == b"a"
+
+
+def test_join_does_not_wait_for_a_job_that_a_signal_canceled(
+    run_python: RunPython, spool: Path
+) -> None:
+    script = """
+        import asyncio, signal, sys, warnings, mpqueue
+        warnings.simplefilter("ignore")
+        async def work(job):
+            try:
+                signal.raise_signal(signal.SIGTERM)
+                await asyncio.Event().wait()
+            finally:
+                q.task_done(job)
+        async def main():
+            task = asyncio.create_task(work(q.get()))
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+            await asyncio.wait([task])
+        with mpqueue.Queue(sys.argv[1]) as q:
+            q.put(b"job")
+            asyncio.run(main())
+            print(q.join(0), len(q))
+    """
+    assert run_python(script, spool) == "True 1\n"
 
 
 def test_a_trio_timeout_causes_a_retry(q: Any) -> None:
