@@ -10,6 +10,7 @@ an expired lease.
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 import time
@@ -35,13 +36,14 @@ _canceling_loops: WeakSet[Any] = WeakSet()
 
 
 class _Exits(threading.local):
-    """The items whose `with` block has ended in sys.exit() in this thread, as (path, seq)."""
+    """The items whose `with` block has ended in sys.exit() in this thread, as (UUID, seq)."""
 
     def __init__(self) -> None:
         self.items: deque[tuple[object, int]] = deque(maxlen=1024)
 
 
 _exits = _Exits()
+os.register_at_fork(after_in_child=lambda: _exits.items.clear())
 
 
 def is_shutdown_since(error: object, signals: int) -> bool:
@@ -93,7 +95,7 @@ def is_shared(error: object, depth: int = 0) -> bool:
     return True
 
 
-def is_repeated_exit(path: object, seq: int, error: object) -> bool:
+def is_repeated_exit(uuid: object, seq: int, error: object) -> bool:
     """Return whether `error` is this thread's second sys.exit() in the block of item `seq`.
 
     The thread has then survived the first exit, for example because an executor caught it. The exit
@@ -101,8 +103,8 @@ def is_repeated_exit(path: object, seq: int, error: object) -> bool:
     """
     if not isinstance(error, SystemExit) or "_mpqueue_reported" in vars(error) or was_signaled():
         return False
-    if not (is_repeated := (path, seq) in _exits.items):
-        _exits.items.append((path, seq))
+    if not (is_repeated := (uuid, seq) in _exits.items):
+        _exits.items.append((uuid, seq))
     return is_repeated
 
 

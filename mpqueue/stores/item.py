@@ -386,10 +386,10 @@ class StoreItem(Generic[T]):
         __exit__() must call this method directly, because is_shared() inspects a stack frame at a
         fixed depth.
         """
-        path, stopping = self._role.queue.path, blame.is_shutdown_since(error, self._signals)
-        if stopping and not blame.is_repeated_exit(path, self.seq, error):
+        queue, stopping = self._role.queue, blame.is_shutdown_since(error, self._signals)
+        if stopping and not blame.is_repeated_exit(queue.uuid, self.seq, error):
             self._unreserve()
-            blame.report_exit(path, error)
+            blame.report_exit(queue.path, error)
         elif self._role._holds(self):
             reason = kind.__name__
             with contextlib.suppress(Exception):  # The exception's __str__() may raise.

@@ -113,8 +113,9 @@ bool is_repeated_exit(struct role *role, uint64_t seq, PyObject *error)
 {
     if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit) || role_check(role, NULL) != MPQ_OK)
         return false;
-    PyObject *result = function_call("mpqueue._checks.blame", "is_repeated_exit", "(yKO)",
-                                     mpq_path(role->handle->queue), (unsigned long long)seq, error);
+    PyObject *result = function_call("mpqueue._checks.blame", "is_repeated_exit", "(y#KO)",
+                                     (const char *)mpq_uuid(role->handle->queue), (Py_ssize_t)16,
+                                     (unsigned long long)seq, error);
     const bool repeated = result == Py_True;
     error_ignore();
     Py_XDECREF(result);
