@@ -50,18 +50,33 @@ _read_ids = itertools.count(1)
 # For each queue UUID, the highest sequence number of an item with a deduplication key that this
 # process has read. check_duplicate() uses it to tell whether an item was already delivered.
 _highest_read: dict[bytes | str, int] = {}
-job_id: Callable[[], str] = lambda: os.environ.get("MPQUEUE_ID", "")  # noqa: E731
-"""Return the ID of the item whose job this process is running, or "" if there is none.
+JOB_VARIABLE = "MPQUEUE_EXEC_ITEMS"
+"""`mpqueue exec` passes describe_job() to its command in this variable. put_retry.c uses it too."""
+running_job: Callable[[], str] = lambda: os.environ.get(JOB_VARIABLE, "")  # noqa: E731
+"""Return describe_job() for the job that this process is running, or "" if there is none.
 
-`mpqueue exec` passes the ID in the environment. A worker of a pool replaces this function.
+A worker of a pool replaces this function.
 """
-BATCH_VARIABLE = "MPQUEUE_EXEC_BATCH"
-"""`mpqueue exec --batch` lists the IDs of the batch's keyed items here. put_retry.c uses it too."""
 is_piped_job: Callable[[str, int], bool] = lambda uuid, seq: False  # noqa: E731
 """Return whether this process is reading the output of an item's job from a pipe.
 
-The arguments are the first and last parts of the item's ID. `mpqueue put` replaces this function.
+The arguments are the queue's UUID and one of key_seqs(). `mpqueue put` replaces this function.
 """
+
+
+def key_seqs(uuid: str, item_id: str, seq: int) -> set[int]:
+    """Return the sequence numbers to which the queue `uuid` may map an item's deduplication key.
+
+    The key maps to the number that the item had when it was put into this queue. That is the number
+    in its ID if it has since been moved, and its current number if it was imported.
+    """
+    origin, _, first_seq = item_id.split(":")
+    return {seq, int(first_seq)} if origin == uuid else {seq}
+
+
+def describe_job(uuid: str, items: Iterable[tuple[str, int]]) -> str:
+    """Return the queue's UUID and the key_seqs() of a job's items, which are given as (ID, seq)."""
+    return " ".join([uuid, *(str(seq) for item in items for seq in key_seqs(uuid, *item))])
 
 
 def record_read(uuid: bytes | str, seq: int) -> object:
@@ -128,13 +143,8 @@ def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, read_
 
 def _is_job(uuid: str, seq: int) -> bool:
     """Return whether this process runs the job of an item, or stores the output of that job."""
-    ids = job_id() or os.environ.get(BATCH_VARIABLE, "")
-    return (uuid, str(seq)) in _parse_ids(ids) or is_piped_job(uuid, seq)
-
-
-@functools.lru_cache(1)
-def _parse_ids(ids: str) -> set[tuple[str, ...]]:
-    return {tuple(each.split(":")[::2]) for each in ids.split()}
+    job = running_job()
+    return (job.startswith(uuid) and f" {seq} " in f"{job} ") or is_piped_job(uuid, seq)
 
 
 def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:

@@ -142,7 +142,9 @@ def _serve(
         subprocesses.forget_ended()
         end.send(Report("ready"))
         pid = os.getpid()
-        retries.job_id = lambda: job.running[1] if job.running else ""
+        retries.running_job = lambda: retries.describe_job(
+            application.queue.uuid, [(job.running[2], job.running[1])] if job.running else []
+        )
         stdlib_compat.pool_is_deadlocked = lambda queue, progress: (
             os.getpid() == pid
             and job.running is not None

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from mpqueue.exceptions import Retry
 
-# The stored body, followed by the fields of Job. Jobs are sent to workers as plain tuples, which
-# are much cheaper to pickle than dataclasses.
-JobTuple = tuple[bytes, str, int, dict[str, str], float]
+# The stored body and the sequence number, followed by the fields of Job. Jobs are sent to workers
+# as plain tuples, which are much cheaper to pickle than dataclasses.
+JobTuple = tuple[bytes, int, str, int, dict[str, str], float]
 
 # This is a global rather than a context variable, so that threads started by a handler see it too.
 running: JobTuple | None = None
@@ -61,7 +61,7 @@ def current_job() -> Job:
     """
     if (fields := running) is None:
         raise RuntimeError("no job is running; call current_job() from the handler of a WorkerPool")
-    return Job(*fields[1:])
+    return Job(*fields[2:])
 
 
 current_job.__module__ = "mpqueue"

@@ -24,6 +24,8 @@ class OutputRelay:
 
     captures = False
     """Whether the supervisor must collect the stdout of each job."""
+    queue_uuid = ""
+    """The UUID of the queue that the jobs come from. The supervisor sets it."""
 
     @property
     def pending(self) -> bool:

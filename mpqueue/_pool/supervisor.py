@@ -83,6 +83,7 @@ class Supervisor(ABC):
         self.policy = policy
         self.monitor = monitor
         self.output = monitor.output_relay()
+        self.output.queue_uuid = self.queue.uuid
         self.shutdown = shutdown
         self.summary = Summary()
         self.stopping = False

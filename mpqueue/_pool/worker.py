@@ -189,7 +189,7 @@ class Worker(Child):
     def send(self, items: list[Item[Any]], ordered: bool) -> None:
         """Give an idle process a batch. If `ordered` is true, it skips the jobs after a failure."""
         self.items, self.first, self.blocked_at = items, 0, None
-        jobs = [(i.body, i.id, i.attempts, i.headers, i.enqueued_at) for i in items]
+        jobs = [(i.body, i.seq, i.id, i.attempts, i.headers, i.enqueued_at) for i in items]
         self.channel.send(jobs, ordered)
         self.working, self.recalled, self.sent_at = True, False, time.monotonic()
 

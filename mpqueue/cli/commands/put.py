@@ -243,6 +243,8 @@ def run(args: argparse.Namespace) -> int:
     ):
         writer = _BatchWriter(queue, args, headers)
         max_size = queue.options.max_item
+        if key_from and (args.delay or form == "jsonl"):  # A JSON item can have its own delay.
+            pipe_format.request_single_jobs(0, queue.uuid)
         # With --key-from, reject items that come from this same queue, as in `get A | put A`. The
         # queue may remember the key from the item's first put, and would drop the item as a
         # duplicate. Two cases are safe: `--jsonl --key-from id`, because the ID did not exist

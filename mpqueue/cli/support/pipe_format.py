@@ -16,7 +16,7 @@ Locks at other offsets carry further announcements:
 - A command that decrypts items announces that its output must not be stored as plaintext.
 - `export` announces that the pipe carries an export and, with `--frame u32`, the queue's codec.
 - `exec` and `work` announce that they cannot ack until the pipe is read; see announce_stall().
-- `exec` and `work` announce the keyed items whose output is unread; see announce_job().
+- `exec` and `work` announce which job's output is in the pipe; see announce_job().
 - `put` and `import` announce that a job's output is invalid; see announce_rejection().
 - `put` and `import` announce that they have only part of an item; see announce_incomplete().
 """
@@ -28,6 +28,7 @@ import fcntl
 import os
 import time
 import zlib
+from collections.abc import Iterable
 
 from mpqueue._util import linux
 from mpqueue.cli.support.exit_codes import UsageError
@@ -76,7 +77,8 @@ _NAME_MAX = 256
 _CODECS = 1 << 61
 _CODEC_SLOTS = (1 << 32) + 2
 _SOURCES = 1 << 62
-_JOBS = _SOURCES + (1 << 60)
+_JOBS, _JOBS_LENGTH = _SOURCES + (1 << 60), 1 << 48
+_SINGLE_JOBS = _JOBS + _JOBS_LENGTH
 
 
 def announce(descriptor: int, form: str) -> None:
@@ -94,19 +96,38 @@ def comes_from(descriptor: int, uuid: str) -> bool:
     return _locked(descriptor, _SOURCES + int(uuid[:12], 16), 1)
 
 
-def announce_job(descriptor: int, item_id: str, is_unread: bool) -> None:
-    """Announce that the output of an item's job is waiting to be read, or withdraw that.
+def announce_job(descriptor: int, uuid: str, seqs: Iterable[int]) -> None:
+    """Announce the items of the queue `uuid` whose job has produced the output in the pipe.
 
-    This lets `put` refuse a delayed copy of the item, which would be discarded as a duplicate.
+    This replaces the previous announcement. It lets `put` refuse a delayed copy of one of these
+    items, which would be discarded as a duplicate.
     """
-    uuid, _, seq = item_id.split(":")
-    kind = fcntl.LOCK_EX if is_unread else fcntl.LOCK_UN
-    _lock(descriptor, _JOBS + int(uuid[:12], 16) + int(seq), kind)
+    with contextlib.suppress(OSError):
+        fcntl.lockf(descriptor, fcntl.LOCK_UN, _JOBS_LENGTH, _JOBS)
+    for seq in seqs:
+        _lock(descriptor, _job_offset(uuid, seq))
 
 
 def carries_job(descriptor: int, uuid: str, seq: int) -> bool:
-    """Return whether the pipe's writer has called announce_job() for an item."""
-    return _locked(descriptor, _JOBS + int(uuid[:12], 16) + seq, 1)
+    """Return whether the pipe's writer has announced an item with announce_job()."""
+    return _locked(descriptor, _job_offset(uuid, seq), 1)
+
+
+def _job_offset(uuid: str, seq: int) -> int:
+    return _JOBS + (int(uuid[:12], 16) + seq) % _JOBS_LENGTH
+
+
+def request_single_jobs(descriptor: int, uuid: str) -> None:
+    """Ask a consumer of the queue `uuid` to have the output of only one job in the pipe at a time.
+
+    The reader can then tell from carries_job() which job has produced its input.
+    """
+    _lock(descriptor, _SINGLE_JOBS + int(uuid[:12], 16), fcntl.LOCK_SH)
+
+
+def wants_single_jobs(descriptor: int, uuid: str) -> bool:
+    """Return whether the pipe's reader has called request_single_jobs() for the queue `uuid`."""
+    return _locked(descriptor, _SINGLE_JOBS + int(uuid[:12], 16), 1)
 
 
 def announce_stall(descriptor: int, uuid: str, progress: int) -> None:
@@ -180,7 +201,7 @@ def _codec_offset(codec: str) -> int:
 
 def _lock(descriptor: int, offset: int, kind: int = fcntl.LOCK_EX) -> None:
     with contextlib.suppress(OSError):  # Some sandboxes do not support locks on pipes.
-        fcntl.lockf(descriptor, kind if kind == fcntl.LOCK_UN else kind | fcntl.LOCK_NB, 1, offset)
+        fcntl.lockf(descriptor, kind | fcntl.LOCK_NB, 1, offset)
 
 
 def announce_reader(descriptor: int, form: str) -> None:

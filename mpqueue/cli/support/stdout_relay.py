@@ -28,6 +28,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from mpqueue._core import retries
 from mpqueue._core.consumer import Item
 from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.deliveries import Items
@@ -65,6 +66,7 @@ class StdoutRelay(OutputRelay):
         # Each entry is (n, items). The items are acked once the reader has read n bytes in total.
         self._sent: deque[tuple[int, Items]] = deque()
         self._blocked = False
+        self._announced: list[int] = []  # The sequence numbers last passed to announce_job().
         # How many bytes the reader had read when it last reported invalid input.
         self._rejected_at: int | None = None
         self._error: Exception | None = None
@@ -89,7 +91,6 @@ class StdoutRelay(OutputRelay):
             yield self._reader.descriptor, select.POLLOUT, self._pump
 
     def submit(self, items: Items, outputs: Sequence[JobOutput]) -> None:
-        self._announce_jobs(items, is_unread=True)
         for output in outputs:
             self._pending.append((output, items if output is outputs[-1] else ()))
             self._pending_bytes += output.size
@@ -110,7 +111,6 @@ class StdoutRelay(OutputRelay):
             self._acked, finished = self._sent.popleft()
             items += finished
             self._stop_by = math.inf
-        self._announce_jobs(items, is_unread=False)
         if items or not self.pending:
             return items
         now = time.monotonic()
@@ -146,10 +146,25 @@ class StdoutRelay(OutputRelay):
         self._pending_bytes, self._blocked = 0, False
         return awaiting
 
-    def _announce_jobs(self, items: Items, is_unread: bool) -> None:
-        for item in items:
-            if item.key is not None:
-                pipe_format.announce_job(self._reader.descriptor, item.id, is_unread)
+    def _announce_job(self) -> bool:
+        """Announce the job whose output is written next. Return False if it must wait its turn.
+
+        A job is announced only if it has keyed items and its output will be alone in the pipe.
+        """
+        descriptor, uuid = self._reader.descriptor, self.queue_uuid
+        items = next((items for _, items in self._pending if items), ())
+        keyed = [item for item in items if item.key is not None]
+        if not (keyed or self._announced):
+            return True
+        if any(earlier for _, earlier in self._sent):
+            if pipe_format.wants_single_jobs(descriptor, uuid):
+                return False
+            keyed = []
+        seqs = [seq for item in keyed for seq in retries.key_seqs(uuid, item.id, item.seq)]
+        if seqs != self._announced:
+            pipe_format.announce_job(descriptor, uuid, seqs)
+            self._announced = seqs
+        return True
 
     def _delivered(self) -> int:
         return self._written - self._reader.unread()
@@ -190,6 +205,8 @@ class StdoutRelay(OutputRelay):
             #   several outputs at once, it consumes them only if they all fit in its queue.
             if not self._delivered() or any(item.attempts > 1 for item in neighbors):
                 return False
+        if not self._offset and not self._announce_job():
+            return False
         if self._form in ("u32", "full") and self._offset in (0, self._written):
             _check_frames(output)
         ending = pipe_format.ENDINGS.get(self._form or "")

@@ -424,7 +424,7 @@ def test_a_delayed_retry_raises_in_the_command_of_a_job(
     seqs = q.put_many([b"job", b"other"], keys=["job", "other"])
     with q.consumer() as consumer:
         (item := consumer.reserve()).release()
-        monkeypatch.setenv("MPQUEUE_ID", item.id)
+        monkeypatch.setenv("MPQUEUE_EXEC_ITEMS", f"{item.id[:32]} {item.seq}")
     with pytest.raises(ValueError, match="nack"):
         q.put(b"job", key="job", delay=60)
     assert q.put(b"other", key="other", delay=60) == seqs[1]

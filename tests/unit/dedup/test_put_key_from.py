@@ -157,7 +157,7 @@ def test_a_job_that_puts_its_own_key_is_told_how_to_retry(keyed: Path) -> None:
     with mpqueue.Queue(keyed) as q, q.consumer() as consumer:
         q.put(b"k:1", key="k")
         (item := consumer.reserve()).release()
-        job = {"MPQUEUE_ID": item.id}
+        job = {"MPQUEUE_EXEC_ITEMS": f"{q.uuid} {item.seq}"}
     done = run_cli("put", keyed, "--key-from", ":", "--delay", "1h", stdin=b"k:1\n", env=job)
     assert done.returncode == 2
     assert b"exit with status 75" in done.stderr
@@ -173,13 +173,40 @@ def test_a_job_that_puts_its_own_key_is_told_how_to_retry(keyed: Path) -> None:
 def test_a_job_cannot_be_lost_as_a_duplicate_of_itself(
     keyed: Path, form: str, command: str, kept: int
 ) -> None:
-    run("put", keyed, "--key-from", ":", stdin="1:x\n")
+    # An imported item keeps the ID that it had in the other queue.
+    with mpqueue.Queue(other := keyed.with_name("other"), key_window=10) as q:
+        q.put_many([b"unrelated", b"1:x"], keys=["0", "1"])
+        with q.consumer() as consumer:
+            consumer.reserve().ack()
+    run("import", keyed, stdin=run("export", other).stdout)
     job = form.format(command, f"{forked.MPQUEUE} put {keyed} --key-from : --delay 1ms")
     script = f"{forked.MPQUEUE} exec {keyed} --until-empty --max-attempts 1 {job}"
     errors = forked.shell(script, stderr=subprocess.PIPE).stderr
     assert (b"exit with status 75" in errors) == bool(kept)
     with mpqueue.Queue(keyed) as q:
         assert len(q) + len(q.dead) == kept
+
+
+@pytest.mark.extended
+def test_a_job_may_put_the_key_of_another_job_whose_output_is_unread(keyed: Path) -> None:
+    run("put", keyed, "--key-from", ":", stdin="".join(f"{n}:x\n" for n in range(10)))
+    job = f"exec {keyed} -j 4 --until-empty -- tr 0-9 1-90"
+    put = f"put {keyed} --key-from : --delay 1ms"
+    forked.shell(f"{forked.MPQUEUE} {job} | {forked.MPQUEUE} {put}", check=True)
+    with mpqueue.Queue(keyed) as q:
+        assert len(q) == 0
+
+
+@pytest.mark.extended
+def test_a_job_that_duplicates_itself_is_noticed_among_others(keyed: Path) -> None:
+    with mpqueue.Queue(keyed) as q:
+        q.put(b"finished", key="0")
+        with q.consumer() as consumer:
+            consumer.reserve().ack()
+        q.put_many([b"0:x"] * 20 + [b"own:x"], keys=[*map(str, range(1, 21)), "own"])
+        job, put = f"exec {keyed} -j 8 --until-empty -- cat", f"put {keyed} --key-from : --delay 1h"
+        forked.shell(f"{forked.MPQUEUE} {job} | {forked.MPQUEUE} {put}")
+    assert b"own:x" in [item.body for item in mpqueue.inspect(keyed).items()]
 
 
 def test_the_fields_next_to_a_nested_key_are_not_discarded(keyed: Path) -> None:

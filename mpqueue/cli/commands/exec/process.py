@@ -13,7 +13,6 @@ import time
 from collections.abc import Mapping, Sequence
 
 import mpqueue
-from mpqueue._core.retries import BATCH_VARIABLE
 from mpqueue._pool.capture import Capture
 from mpqueue._pool.monitor import OutputRelay
 from mpqueue._pool.supervisor import Child
@@ -32,7 +31,7 @@ VARIABLES = (
     "KEY",
     "HEADERS",
     "COUNT",
-    "EXEC_BATCH",
+    "EXEC_ITEMS",
 )
 _NAMES = frozenset(f"MPQUEUE_{name}".encode() for name in VARIABLES)
 
@@ -70,14 +69,6 @@ def item_environment(item: mpqueue.Item) -> dict[bytes, bytes]:
         if "\0" not in value:
             word = re.sub(r"[^A-Z0-9]", "_", name.upper(), flags=re.ASCII)
             found.setdefault(PREFIX + word.encode(), value.encode())
-    return found
-
-
-def batch_environment(items: Sequence[mpqueue.Item]) -> dict[bytes, bytes]:
-    """Return the environment variables that describe a batch."""
-    found = {b"MPQUEUE_COUNT": b"%d" % len(items)}
-    if keyed := " ".join(item.id for item in items if item.key is not None):
-        found[BATCH_VARIABLE.encode()] = keyed.encode()
     return found
 
 

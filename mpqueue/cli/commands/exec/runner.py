@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 
 import mpqueue
+from mpqueue._core import retries
 from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.deliveries import POSTPONE_S, Items, describe
 from mpqueue._pool.policy import Policy
@@ -33,7 +34,6 @@ from mpqueue.cli.commands.exec.placeholders import expects_argument
 from mpqueue.cli.commands.exec.process import (
     Command,
     base_environment,
-    batch_environment,
     item_environment,
 )
 from mpqueue.cli.commands.exec.retry_search import RetrySearch
@@ -241,7 +241,10 @@ class Runner(Supervisor):
         if self._args.batch is None:
             variables = item_environment(items[0])
         else:
-            variables = batch_environment(items)
+            variables = {b"MPQUEUE_COUNT": b"%d" % len(items)}
+        if keyed := [(item.id, item.seq) for item in items if item.key is not None]:
+            description = retries.describe_job(self.queue.uuid, keyed)
+            variables[retries.JOB_VARIABLE.encode()] = description.encode()
         parts = self._input(bodies)
         environ = {**self._environ, **variables, blocked_puts.VARIABLE: self._blocked.new_address()}
         self.deliveries.begin(items)

@@ -201,11 +201,11 @@ int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delaye
     /* Duplicates are common, so skip the check unless this process may be processing an item that
      * has a deduplication key. That is possible only in two cases:
      * - mpqueue._core.retries is imported. Reading such an item imports that module.
-     * - The environment variable MPQUEUE_ID or MPQUEUE_EXEC_BATCH is set, which means that the
-     *   process is running a job. */
+     * - The environment variable MPQUEUE_EXEC_ITEMS is set, which means that the process is
+     *   running the job of such an item. */
     PyObject *name = PyUnicode_FromString("mpqueue._core.retries");
     PyObject *module = name ? PyImport_GetModule(name) : NULL;
-    if (!module && !PyErr_Occurred() && (getenv("MPQUEUE_ID") || getenv("MPQUEUE_EXEC_BATCH")))
+    if (!module && !PyErr_Occurred() && getenv("MPQUEUE_EXEC_ITEMS"))
         module = PyImport_Import(name);
     Py_XDECREF(name);
     if (!module)
