@@ -26,6 +26,8 @@ class OutputRelay:
     """Whether the supervisor must collect the stdout of each job."""
     queue_uuid = ""
     """The UUID of the queue that the jobs come from. The supervisor sets it."""
+    poll_s = 0.01
+    """How often to check whether output has been read. A pipe has no event for that."""
 
     @property
     def pending(self) -> bool:
@@ -46,6 +48,10 @@ class OutputRelay:
 
         `items` are the items of those jobs. take() returns them once all the output is delivered.
         """
+
+    def separates_keyed_jobs(self) -> bool:
+        """Return whether each job whose item has a deduplication key must be submitted alone."""
+        return False
 
     def take(self, signalled: bool) -> Sequence[Item[Any]]:
         """Remove and return the items whose output has been delivered, so they can be acked.

@@ -268,7 +268,8 @@ class Scheduler(Supervisor):
             # If any job is a retry, pass on each job's output separately, so that another rejection
             # can be traced to one job.
             retried = self.output.captures and any(item.attempts > 1 for item in items)
-            for part in [[item] for item in items] if retried else [items]:
+            keyed = self.output.separates_keyed_jobs() and any(x.key is not None for x in items)
+            for part in [[item] for item in items] if retried or keyed else [items]:
                 self.deliveries.ack(part, worker.outputs(len(part)))
 
     def _settle(self, worker: Worker, item: Any, report: Report) -> None:

@@ -34,8 +34,6 @@ PollTarget = tuple[int, int, Callable[[], object]]  # A descriptor, poll events 
 
 _ROLE_POLL_S = 0.1
 _STALL_POLL_S = 0.5
-# How often to check whether output has been read. The kernel has no event for data leaving a pipe.
-_OUTPUT_POLL_S = 0.01
 _REAP_INTERVAL_S = 1.0
 _SLEEP_MAX_S = 86_400  # poll() rejects timeouts of more than about 24 days.
 
@@ -160,7 +158,7 @@ class Supervisor(ABC):
     def _wait_for_last_output(self) -> None:
         # Children may have written more output while they were exiting.
         while self.has_role and self._awaits_output(time.monotonic()):
-            self.sleep(time.monotonic() + _OUTPUT_POLL_S)
+            self.sleep(time.monotonic() + self.output.poll_s)
 
     def _release_role(self) -> None:
         if self.has_role:
@@ -193,7 +191,7 @@ class Supervisor(ABC):
         if self.sessions:
             wake_at = min(wake_at, self._reap_at)
         if output_pending:
-            wake_at = min(wake_at, now + _OUTPUT_POLL_S)
+            wake_at = min(wake_at, now + self.output.poll_s)
             if now >= self._stall_check_at and (exhausted or self.output.full) and not self.busy():
                 self._stall_check_at = now + _STALL_POLL_S
                 self._announce_stall()

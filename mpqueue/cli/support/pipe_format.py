@@ -26,6 +26,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import stat
 import time
 import zlib
 from collections.abc import Iterable
@@ -122,7 +123,8 @@ def request_single_jobs(descriptor: int, uuid: str) -> None:
 
     The reader can then tell from carries_job() which job has produced its input.
     """
-    _lock(descriptor, _SINGLE_JOBS + int(uuid[:12], 16), fcntl.LOCK_SH)
+    if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+        _lock(descriptor, _SINGLE_JOBS + int(uuid[:12], 16), fcntl.LOCK_SH)
 
 
 def wants_single_jobs(descriptor: int, uuid: str) -> bool:

@@ -41,6 +41,7 @@ from mpqueue.cli.support.watchdog import watchdog
 # After a signal, the relay stops waiting for a reader that makes no progress for this long.
 STOP_TIMEOUT_S = 5.0
 _REPORT_AFTER_S = 10.0
+_TURN_POLL_S = 0.001  # The polling interval while a job waits for the previous one to be read.
 _PENDING_BYTES = 1 << 20
 _PENDING_OUTPUTS = 1000
 _ORDINARY = "ordinary"
@@ -90,6 +91,11 @@ class StdoutRelay(OutputRelay):
         if self._blocked:
             yield self._reader.descriptor, select.POLLOUT, self._pump
 
+    def separates_keyed_jobs(self) -> bool:
+        # Until the reader has read something, it may not have made its request yet.
+        descriptor = self._reader.descriptor
+        return not self._acked or pipe_format.wants_single_jobs(descriptor, self.queue_uuid)
+
     def submit(self, items: Items, outputs: Sequence[JobOutput]) -> None:
         for output in outputs:
             self._pending.append((output, items if output is outputs[-1] else ()))
@@ -111,6 +117,8 @@ class StdoutRelay(OutputRelay):
             self._acked, finished = self._sent.popleft()
             items += finished
             self._stop_by = math.inf
+        if items and self._announced:
+            self._announce_seqs([])
         if items or not self.pending:
             return items
         now = time.monotonic()
@@ -158,13 +166,16 @@ class StdoutRelay(OutputRelay):
             return True
         if any(earlier for _, earlier in self._sent):
             if pipe_format.wants_single_jobs(descriptor, uuid):
+                self.poll_s = _TURN_POLL_S
                 return False
             keyed = []
-        seqs = [seq for item in keyed for seq in retries.key_seqs(uuid, item.id, item.seq)]
-        if seqs != self._announced:
-            pipe_format.announce_job(descriptor, uuid, seqs)
-            self._announced = seqs
+        self._announce_seqs([n for x in keyed for n in retries.key_seqs(uuid, x.id, x.seq)])
         return True
+
+    def _announce_seqs(self, seqs: list[int]) -> None:
+        if seqs != self._announced:
+            pipe_format.announce_job(self._reader.descriptor, self.queue_uuid, seqs)
+            self._announced = seqs
 
     def _delivered(self) -> int:
         return self._written - self._reader.unread()
@@ -176,7 +187,7 @@ class StdoutRelay(OutputRelay):
 
     def _pump(self) -> None:
         """Write as much as the pipe accepts."""
-        self._blocked = False
+        self._blocked, self.poll_s = False, OutputRelay.poll_s
         try:
             while self._pending and self._error is None and self._send(self._pending[0][0]):
                 self._lock.release()

@@ -188,11 +188,17 @@ def test_a_job_cannot_be_lost_as_a_duplicate_of_itself(
 
 
 @pytest.mark.extended
-def test_a_job_may_put_the_key_of_another_job_whose_output_is_unread(keyed: Path) -> None:
+@pytest.mark.parametrize(
+    "command", ["exec {} -j4 --until-empty -- tr 0-9 1-90", "work {} jobs:run -j1 --until-empty"]
+)
+def test_a_job_may_put_the_key_of_another_job_whose_output_is_unread(
+    keyed: Path, command: str
+) -> None:
     run("put", keyed, "--key-from", ":", stdin="".join(f"{n}:x\n" for n in range(10)))
-    job = f"exec {keyed} -j 4 --until-empty -- tr 0-9 1-90"
+    keyed.with_name("jobs.py").write_text("def run(line): print(f'{(int(line[:1]) + 1) % 10}:x')")
+    job = command.format(keyed)
     put = f"put {keyed} --key-from : --delay 1ms"
-    forked.shell(f"{forked.MPQUEUE} {job} | {forked.MPQUEUE} {put}", check=True)
+    forked.shell(f"{forked.MPQUEUE} {job} | {forked.MPQUEUE} {put}", check=True, cwd=keyed.parent)
     with mpqueue.Queue(keyed) as q:
         assert len(q) == 0
 
