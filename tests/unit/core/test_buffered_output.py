@@ -9,6 +9,7 @@ import resource
 import runpy
 import subprocess
 import sys
+import tempfile
 import textwrap
 import threading
 from collections.abc import Iterator
@@ -24,7 +25,7 @@ from mpqueue._util.readiness import readable, writable
 from mpqueue.stores import MemoryStore, StoreQueue
 
 PROGRAM = """
-import codecs, contextlib, csv, functools, json, sys, tempfile, threading, types
+import codecs, contextlib, csv, functools, json, sys, threading, types
 
 def save(file):
     file.write("1")
@@ -99,7 +100,7 @@ class Job:
         self.writer.add()
 hide = lambda value: value
 
-def main(q, out, path, check):
+def main(q, out, temporary, path, check):
     global LOG
     LOG, writer, child = out, Writer(out), Child(out)
     method, prepared, hidden = writer.add, functools.partial(report, depth=0), [lambda f: save(f)]
@@ -107,7 +108,6 @@ def main(q, out, path, check):
     def by_default(value, file=LOG): file.write("1")
     self = types.SimpleNamespace(out=out, callback=save)
     rows, records, late = csv.writer(out), csv.DictWriter(out, ["n"]), None
-    temporary = tempfile._TemporaryFileWrapper(out, path, delete=False)
     runner, temporary_rows = Job(), csv.writer(temporary)
     encoded = codecs.StreamReaderWriter(out.buffer, codecs.StreamReader, codecs.getwriter("utf-8"))
 {}
@@ -200,7 +200,8 @@ def run(q: Any, code: str, directory: Path, path: Path) -> list[int]:
     q.put_many([b"job"] * 3)
     with path.open("w") as out, contextlib.redirect_stdout(out):
         main = runpy.run_path(str(script))["main"]
-        main(q, out, path, lambda: counts.append(path.read_text().count("1")))
+        with contextlib.closing(tempfile._TemporaryFileWrapper(out, path, False)) as temporary:
+            main(q, out, temporary, path, lambda: counts.append(path.read_text().count("1")))
     return counts
 
 
