@@ -94,8 +94,9 @@ class KeptItems:
     def interrupt(self, item: Any) -> None:
         """Handle an item whose work was interrupted before task_done().
 
-        If only its job was canceled, as by a timeout, nack the item. A cancellation does not count
-        as a timeout if SIGINT or SIGTERM has been handled since the delivery.
+        If only its job was canceled, as by a timeout, nack the item. However, if SIGINT or SIGTERM
+        has been handled since the delivery, count no attempt. Release the item if the canceled task
+        called task_done() itself, and keep it in flight if a helper thread did.
 
         After any other interruption, keep the item in flight. Examples are Ctrl-C, sys.exit() and a
         cancellation that is part of an orderly shutdown.
@@ -104,6 +105,8 @@ class KeptItems:
             with suppress(MpqueueError, OSError):  # Do not mask the cancellation.
                 if not blame.is_shutdown_since(sys.exception(), item._signals):
                     item.nack(reason=reason)
+                elif sys.exception() is not None:
+                    item.release()
         self.keep([item])
 
     def dead_letter(self, failed: dict[Any, str]) -> None:

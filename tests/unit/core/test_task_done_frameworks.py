@@ -74,7 +74,7 @@ def test_a_timeout_causes_a_retry_if_task_done_runs_in_a_thread(q: Any, shield: 
         assert job == b"a"
 
 
-def test_join_does_not_wait_for_a_job_that_a_signal_canceled(
+def test_task_done_in_a_thread_keeps_a_job_that_a_signal_canceled(
     run_python: RunPython, spool: Path
 ) -> None:
     script = """
@@ -85,7 +85,7 @@ def test_join_does_not_wait_for_a_job_that_a_signal_canceled(
                 signal.raise_signal(signal.SIGTERM)
                 await asyncio.Event().wait()
             finally:
-                q.task_done(job)
+                await asyncio.to_thread(q.task_done, job)
         async def main():
             task = asyncio.create_task(work(q.get()))
             asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
