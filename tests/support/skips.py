@@ -29,6 +29,8 @@ EXCUSED = (
     "cannot mount overlay",
     "cannot mount btrfs",
     "cannot mount a file",
+    "no extended attributes",
+    "root may enter any directory",  # The run as an unprivileged user covers this.
 )
 # Removed from the environment so that nested pytest runs do not write to the file.
 _SKIPPED_FILE = os.environ.pop("MPQ_SKIPPED_FILE", None)

@@ -36,3 +36,26 @@ def test_only_the_first_exit_is_a_shutdown(
     run_python: RunPython, spool: Path, queue: str, reserve: str
 ) -> None:
     assert run_python(PROGRAM.format(queue=queue, reserve=reserve), spool) == "3 0 1\n"
+
+
+FORKING = """
+import contextlib, logging, os, sys, mpqueue
+logging.disable()
+def exit_once():
+    with q.consumer() as consumer, contextlib.suppress(SystemExit), consumer.reserve():
+        sys.exit()
+with mpqueue.Queue(sys.argv[1], max_attempts=1) as q:
+    q.put(b"job")
+    exit_once()
+    if os.fork() == 0:
+        exit_once()
+        os._exit(0)
+    os.wait()
+    print(len(q), len(q.dead))
+"""
+
+
+def test_an_exit_in_the_parent_does_not_count_against_a_forked_child(
+    run_python: RunPython, spool: Path
+) -> None:
+    assert run_python(FORKING, spool) == "1 0\n"

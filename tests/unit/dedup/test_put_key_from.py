@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
+import select
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -12,6 +15,7 @@ import forked
 import mpqueue
 from forked_cli import run_cli
 from mpqueue._core import semaphore
+from mpqueue.cli.support import pipe_format
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -213,6 +217,37 @@ def test_a_job_that_duplicates_itself_is_noticed_among_others(keyed: Path) -> No
         job, put = f"exec {keyed} -j 8 --until-empty -- cat", f"put {keyed} --key-from : --delay 1h"
         forked.shell(f"{forked.MPQUEUE} {job} | {forked.MPQUEUE} {put}")
     assert b"own:x" in [item.body for item in mpqueue.inspect(keyed).items()]
+
+
+@pytest.mark.extended
+def test_a_finished_job_does_not_cause_the_refusal_of_another_writer(keyed: Path) -> None:
+    command = [sys.executable, "-m", "mpqueue", "exec", str(keyed), "--", "echo", "other:x"]
+    with mpqueue.Queue(keyed) as q, forked.Popen(command, stdout=subprocess.PIPE) as consumer:
+        try:
+            seq = q.put(b"own:x", key="own")
+            pipe = consumer.stdout.fileno()
+            select.select([pipe], [], [])
+            assert pipe_format.carries_job(pipe, q.uuid, seq)
+            assert consumer.stdout.readline() == b"other:x\n"
+            q.join()
+            assert not pipe_format.carries_job(pipe, q.uuid, seq)
+        finally:
+            consumer.terminate()
+
+
+@pytest.mark.extended
+def test_a_delayed_put_does_not_lock_its_input_file(keyed: Path, tmp_path: Path) -> None:
+    (source := tmp_path / "input").write_text("1:x\n2:x\n")
+    run("set", keyed, "capacity=1")
+    command = [sys.executable, "-m", "mpqueue", "put", str(keyed), "--key-from=:", "--delay=1ms"]
+    with (
+        source.open("r+") as file,
+        mpqueue.Queue(keyed) as q,
+        q.consumer() as consumer,
+        forked.Popen(command, stdin=file),
+        consumer.reserve(),  # Until this item is acked, `put` waits to store the second one.
+    ):
+        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def test_the_fields_next_to_a_nested_key_are_not_discarded(keyed: Path) -> None:

@@ -31,11 +31,7 @@ from mpqueue._pool.supervisor import PollTarget, Supervisor
 from mpqueue._util import blocked_puts
 from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.cli.commands.exec.placeholders import expects_argument
-from mpqueue.cli.commands.exec.process import (
-    Command,
-    base_environment,
-    item_environment,
-)
+from mpqueue.cli.commands.exec.process import Command, base_environment, item_environment
 from mpqueue.cli.commands.exec.retry_search import RetrySearch
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 from mpqueue.cli.formats import framing
