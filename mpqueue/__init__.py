@@ -15,8 +15,8 @@ import os
 import sys
 from importlib import import_module
 
-# Python runs this file before __main__.py can install its signal handlers. Names are imported on
-# first use (PEP 562) so that Ctrl-C does not print a traceback while the CLI is starting.
+# These names are imported on first use (PEP 562), so that this file runs quickly. It runs before
+# __main__.py installs the CLI's signal handlers, and Ctrl-C prints a traceback until then.
 _EXPORTS = {
     "Backup": "_model.stats",
     "Batch": "_core.batch",

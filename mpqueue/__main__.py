@@ -33,8 +33,8 @@ def main() -> int:
 def _open_missing() -> None:
     """Open /dev/null on closed standard descriptors, so that no queue file receives their numbers.
 
-    Using the replacement stdin or stdout still fails with EBADF. Output to the replacement stderr
-    is discarded.
+    The new stdin is write-only and the new stdout is read-only, so using either still fails with
+    EBADF. Output to the new stderr is discarded.
     """
     for number, flags in ((0, os.O_WRONLY), (1, os.O_RDONLY), (2, os.O_WRONLY)):
         try:

@@ -215,9 +215,9 @@ class QueueRemoved(_SystemError, FileNotFoundError):
     """The queue's files were deleted or replaced while this handle was open.
 
     Under the "sync" and "group" policies, the next put detects this. Under the other policies, the
-    next flush, durable ack or close does. Truncating the control file also causes this error. After
-    the directory is renamed, the handle keeps working, and only reading the dead letters raises
-    this error.
+    next flush, durable ack or close does. Truncating the control file also causes this error. If
+    the directory is only renamed, the handle keeps working, except that reading the dead letters
+    raises this error.
 
     This error is also raised if another queue appears at the handle's path, for example because the
     original was renamed and a new one was created. No items are lost in that case. The consumer
@@ -243,7 +243,8 @@ class OptionsMismatch(MpqueueError, ValueError):
     """The queue's stored options conflict with the request. The queue was not changed.
 
     The queue has a different codec, a weaker durability policy or a smaller `key_window` than the
-    call needs. This is also raised if the call omits a codec that must be requested explicitly.
+    call needs. This is also raised if the call omits a codec that must be requested explicitly,
+    such as pickle.
     """
 
 

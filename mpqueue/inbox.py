@@ -11,10 +11,10 @@ A *duplicate* is an item that is redelivered after its effect was committed, or 
 # I1  A row is committed atomically with its effect. It is keyed by queue and item identity.
 # I2  An item is acked only after its row has been committed.
 # I3  A row is pruned only after its item is durably resolved. Some rows are kept longer:
-#     - A crash during a requeue or another move can leave two copies of an item. That may have
-#       happened if the item was moved, or was put before this Inbox was created. Its row is then
-#       kept until all items that were queued at the time of the ack are resolved, or it expires.
-#       If dead letters exist, one may be the copy, so the row is kept until it expires.
+#     - A crash during a requeue or another move can leave two copies of an item. Any item that was
+#       moved, or was put before this Inbox was created, may have such a copy. Its row is kept until
+#       the row expires or all items that were queued at the time of the ack are resolved. If dead
+#       letters exist, one may be the copy, so the row is kept until it expires.
 #     - Rows of items with a `once-id` header, and the last rows of a crashed consumer, are
 #       kept until they expire.
 #     A row expires once it is `keep` seconds old and no queued item or dead letter has its
@@ -22,7 +22,7 @@ A *duplicate* is an item that is redelivered after its effect was committed, or 
 # I4  A row is inserted as incomplete and completed just before the commit. A committed
 #     incomplete row means that the block called commit(), so the effect may be partial. Such a
 #     row is never pruned. It is deleted when the next delivery dead-letters the item.
-# I5  In the application's transaction, the row of a fresh item is accessed only through upserts. A
+# I5  In the application's transaction, the row of a new item is accessed only through upserts. A
 #     SELECT or UPDATE would take predicate locks, which make serializable transactions conflict.
 
 from __future__ import annotations
@@ -228,7 +228,7 @@ class Inbox:
 
     Raises:
         DatabaseRolledBack: The database has lost commits of this queue's items. The message states
-            how to continue. This is not detected for a `StoreQueue`.
+            how to continue. A rollback is not detected if the queue is a `StoreQueue`.
         WeakDurability: The database's commits are not durable.
         TransactionError: The table must be created, but a transaction is open.
         TypeError: The connection type is not supported.
@@ -281,8 +281,8 @@ class Inbox:
             self._database.index(table, "queue, marked_at"),
             counter_table_definition(name),
         )
-        # A duplicate is acked because of a row that an earlier consumer committed. Make those
-        # commits durable now, because the duplicate's own transaction may not sync the database.
+        # An earlier consumer may have committed rows that are not durable yet. Sync them now, or an
+        # item could be acked as a duplicate and then lose its effect in a power cut.
         if durable:
             database.sync_visible_commits(self._database)
         self._allow_weak = allow_weak
@@ -314,9 +314,9 @@ class Inbox:
             The block runs in both cases. If the value is False and the `with` statement ignores
             it, the block's changes are rolled back.
 
-            A duplicate is dead-lettered instead of acked if its earlier effect may be partial. So
-            is an item from `pipeline.put()` or an outbox whose content differs from that of the
-            processed item with the same `once-id`.
+            A duplicate is dead-lettered instead of acked in two cases: its earlier effect may be
+            partial, or it comes from `pipeline.put()` or an outbox and its content differs from
+            that of the processed item with the same `once-id`.
 
         Raises:
             ConsumerGone: The consumer is closed. The transaction was rolled back.
@@ -420,8 +420,8 @@ class Inbox:
                 if self._reported_rollback:  # Keep a loop that catches the error from spinning.
                     time.sleep(_ROLLBACK_PAUSE_S)
                 self._reported_rollback = True
-            # Any of the items may have caused the exception. Settling them through an ExitStack
-            # tells the queue so, and it then retries an item alone before dead-lettering it.
+            # Any of the items may be at fault. Exit them all with the same exception, so that the
+            # queue sees a shared failure and retries each item alone before dead-lettering it.
             with contextlib.ExitStack() as stack:
                 for item in batch:
                     stack.push(item)
@@ -514,9 +514,9 @@ class Inbox:
 
         def check(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
             # Refuse the put if it has the `once-id` of an item being processed and goes into the
-            # same queue. Also refuse it for another queue if mpqueue generated the `once-id`, as
-            # the `once-check` header shows. The copy could later come back to this queue, and the
-            # application, which never chose that ID, would not expect it to be discarded.
+            # same queue. If mpqueue generated the `once-id` (the `once-check` header shows that),
+            # refuse it for other queues too. The copy could later come back to this queue and be
+            # discarded because of an ID that the application never chose.
             same_queue = queue._files_uuid == self._consumer.queue._files_uuid
             if (same_queue or _CHECK in headers) and _once_id(body_of(body), headers) in identities:
                 raise ValueError(
@@ -563,8 +563,8 @@ class Inbox:
         them used the same table, the second would find the first one's row and be skipped as a
         duplicate. `marked_at` is the result of `_insert_row()`.
         """
-        # Another database may have a table of the same name. Tell the two apart by the time at
-        # which the item's row was written. PostgreSQL may round that time to 15 digits.
+        # Two blocks may use tables of the same name in different databases, so identify a table by
+        # its name and the `marked_at` of the item's row. PostgreSQL may round that to 15 digits.
         if marked_at is None:
             sql = f"SELECT marked_at FROM {self._table} WHERE queue = ? AND id = ?"
             [(marked_at,)] = self._database.read(sql, self._key(item))
@@ -681,8 +681,8 @@ class Inbox:
             MpqueueError: `consumer.checkpoint()` failed.
         """
         self._collect_enclosed()
-        # Read the queue's state first and call checkpoint() afterward. Every ack that this state
-        # reflects is then durable before the item's row is deleted.
+        # Read the queue's state before calling checkpoint(), which makes acks durable. A row is
+        # then never deleted because of an ack that a power cut could still undo.
         # Check for dead letters before calling _counter_stats(). In the opposite order, both calls
         # would miss a dead letter that is redriven in between.
         has_dead_letters = self._has_dead_letters()

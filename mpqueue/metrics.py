@@ -208,13 +208,13 @@ FAMILIES: tuple[Family, ...] = (
     Family(
         "forward_lag_items",
         "gauge",
-        "Items that are queued or must be resent to the broker.",
+        "Items that are queued or must be resent to the sink.",
     ),
-    Family("forward_sent_items", "counter", "Items that the broker has confirmed."),
+    Family("forward_sent_items", "counter", "Items that the sink has confirmed."),
     Family(
         "forward_sink_lost",
         "counter",
-        "Confirmed items that the broker lost and that could not be resent.",
+        "Confirmed items that the sink lost and that could not be resent.",
     ),
 )
 """All metric families, in output order. The ``forward_*`` families have samples only for queues

@@ -290,7 +290,7 @@ class Traced:
         """End the item's `with` block, and record a span if that settles the item."""
         raised = (type(error), error, error.__traceback__) if error is not None else (None,) * 3
         if item.settled:
-            item.__exit__(*raised)  # This reports an expired lease.
+            item.__exit__(*raised)  # If the item's lease has expired, this call reports that.
         else:
             self._settle("ack" if error is None else "nack", item, lambda: item.__exit__(*raised))
 
@@ -457,8 +457,8 @@ def _unit(family: metrics.Family) -> str:
 class _ReadingCache:
     """Reads the queues once per collection instead of once per instrument.
 
-    The SDK does not announce a new collection, so the cache is refreshed when an instrument asks
-    for readings that it has already received.
+    The SDK does not announce a new collection, so the cache infers one. Each instrument asks once
+    per collection, so a second request from the same instrument makes the cache read the queues.
     """
 
     def __init__(self, paths: list[str], report: metrics.Report | None) -> None:

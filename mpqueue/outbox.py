@@ -58,8 +58,8 @@ _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
 _LOCK_WAIT_S, _LOCK_WAIT_MAX_S = 1.0, 30.0
 _LOCKED_TIMEOUT_S = 300.0
-# If other transactions have locked some rows, the relay enlarges its batch in order to reach the
-# rows after them. It adds at most this many rows, because each step reads the locked rows again.
+# The relay cannot delete rows that other transactions have locked, so it enlarges its batch to
+# reach the rows after them. This limits the enlargement, because each step rereads the locked rows.
 _LOCKED_ROWS_MAX = 10_000
 # The relay keeps a file that lists the rows that it has put but not yet deleted. It reserves
 # _STATE_ROW_BYTES of disk space for each row of a batch, and at most _STATE_BYTES_MAX in total.
@@ -150,13 +150,15 @@ class Outbox:
         too, and their changes name the partition or the child. PostgreSQL's virtual generated
         columns are omitted.
 
-        Call this method again after changing the schema. In SQLite, writes to the table fail after
-        ALTER TABLE or CREATE UNIQUE INDEX until you do. The relay fails if you omit the call after
-        recreating the table or adding a PostgreSQL inheritance child. If you omit it after adding a
-        partition, the relay only logs a warning.
+        Call this method again after changing the schema. Until you do, the effects are as follows:
+
+        - After ALTER TABLE or CREATE UNIQUE INDEX in SQLite, writes to the table fail.
+        - After the table is recreated or gets a PostgreSQL inheritance child, the relay fails.
+        - After a partition is added, the relay logs a warning.
 
         In SQLite, this method stores a copy of the table, from which the triggers learn which rows
-        REPLACE has deleted. Two changes to a row are merged if the second is made by a foreign key
+        REPLACE has deleted. If a write changes a row and then causes a second change to that row,
+        both can appear as one item. That happens if the second change is made by a foreign key
         action, a TEMP trigger or a trigger that was created after this call.
 
         Args:
@@ -335,7 +337,8 @@ class Relay:
         self._table = create_table(self._database, table)
         self._name = table if self._database.kind == "sqlite" else self._table
         self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
-        self._hidden: dict[str, float] = {}  # When a trigger was found that can hide its changes.
+        # When each SQLite table was found to have a trigger that can hide changes from the outbox.
+        self._hidden: dict[str, float] = {}
         self._locked_rows = 0  # The number of rows that the last step found locked.
         self._lockers: set[Any] = set()  # The transactions seen competing for the table's lock.
         self._next_check = 0.0
@@ -374,8 +377,12 @@ class Relay:
             ValueError: `timeout` is negative.
             TransactionError: The connection is in a transaction. Nothing was put.
             WeakDurability: The connection's settings let a crash corrupt the SQLite database.
-            MpqueueError: A put or the flush failed, changes to a watched table could be missed for
-                60 seconds, or a policy or trigger keeps the relay from reading or deleting rows.
+            MpqueueError: One of the following happened:
+
+                - A put or the flush failed.
+                - For 60 seconds, a watched table has lacked the triggers of `Outbox.watch()`, or
+                  has had another trigger that can hide its changes.
+                - A policy or trigger keeps the relay from reading or deleting rows.
         """
         # Validate the timeout here. If the put rejected it with a ValueError, the relay would blame
         # the row and flag it as refused.
@@ -622,8 +629,8 @@ class Relay:
         """Call `step()` repeatedly. While the queue is full, rows stay in the table.
 
         If another transaction locks the database, log a warning and retry. If the lock outlasts
-        `stall_timeout`, raise the database's error. By default, the relay waits indefinitely for
-        such a lock, or for 300 seconds if `until_empty` is true.
+        `stall_timeout`, raise the database's error. If `stall_timeout` is None, the relay waits 300
+        seconds for such a lock if `until_empty` is true, and indefinitely otherwise.
 
         Args:
             interval: Seconds to sleep after a step that made no progress. The minimum is 0.01.
@@ -635,8 +642,9 @@ class Relay:
         Raises:
             Full: The queue stayed full for `stall_timeout`. The remaining rows are in the table.
             ValueError: `interval` or `stall_timeout` is negative, or `interval` exceeds 1e9.
-            MpqueueError: `step()` failed, or `until_empty` is true and changes to a watched table
-                can still be missed after the last row has been relayed.
+            MpqueueError: `step()` failed. If `until_empty` is true, the triggers of the watched
+                tables are also checked after the last row, without the 60 seconds of tolerance
+                that `step()` allows.
         """
         interval = polling_interval(interval, maximum=1e9)
         _check("stall_timeout", stall_timeout or 0)
@@ -686,8 +694,8 @@ class Relay:
 
         The wait is normally short, so that run() can notice new rows and call `stop`. However, each
         timeout sends the relay to the back of the line for the lock. If other PostgreSQL
-        transactions keep locking the table in turn, the relay might then never get the lock. In
-        that case, the wait is `extension` seconds longer, but by no more than _LOCK_WAIT_MAX_S.
+        transactions keep locking the table in turn, the relay might then never get the lock. If
+        `pg_locks` shows that pattern, add `extension` seconds, but at most _LOCK_WAIT_MAX_S.
         """
         if extension <= 0 or self._database.kind != "postgres":
             self._lockers.clear()

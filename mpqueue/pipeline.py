@@ -56,6 +56,7 @@ def _stored_headers(item: Item[Any]) -> dict[str, str]:
 
 
 def _once_id(body: bytes, headers: Mapping[str, str]) -> str | None:
+    """Return the `once-id` header, or None if it is missing or was copied from a different item."""
     key = headers.get(ONCE_ID)
     checked_key, _, digest = headers.get(_CHECK, "").rpartition(":")
     return None if checked_key == key and digest != _digest(body, headers) else key
@@ -91,11 +92,11 @@ def _with_identity(key: str, body: bytes, headers: Mapping[str, str]) -> dict[st
 
 @functools.lru_cache(4096)
 def _versions(key: str) -> set[tuple[int, int]]:
-    """Return the mutable set of the versions that were put of the output with `once-id` `key`.
+    """Return the set in which `put()` records what this process has put with the `once-id` `key`.
 
-    A version is a pair (hash of the output's body, n), where n is the input's sequence number if
-    the input was requeued, and 0 otherwise. `put()` adds the versions. It warns when it adds a
-    second one, because an inbox applies only the first. Only recently used keys are remembered.
+    Each element is a pair (hash of the output's body, n). n is the input's sequence number if the
+    input was requeued, and 0 otherwise. `put()` warns when it adds a second element, because an
+    inbox applies only the first output with that `once-id`. Only recent keys are remembered.
     """
     return set()
 
@@ -144,10 +145,13 @@ def put(
 
     Raises:
         TypeError: The destination is not a `Queue`.
-        ValueError: The destination is encrypted and was opened with `raw=True`, or `body` is the
-            item's stored body and the destination has a different codec or could not decrypt it.
-            Also raised if this delivery of `item` has already put the same `part` into `queue`.
-            Inside `Inbox.once(item)`, it is raised for any output but an exact copy of the item.
+        ValueError: Nothing was put, for one of the following reasons:
+
+            - The destination is encrypted, but was opened with `raw=True`.
+            - `body` is the item's stored body, and the destination has a different codec or could
+              not decrypt it.
+            - This delivery of `item` has already put the same `part` into `queue`.
+            - The call is inside `Inbox.once(item)`, and the output is not an exact copy of `item`.
         MpqueueError: The put or the flush failed.
 
     Example:
@@ -213,9 +217,9 @@ def put(
     # item was requeued, this output may be new work that an inbox will not apply. The output may
     # also be a harmless retry, so log one warning instead of raising.
     if len(versions := _versions(key)) < 2:
-        # A requeued item has a different sequence number than the one in its ID. So does an item
-        # that was redriven from the dead-letter queue. The test of `attempts` excludes a redriven
-        # item, because a redrive resets the number of attempts.
+        # Requeueing an item or redriving it from the dead-letter queue gives it a sequence number
+        # that differs from the one in its ID. Only a redrive resets `attempts`, which tells the two
+        # cases apart.
         requeued = item.attempts > 1 and not item.id.endswith(f":{item.seq}")
         versions.add((_native.xxh64(plain), item.seq if requeued else 0))
         if len(versions) == 2:
@@ -239,7 +243,8 @@ def forward(
 ) -> None:
     """Put the only output of `item` into `queue` durably, and then ack the item.
 
-    Inside `with item:` or `Inbox.once()`, the item is acked only when that block succeeds.
+    Inside `with item:` or `Inbox.once()`, the item is acked only when that block succeeds. If the
+    item was taken back because its lease expired, the call only logs a warning.
 
     Args:
         item: The input, which must be in flight.
@@ -250,9 +255,7 @@ def forward(
 
     Raises:
         TypeError: The destination is not a `Queue`.
-        ValueError: The destination is encrypted and was opened with `raw=True`, or `body` is the
-            item's stored body and the destination has a different codec or could not decrypt it.
-            Also raised inside `Inbox.once(item)`, as for `put()`. Nothing was put or acked.
+        ValueError: See `put()`. Nothing was put or acked.
         StaleItem: The item is already settled. Nothing was put.
         UnsettledItem: A put that the caller started after it first read the item is unfinished,
             such as one in an uncommitted `Batch`. Nothing was put or acked.

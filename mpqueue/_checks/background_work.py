@@ -44,9 +44,9 @@ _PACKAGES = {
     *("concurrent", "multiprocessing", "threading"),
     *("asyncio", "trio", "anyio", "twisted", "tornado", "distributed", "gevent"),
 }
-# The calls that return the current event loop. A call on their result, as in
-# `get_running_loop().create_task()`, can start background work whatever package defines the loop,
-# so it is not checked against _PACKAGES.
+# The calls that return the current event loop. A starter that is called on their result, as in
+# `get_running_loop().create_task()`, need not be defined in _PACKAGES, because another package such
+# as uvloop may implement the loop.
 _LOOP_GETTERS = "get_running_loop()", "get_event_loop()", "IOLoop.current()"
 # The names of the calls that neither process an item nor wait for a result.
 _BOOKKEEPING = {
@@ -79,10 +79,12 @@ def refuse_background_work(frame: FrameType) -> None:
 def _starter_at(frame: FrameType, candidates: dict[int, list[str]]) -> str | None:
     """Return the name of a call that starts background work in the block at the frame's line.
 
-    `candidates` is the result of candidate_blocks() or _candidate_calls(). The names that it lists
-    for the line are looked up in `frame`. If all of them start background work, return the first.
-    Otherwise, return None and remove them from `candidates`, so that they are not checked again.
-    Also return None if no names are listed for the line.
+    `candidates` maps line numbers to the names of calls that look like background work in the
+    source code, as in `{12: ["pool.submit"]}`. This function looks up the current line's names in
+    `frame` to see what they really refer to.
+
+    If every one of those calls starts background work, return the first name. If any does not,
+    return None and remove the block from `candidates`. Also return None if the line has no names.
     """
     if not (names := candidates and candidates.get(frame.f_lineno)):
         return None
@@ -215,7 +217,8 @@ def _handler_starters(code: CodeType, parameter: str) -> list[str]:
         for node in ast.walk(source.definition(code)):
             if not isinstance(node, ast.FunctionDef) or node.lineno != code.co_firstlineno:
                 continue
-            # Allow a handler that returns a value. It may be a future, for which the pool waits.
+            # Allow a handler that returns a value. The value may be a future, and the pool waits
+            # for a returned future before it acks.
             if not any(isinstance(each, ast.Return) and each.value for each in ast.walk(node)):
                 return _only_starters(ast.With([ast.withitem(ast.Name(parameter))], node.body))
     return []
@@ -229,8 +232,8 @@ def _mentions_starter(code: CodeType) -> bool:
 def _returns_in_block(code: CodeType) -> bool:
     """Return whether the code may have `return VALUE` inside a `with` block.
 
-    This is a quick test of the bytecode, in which such a statement computes the value and then runs
-    a SWAP instruction.
+    This is a quick test of the bytecode. Such a statement compiles to a call or a variable load
+    that is directly followed by a SWAP instruction.
     """
     names = (each.opname for each in dis.get_instructions(code))
     return any(a.startswith(("CALL", "LOAD_FAST")) and b == "SWAP" for a, b in pairwise(names))
@@ -286,11 +289,11 @@ def _only_starters(block: ast.With) -> list[str]:
             item = argument
     uses_item = _dependency_test([item], nodes)
     uses_result = _dependency_test(starters, nodes)
-    # `logged_at` is the line of the first statement that logs the item. Logging may be all the
-    # processing that the item needs. If the block logs the item and can then skip the background
-    # work with `continue`, `break` or `return`, that work may be optional, so the block is allowed.
-    # A skip before the logging is assumed to be input validation, and the block can still be
-    # refused.
+    # `logged_at` is the line of the first statement that logs the item. For some items, logging may
+    # be all the processing that is needed. For example, a block may log the item, run `if not
+    # urgent: continue`, and then submit an alert. The background work is optional there, so the
+    # block is allowed. A `continue`, `break` or `return` that comes before the logging is assumed
+    # to skip invalid input, and does not make the background work optional.
     statements = (each for each in block.body if isinstance(each, ast.Expr))
     logged_at = next((x.lineno for x in statements if uses_item(x) and not uses_result(x)), inf)
 

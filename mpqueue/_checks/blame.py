@@ -49,8 +49,11 @@ os.register_at_fork(after_in_child=lambda: _exits.items.clear())
 def is_shutdown_since(error: object, signals: int) -> bool:
     """Return whether `error` comes from an orderly shutdown, such as Ctrl-C, instead of a failure.
 
-    The result is True if the native is_shutdown() is true for `error`, or if `error` is a
-    cancellation and SIGINT or SIGTERM has been handled since the item was delivered.
+    The result is True in two cases:
+
+    - The native is_shutdown() recognizes `error`, as it does for KeyboardInterrupt or sys.exit(0).
+    - `error` is a cancellation, and SIGINT or SIGTERM was handled after the item was delivered.
+
     is_shutdown_since() in native/python/checks/interrupts.c applies the same rule.
 
     Args:
@@ -98,8 +101,10 @@ def is_shared(error: object, depth: int = 0) -> bool:
 def is_repeated_exit(uuid: object, seq: int, error: object) -> bool:
     """Return whether `error` is this thread's second sys.exit() in the block of item `seq`.
 
-    The thread has then survived the first exit, for example because an executor caught it. The exit
-    is not a shutdown, so it must count as a failure, or the item would be retried without a pause.
+    An exit normally counts as a shutdown, which returns the item to the queue without a backoff. A
+    second exit for the same item shows that the first did not stop the thread, for example because
+    an executor caught it. The second exit must count as a failure, or the item would be retried in
+    a busy loop.
     """
     if not isinstance(error, SystemExit) or "_mpqueue_reported" in vars(error) or was_signaled():
         return False
@@ -183,9 +188,10 @@ def report_closed(path: str) -> None:
 def throttle_retry(path: str, seq: int, acked: bool, refusals: int) -> None:
     """Warn that the application keeps retrying a `with item:` block whose delivery has ended.
 
-    Each retry raises StaleItem, and `refusals` is the number of earlier ones. A retry decorator
-    hides that exception, and may retry forever without a delay. This function therefore also sleeps
-    briefly, but only after _RETRY_LOOP retries, because sleeping can block an event loop.
+    Each retry raises StaleItem, and `refusals` is the number of earlier retries. A retry decorator
+    hides that exception, and may retry forever without a delay. To limit the CPU use of such a
+    loop, this function also sleeps briefly. It does not sleep for the first _RETRY_LOOP retries,
+    because sleeping can block an event loop.
 
     If the item is already `acked`, the warning is omitted, because report_reentry() logs its own.
     """

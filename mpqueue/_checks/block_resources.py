@@ -58,9 +58,9 @@ def watch_resources(frame: FrameType) -> None:
     if (block := blocks.get(line := frame.f_lineno)) is None:
         return
     values = _possible_databases(frame, block) if block.has_databases or block.connections else []
-    # While other threads or tasks are running, only some of the names are checked. Compute
-    # `has_databases` from all the names anyway, because it is cached. The other threads or tasks
-    # may have ended by the next time that this block is entered.
+    # Compute `has_databases` before `values` is filtered below. The filter drops the connections
+    # that other threads or tasks may be using, but `has_databases` is cached for later entries of
+    # this block, when those threads or tasks may have ended.
     has_databases = any(map(late_commit.is_database, values))
     if (files := block.files) is None:
         block.has_databases, block.connections = has_databases, _possible_connections(frame, block)
@@ -79,8 +79,10 @@ def watch_resources(frame: FrameType) -> None:
     if actions or block.has_databases:
         return
     # This block uses no file or database. Looking up names is slow, so remove the block from the
-    # cache of blocks to check. Also remove each enclosing or nested block that uses only names that
-    # this one uses too, and each `with` statement that cannot be entering an item.
+    # cache of blocks to check. Two other kinds of `with` statements need no check either, and are
+    # removed too. One is a statement that encloses this block or is nested in it, and uses no names
+    # beyond this block's (`covered`). The other is a statement whose context managers are known not
+    # to be items.
     used, last_line = _used_by(frame, block), block.node.end_lineno or line
     for first_line, each in blocks.copy().items():
         overlaps = first_line <= last_line and line <= (each.node.end_lineno or first_line)
@@ -94,9 +96,11 @@ def watch_resources(frame: FrameType) -> None:
 def before_commit(frame: FrameType, exempt: Container[int]) -> Callable[[], None]:
     """Return a function to call before the commit of the inbox block that `frame` is entering.
 
-    That function flushes the block's files, and raises OSError if a flush fails. It raises
-    UnsettledItem if the block leaves writes that the commit would not include. `exempt` has the
-    id() of each connection that an inbox commits.
+    An inbox block is a statement such as `with inbox.once(item):`. The returned function flushes
+    the block's files, and raises OSError if a flush fails. It raises UnsettledItem if the block has
+    left uncommitted writes on a connection that the inbox does not commit.
+
+    `exempt` has the id() of each connection that an inbox commits.
     """
     blocks = _blocks_of(frame.f_code) if is_application(frame) else {}
     if (block := blocks.get(frame.f_lineno)) is None:
@@ -159,15 +163,15 @@ def _possible_databases(frame: FrameType, block: _Block) -> list[object]:
 
 
 def _entered_before_item(frame: FrameType, block: _Block) -> list[object]:
-    """Return the values of the names that are entered before the item.
+    """Return the objects that are entered before the item, such as `db` in `with db, item:`.
 
-    In `with db, item:`, that is the value of `db`. The enclosing `with` statements count too. These
-    values are checked even if other threads or tasks could share them, because their transactions
-    contain the work on the item.
+    The enclosing `with` statements count too. The transactions of these objects contain the work on
+    the item, so they are checked for uncommitted writes even if other threads or tasks are running.
 
-    A statement such as `with connect() as db:` is an exception, because it often encloses a whole
-    program whose threads share `db`. That connection counts only if the block executes SQL on it,
-    and never if it was opened with `check_same_thread=False`.
+    A connection that is bound with `as` in an enclosing statement, as in `with connect() as db:`,
+    is treated differently. Such a statement often encloses a whole program whose threads share
+    `db`. That connection is returned only if the block executes SQL on it and it was not opened
+    with `check_same_thread=False`.
     """
     own = list(takewhile(lambda name: not _is_item(frame, name), block.own))
     names, values = _used_by(frame, block).connections, []

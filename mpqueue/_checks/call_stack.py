@@ -63,8 +63,8 @@ class Stack:
 def capture(depth: int) -> Stack:
     """Return the current call stack, extended with any coroutines that await this thread.
 
-    The innermost frames are left out: this function, its nearest `depth` callers, and then all
-    further callers in the packages `_core` and `_checks`.
+    The stack omits this function and its nearest `depth` callers. It then also omits frames until
+    it reaches one that is outside mpqueue's packages `_core` and `_checks`.
 
     In an executor's thread, the call may wait briefly for the submitting task to reach its `await`.
 
@@ -134,12 +134,12 @@ def _to_thread_is_submitting() -> bool:
 
 
 def discards_result(depth: int) -> bool:
-    """Return whether an executor is running this call for an asyncio task that was canceled.
-
-    `depth` is the number of stack frames between this function and the executor.
+    """Return whether this thread is running an executor call whose asyncio future was canceled.
 
     For example, after `wait_for(to_thread(q.get), 1)` times out, get() keeps running, but nothing
     receives its result.
+
+    `depth` is the number of stack frames between this function and the executor.
     """
     frame = sys._getframe(depth).f_back
     if frame and frame.f_code.co_qualname == "WorkerContext.run":  # Python 3.14 adds this frame.
@@ -176,11 +176,13 @@ def _suspended_stack(coroutine: Any) -> tuple[list[FrameType], BaseException | N
 def _inherited_error(task: Any) -> BaseException | None:
     """Return the exception being handled by the task that awaits `task`, or None.
 
-    Only a task that waits through shield() or wait_for() is considered.
+    For example, if another task runs `finally: await shield(cleanup())` after an error, that error
+    is the result for the task that runs cleanup(). Only a wait through shield() or wait_for() is
+    considered.
 
-    The first result for each task is saved and reused. For example, suppose that `task` has already
-    called get(), and another task then fails and awaits `task` during its cleanup. That failure is
-    unrelated to the work of `task`, so the result stays None.
+    The first result for each task is saved and reused. Suppose that `task` has already called
+    get(), and only then does another task fail and await `task`. That failure is unrelated to the
+    work of `task`, so the result stays None.
     """
     if not hasattr(task, "_mpqueue_error"):
         waiter = _task_awaiting(_guarding_future(task))

@@ -29,9 +29,9 @@ class ControlFlow:
     def at(self, offset: int) -> int:
         """Return the start of the instruction at `offset`, which may point into its middle.
 
-        An `await` or `yield from` compiles to several instructions, and a frame can be at any of
-        them during the wait. Only SEND always runs, so all of them are mapped to the offset of the
-        SEND.
+        An `await` or `yield from` compiles to a SEND and several further instructions, and a
+        waiting frame can be at any of them. For all of them, return the offset of the SEND, which
+        is the only one that runs even if the `await` does not have to wait.
         """
         index = bisect.bisect_right(self._offsets, offset)
         nearest = self._offsets[max(index - 3, 0) : index]

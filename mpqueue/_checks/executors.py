@@ -90,10 +90,13 @@ def _watch_exit(was_signaled: Callable[[], bool]) -> None:
 def _restore_interrupt_flag() -> None:
     """Make sure that a program that Ctrl-C has ended still exits by SIGINT, and not with status 1.
 
-    CPython sets a flag if the code that it runs from source text raises KeyboardInterrupt. Older
-    versions clear that flag whenever they run more source text, as namedtuple() does in an import.
+    CPython sets an internal flag if the main script ends with KeyboardInterrupt, and then kills
+    itself with SIGINT at exit. Older versions clear that flag whenever exec() or eval() runs a
+    string, as namedtuple() does while a module is being imported. Raising KeyboardInterrupt inside
+    exec() sets the flag again.
     """
-    # An interactive prompt, Tkinter and others also set these variables, but keep running.
+    # Python sets `sys.last_value` when an uncaught exception ends the program. An interactive
+    # prompt, Tkinter and others also set it but keep running, so rule those cases out.
     error, trace = getattr(sys, "last_value", None), getattr(sys, "last_traceback", None)
     ended_program = trace and trace.tb_frame.f_back is None and not hasattr(sys, "ps1")
     if ended_program and type(error) is KeyboardInterrupt:
@@ -150,8 +153,9 @@ def has_rejected() -> bool:
 def refuse_rejected(before: int) -> None:
     """Raise SystemExit if an executor has rejected this thread's work since it got its item.
 
-    An ordinary exception would not stop a worker that catches its errors. That worker would fail
-    each item until the item became a dead letter, and could keep the process alive forever.
+    SystemExit is used because `except Exception` does not catch it. With an ordinary exception, a
+    worker thread that catches its errors would keep running. It would fail every item until the
+    item became a dead letter, and could keep the process alive forever.
 
     `before` is the value of `uncommitted.puts_started()` when the item was received. That counter
     also increases with each rejection.
@@ -163,9 +167,9 @@ def refuse_rejected(before: int) -> None:
         return
     if getattr(_this_thread, "stopped", False):
         time.sleep(_PAUSE_S)  # Keep a loop that also catches SystemExit from spinning.
-    # Set `stopped`, so that this thread's next call sleeps. A thread of a ThreadPoolExecutor is
-    # exempt. It catches SystemExit too, but it cannot spin, because it has only a finite number of
-    # jobs left.
+    # Set `stopped`, so that this thread's next call sleeps. Do not set it in a thread of a
+    # ThreadPoolExecutor. The executor catches SystemExit and runs its next job, but it has only a
+    # finite number of jobs left, so sleeping would only delay the exit.
     pooled = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
     _this_thread.stopped = threading.current_thread() not in pooled
     log.warn_rarely(

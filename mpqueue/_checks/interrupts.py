@@ -96,8 +96,9 @@ def defer_signals(on_raise: Callable[[Any, Any], None] | None = None) -> Callabl
 
     If decorated functions call each other, the handlers run when the outermost one ends.
 
-    If a deferred handler raises, the caller never receives the function's result. Unless the result
-    is None, `on_raise(result, exception)` is then called, for example to undo the call.
+    If a postponed signal handler raises, its exception replaces the function's result, which the
+    caller never receives. `on_raise(result, exception)` is then called, for example to undo the
+    function's effects. It is not called if the function raised or returned None.
     """
 
     def decorate(function: F) -> F:

@@ -84,11 +84,12 @@ def unshared(values: Iterable[object]) -> list[object]:
 
 
 def job_connections(connections: Iterable[object]) -> list[object]:
-    """Return the connections of a pool's handler that should be passed to `commit_check()`.
+    """Return those of a pool handler's `connections` that can be checked for uncommitted writes.
 
-    The result includes every PostgreSQL connection, because a worker runs one job at a time and its
-    other threads usually belong to libraries. It omits a SQLite connection that may be shared,
-    because such a connection cannot be examined while another thread uses it.
+    Every PostgreSQL connection is included, even if the worker has other threads. A worker runs one
+    job at a time, and those threads usually belong to libraries that do not use the connection. A
+    SQLite connection that may be shared is omitted, because it cannot be examined while another
+    thread uses it.
     """
     connections = list(connections)
     return unshared(connections) + list(filter(is_postgres, connections))
@@ -189,9 +190,10 @@ def commit_check(
             )
         forget()
 
-    # If the work acks explicitly, check() never runs, and the work may leave uncommitted writes on
-    # purpose. Discard the saved change counts now, so that those writes do not prevent the ack of a
-    # later item.
+    # If the work calls ack() itself, check() never runs, and the work may leave uncommitted writes
+    # on purpose. Clear the SQLite change counts that _begin() has saved in `unchecked_since`.
+    # Otherwise, the check for a later item would start from those counts, find this item's writes
+    # and refuse the ack.
     if may_ack:
         forget()
     return check if databases or find_at_end else None
@@ -272,11 +274,13 @@ def _databases_of(value: object) -> list[Any]:
 def _begin(database: Any, exempt: Container[int]) -> tuple[sqlite_state.State | None, int | None]:
     """Record a SQLite connection's `total_changes` before the work on an item begins.
 
-    Return the connection's state and a baseline. The check at the end of the work considers only
-    the changes made since that baseline. Return (None, None) for any other kind of database.
+    Return the connection's `sqlite_state.State` and a baseline, which is normally the current
+    `total_changes`. The check at the end of the work considers only the changes made since that
+    baseline. Return (None, None) for any other kind of database.
 
-    If a failed attempt has left uncommitted rows, the baseline of that attempt is kept. Otherwise,
-    an idempotent retry would find those rows, write nothing and be acked.
+    If a failed attempt has left uncommitted rows, keep the baseline from before that attempt.
+    Otherwise, a retry that uses INSERT OR IGNORE would change nothing, and its item would be acked
+    although the rows are still uncommitted.
     """
     if _is_instance(database, _ENGINE_CONNECTION):
         usable = database.in_transaction() and not database.invalidated
@@ -329,8 +333,9 @@ def _is_open_sqlite(value: Any) -> bool:
 def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[int]) -> bool:
     """Return whether a connection or session has uncommitted writes. Reads need no commit.
 
-    `earlier_changes` is the number that `_begin()` returned. If the connection has failed, its
-    error propagates and prevents the ack.
+    For SQLite, `earlier_changes` is the connection's `total_changes` when the work began, or None
+    if that is unknown. A connection whose id() is in `exempt` counts as having no writes. If the
+    connection has failed, its error propagates and prevents the ack.
     """
     if id(database) in exempt:
         return False
@@ -370,8 +375,9 @@ def is_postgres(value: object) -> bool:
 def _has_postgres_writes(connection: Any) -> bool:
     if _is_instance(connection, _PSYCOPG):
         return bool(postgres_state.writing_transaction(connection))
-    # Under gevent, psycopg2's wait callback would let another greenlet use the connection during
-    # the query. That greenlet would block the whole thread on the connection's mutex.
+    # Skip the check under gevent, because its query could deadlock. During the query, psycopg2's
+    # wait callback would switch to another greenlet. If that greenlet used the same connection, it
+    # would block the whole thread on the connection's mutex.
     if sys.modules["psycopg2.extensions"].get_wait_callback() and _runs_tasks():
         return False
     return postgres_state.has_psycopg2_writes(connection)
@@ -403,8 +409,9 @@ def _has_changed_rows(connection: Any, earlier_changes: int | None) -> bool:
 def _is_returning_rows(connection: Any) -> bool:
     """Return whether a SQLite connection in autocommit mode has an unfinished write statement.
 
-    A statement with a RETURNING clause is committed only after its last row has been fetched.
-    Until then, SQLite refuses to open a savepoint.
+    A statement with a RETURNING clause is committed only after its last row has been fetched. Until
+    then, SQLite refuses to open a savepoint, so this function detects such a statement by trying to
+    open one.
     """
     import sqlite3
 

@@ -38,7 +38,7 @@ def has_psycopg2_writes(connection: Any) -> bool:
 def writing_transaction(connection: Any) -> int:
     """Return the ID of a psycopg connection's transaction if it has uncommitted writes, or 0.
 
-    The result is also 0 if another thread is using the connection. Its errors propagate.
+    The result is also 0 if another thread is using the connection. Database errors propagate.
     """
     return int(_query(connection, _WRITING_TRANSACTION, _IN_TRANSACTION) or 0)
 
@@ -54,8 +54,10 @@ def _query(connection: Any, query: str, *statuses: int) -> bytes:
 
     The query runs only if the psycopg connection is not in use and has one of the `statuses`.
     """
-    # Bypass psycopg's cursors. If another thread has just committed, they begin a new transaction,
-    # which would turn that thread's later transactions into savepoints that are never committed.
+    # Send the query through libpq instead of a psycopg cursor. If another thread had just
+    # committed, a cursor would begin a new transaction and leave it open. That thread's later `with
+    # connection.transaction():` blocks would then create only savepoints, and their writes would
+    # never be committed.
     if not connection.lock.acquire(blocking=False):
         return b""
     try:

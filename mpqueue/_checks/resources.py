@@ -120,7 +120,11 @@ class _Search:
                 yield from (name for value in values for name in self.names_of(value, scope))
 
     def _stored_result(self, name: str) -> str:
-        """Return a name for the result of a class or a cached function, or ""."""
+        """Return a name for the result of calling `name`, such as "Job.<+>" or "get_db.<=>".
+
+        Return "" unless `name` refers to a class or to a cached function without parameters. A
+        class also gives "" until follow_new_objects() has been called.
+        """
         called = self._look_up(name)
         if issubclass(type(called), type):
             self.has_seen_class = True
@@ -132,7 +136,7 @@ class _Search:
         return ""
 
     def _aliases(self, variable: str, scope: _Scope) -> list[str]:
-        """Return the names of the values that `scope` binds to a variable or an attribute."""
+        """Return the names of the values that are passed or assigned to `variable` in `scope`."""
         if (scope, variable) not in self._variables:
             names = [name for parameter, name in scope.arguments if parameter == variable]
             # Save the list before it is complete, to end the recursion for `node = node.next`.
@@ -144,10 +148,14 @@ class _Search:
     def _nonlocal(self, variable: str, function: str) -> str:
         """Return a name for a global or nonlocal variable of the function named `function`.
 
-        Every name is looked up before each ack, so the many helpers that use one global variable
-        should not each have a name for it. All but the first one use its module's name for it. The
-        first keeps its own name, which still works if the application later calls a similar
-        function from another module instead.
+        The name normally goes through the function, as in "handle.<log>". However, every name is
+        looked up before each ack, which would be slow if many helpers each had their own name for
+        one global variable. All helpers but the first therefore share a name that goes through the
+        module, as in "@app/jobs.log".
+
+        The first helper keeps the name that goes through the function. That name still finds the
+        right variable if the application later replaces `handle` with a function from another
+        module.
         """
         name, value = f"{function}.<{variable}>", self._look_up(function)
         if type(value) is not FunctionType or variable in value.__code__.co_freevars:
@@ -197,7 +205,10 @@ class _Search:
                 for each in names:
                     name, bound = _unwrap(each, self._look_up)
                     if bound and bound[0].endswith(source.NEW):
-                        # When the item is acked, one of the other names may refer to the instance.
+                        # The object does not exist yet, and "Job.<+>" refers only to its class.
+                        # Bind `self` to all the names of the object, such as the variable in `job =
+                        # Job()`, because one of them may refer to the instance by the time of the
+                        # ack.
                         suffix = each.removeprefix(bound[0])
                         bound = [x.removesuffix(suffix) for x in names if x.endswith(suffix)]
                     yield name, bound
@@ -226,8 +237,9 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
     """
     scopes, search = list(map(_Scope, nodes)), _Search(look_up, module)
     found = _collect(scopes, search, look_up)
-    # Follow new objects in a second pass, because their many methods could otherwise use up the
-    # limits before a direct call is reached.
+    # Follow the methods of objects that the code creates, as in `Job().run()`, only in a second
+    # pass. Such methods can be numerous, and could otherwise use up _FUNCTIONS_MAX and _CALLS_MAX
+    # before the search reaches the functions that the code calls directly.
     if search.has_seen_class:
         search.follow_new_objects()
         for names, more in zip(found, _collect(scopes, search, look_up), strict=True):

@@ -76,8 +76,9 @@ def _parse(lines: list[str], code: CodeType) -> ast.AST | None:
     """Parse the definition of `code`. Return None if a function is not at its expected line."""
     if not is_function(code):
         return ast.parse("".join(lines))
-    # Parse only the function, because a large file takes a tenth of a second or more. The lines
-    # that are put before it preserve its position and allow its indentation.
+    # Parse only the function, because a large file takes a tenth of a second or more. Put blank
+    # lines before the function to keep its line numbers. If it is indented, as a method is, also
+    # put `if 1:` before it to make the indentation valid.
     skipped = code.co_firstlineno - 1
     text = "".join(inspect.getblock(lines[skipped:]))
     header = "if 1:" if text.startswith((" ", "\t")) else ""
@@ -96,9 +97,9 @@ def _lines_from_loader(code: CodeType) -> list[str]:
 def _matches(tree: ast.AST, code: CodeType) -> bool:
     """Return whether `code` appears to have been compiled from the source code in `tree`.
 
-    The test is that `tree` has a node at each position where `code` reads a variable. Comparing
-    the bytecode would be too strict, because import hooks such as pytest's rewrite the code. Such
-    hooks keep the positions of the original nodes.
+    The test is that `tree` has a node at each line and column where `code` reads a variable.
+    Compiling `tree` and comparing the bytecode would be too strict, because import hooks such as
+    pytest's rewrite the code. Such hooks keep the positions of the original nodes.
     """
     names = "lineno", "end_lineno", "col_offset", "end_col_offset"
     spans = {tuple(getattr(node, name, None) for name in names) for node in ast.walk(tree)}

@@ -129,8 +129,8 @@ def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
     """
     flow = ControlFlow(code)
     done, gets = flow.at(offset), {flow.at(each) for each in known_gets}
-    # A single call, such as `process_next()`, ran both get() and task_done(). This function cannot
-    # have done anything between them.
+    # A single call, such as `process_next()`, ran both get() and task_done(). The examined function
+    # therefore cannot have yielded or caught an exception between the two.
     if done in gets:
         return Verdict.PLAIN
     if code.co_name in _NEXT:
@@ -143,10 +143,10 @@ def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
         if follows_yield(each) and not flow.yields_constant(each.offset)
     }
     if not gets:
-        # This function calls task_done() but never get(), so other code passes it the values.
-        # Assume that a value arrives at the top of the loop around the task_done() call. If there
-        # is no loop, or all yields come before it, assume that the value arrives when the function
-        # starts.
+        # The examined function calls task_done() but never get(), so it receives its values from
+        # other code. Choose an offset that stands in for the get(). Normally, that is the top of
+        # the loop around the task_done() call. Use the start of the function instead if there is no
+        # such loop, or if the function yields only before the loop.
         head = min(flow.reachable([done]), default=done)
         earlier = {each for each in yields if each < head}
         gets = {0 if head >= done or (earlier and earlier == yields) else head}

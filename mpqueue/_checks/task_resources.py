@@ -20,8 +20,9 @@ from mpqueue._checks.code_cache import code_cache
 # The state that begin_work() saves for finish_work(), separately for each thread or task:
 # - The id() of the frame that last called get().
 # - The function from late_commit.commit_check() that checks the frame's connections.
-# - Whether no other thread or task was running then. In that case, the function also checks
-#   connections that can be shared, so it is skipped if another thread or task has started since.
+# - Whether no other thread or task was running at the get(). If so, the check includes connections
+#   that threads or tasks could share. finish_work() then skips the check if another thread or task
+#   is running by that time, because the uncommitted writes could be theirs.
 _commit_check: ContextVar[tuple[int, Callable[[], None] | None, bool]] = ContextVar(
     "mpqueue_commit_check", default=(0, None, False)
 )
@@ -61,8 +62,10 @@ def begin_work(frame: FrameType) -> None:
 def finish_work(frame: FrameType, is_last_item: bool) -> bool:
     """Flush the outputs of a function that calls task_done(), and check its transactions.
 
-    Transactions are checked only if no other item is unfinished, because the uncommitted writes
-    could belong to that item. Return False if the function's later calls need no flush or check.
+    `is_last_item` is true if no other item is unfinished. Transactions are checked only in that
+    case, because uncommitted writes could otherwise belong to one of the other items.
+
+    Return False if the function's later task_done() calls need no flush or check.
 
     Raises:
         OSError: A flush failed.

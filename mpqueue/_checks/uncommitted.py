@@ -75,8 +75,8 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     prune_at = _PRUNE_MIN
     block: object = None  # Identifies the job or `with item:` block that the task entered last.
     # The key of a put that was still unfinished when an item was acked, or 0. Until that put
-    # finishes or is abandoned, later acks are allowed despite unfinished puts. See
-    # record_unchecked_ack().
+    # finishes or is abandoned, no ack is refused because of an unfinished put. The exception from a
+    # refusal could discard the acked item's output; see record_unchecked_ack().
     unfinished_at_ack: object = 0
     steps: tuple[_Step, ...] = ()  # The steps that have not run yet, oldest first.
 
@@ -91,9 +91,10 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     def checks_suspended(self) -> bool:
         """Return whether acks are temporarily allowed despite unfinished puts.
 
-        They are allowed while a put that was unfinished at an earlier ack can still finish.
-        Refusing an ack then would raise an exception that could discard that put. Once it has
-        finished or been abandoned, this method resets `unfinished_at_ack`.
+        Suppose that an item was acked while its output was still in an uncommitted batch. Refusing
+        a later ack would raise an exception that could discard the batch, and with it that output.
+        Acks are therefore allowed until the put that `unfinished_at_ack` identifies has finished or
+        been abandoned. This method then resets `unfinished_at_ack`.
         """
         if not self.can_finish(self.unfinished_at_ack):
             self.unfinished_at_ack = 0
@@ -230,8 +231,9 @@ def current_block() -> object:
 def _share_with_parent(puts: _Puts, key: int) -> None:
     """Make a child task's unfinished put prevent the ack of its parent's item.
 
-    The parent is the task in whose block the child was created. If there is no such task, it is the
-    thread that runs the event loop. Do nothing if a parent task has moved on to another item.
+    `puts[key]` is the put, which the current task has started. The parent is the task that created
+    the current task while processing an item. Do nothing if that parent has since moved on to
+    another item. If there is no such task, the parent is the thread that runs the event loop.
     """
     if inherited := _block.get():
         parent, block = inherited
@@ -268,15 +270,17 @@ def record_append(
             began.
         moving: Contains True while a commit or a discard is in progress.
         loss: Contains an error message if another thread has discarded the calling thread's items.
-        earlier: The message that was already in `loss` before this append, or None. It concerns
-            only earlier appends, so this append ignores it and does not replace their record.
+        earlier: The message that was already in `loss` before this append, or None. It means that
+            earlier appends were discarded, but says nothing about this one. This append is then
+            recorded under a separate key, so that the discarded appends still prevent an ack.
     """
     before, alive = puts_started(), weakref.ref(batch)
 
     def is_unfinished() -> object:
-        # Another thread can move the items between these reads. Check the states in the order in
-        # which the items pass through them: in the batch, being committed or discarded, back in the
-        # batch after a failed commit, and lost.
+        # Another thread can move the items while this function runs. To avoid missing them, check
+        # their possible places in the order in which the items pass through them: in the batch
+        # (`entries`), being committed or discarded (`moving`), back in the batch after a failed
+        # commit (`entries` again), and discarded by another thread (`loss`).
         pending = (entries or any(moving) or entries) and committed[0] <= before
         lost = loss and any(each is not earlier for each in loss)
         return (pending or lost) and (alive() is not None or _ABANDONED)
@@ -299,8 +303,9 @@ def before_ack(frame: FrameType, actions: Sequence[Callable[[], None]]) -> None:
     """
     puts = _own_puts()
     new = _Step(count_put(), actions, id(frame), frame.f_lasti)
-    # Remove obsolete steps. A step runs just before an ack, so the step of a block that failed
-    # never runs. It is obsolete once its frame has entered that block again or has returned.
+    # Remove the steps that failed blocks have left behind. A step is normally removed when it runs
+    # just before the ack, but a failed block never acks. Such a step is obsolete once its frame has
+    # entered the same block again or has returned.
     steps = [s for s in puts.steps if (s.frame_id, s.offset) != (new.frame_id, new.offset)]
     older, newest = steps[:-_SUSPENDED_STEPS_MAX], steps[-_SUSPENDED_STEPS_MAX:]
     # A frame that is not on the stack has usually returned. It can also be a suspended generator,
@@ -373,8 +378,9 @@ def recorded(function: F) -> F:
     @functools.wraps(function)
     async def run(caller: int, puts: _Puts, number: int, args: Any, options: Any) -> Any:
         put_caller.set(caller)
-        # Tag the put's task, so that _is_canceled() can find it. Do not tag a task that is already
-        # canceled. It is running the put as part of its cleanup, so the put will not be stopped.
+        # Tag the put's task, so that _is_canceled() can find it and let a canceled put be ignored
+        # at the ack. Do not tag a task that was canceled before the put began. Such a task is
+        # running the put as part of its cleanup, so the cancellation does not stop the put.
         if own_task(puts) and not call_stack.task_cancellations():
             own_task(puts)._mpqueue_put = number
         try:
@@ -439,10 +445,12 @@ def _failure_state(reference: Callable[[], Any], kind: type, ignored: set[type])
 def _keep(task: Any) -> None:
     """Keep a failed put's task alive until its exception is retrieved or about 10 seconds pass.
 
-    While the task exists, _failure_state() can tell whether its exception was retrieved. The time
-    is limited because asyncio logs an unretrieved exception only when the task is freed. If the
-    application still refers to the task at the limit, the task is kept until the code that started
-    the put has moved on to another item.
+    While the task exists, _failure_state() can tell whether its exception was retrieved. The task
+    is not kept forever, because asyncio logs an unretrieved exception only when the task is freed.
+
+    If the application still refers to the task after those 10 seconds, it may yet retrieve the
+    exception. The task is then watched until the code that started the put has moved on to another
+    item.
     """
     task.get_loop().call_soon(_release_later, [task], 0.01)
 
@@ -529,8 +537,9 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     executors.refuse_rejected(before)
     if (puts := _own_puts()).checks_suspended():
         return
-    # Skip the steps if `exempt` is not empty, which means that an inbox transaction is open. A step
-    # would mistake the writes of that transaction for work that is committed only after the ack.
+    # Run the steps that before_ack() registered, unless `exempt` is not empty, which means that an
+    # inbox transaction is open. The inbox commits that transaction before the ack, but a step would
+    # see only uncommitted writes and refuse the ack.
     while not exempt and puts.steps and puts.steps[-1].number > before:
         step, puts.steps = puts.steps[-1], puts.steps[:-1]
         for action in step.actions:

@@ -51,11 +51,13 @@ class Unwinding(NamedTuple):
     def count(self, step: int) -> bool:
         """Count a get() (`step` is 1) or task_done() (-1) made while this exception propagates.
 
-        Return True for a task_done() that matches no get() counted here. Its item was received
-        before the exception was raised, so the exception has ended the work on that item.
+        Return True if the call is a task_done() for work that this exception has ended. That is the
+        case in `finally: q.task_done()`, where the item was received before the exception was
+        raised.
 
         A `finally` block may also drain the queue with pairs of get() and task_done(). The
-        exception does not affect those items, so the result is False for them.
+        exception does not affect those items, so the result is False for a task_done() that follows
+        a get() counted here. It is always False for a get().
         """
         balance: int = self.notes.get("_mpqueue_gets", 0) + step
         self.notes["_mpqueue_gets"] = max(balance, 0)
@@ -125,10 +127,10 @@ def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException |
         if frame and _is_caller(frame, error, stack):
             level = list(seen.values()).count(frame)
             # `level` is the number of `except` or `finally` clauses that are running inside this
-            # exception's clause. It is too high if `seen` includes exceptions whose clauses have
-            # ended, and this exception would then wrongly appear to be inactive. For SystemExit,
-            # KeyboardInterrupt and GeneratorExit, that mistake could ack interrupted work, so limit
-            # `level` to 1.
+            # exception's clause. It can be too high, because `seen` may include exceptions whose
+            # clauses have ended. _propagates() would then find no clause at that level, and this
+            # exception would be ignored. Ignoring a SystemExit, KeyboardInterrupt or GeneratorExit
+            # could ack interrupted work, so limit `level` to 1 for those types.
             if isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit):
                 level = min(level, 1)
             propagates = _propagates(frame.f_code, frame.f_lasti, level)
@@ -243,8 +245,11 @@ def _failure(error: BaseException | None) -> Unwinding | None:
 def job_cancellation() -> str:
     """Return the class name of the cancellation or timeout that has ended the caller's job.
 
-    Return "" if there is none, or if it is part of a shutdown. Inside a method that is decorated
-    with `forwarding`, the exception may belong to the task that looked the method up.
+    Return "" if there is none, or if it is part of a shutdown.
+
+    This also works in the thread of `finally: await asyncio.to_thread(q.task_done)`. There it
+    reports the exception that the `forwarding` decorator saved when the task evaluated
+    `q.task_done`.
     """
     error = sys.exception()
     kinds = [("trio", "Cancelled"), ("gevent", "Timeout")]
@@ -273,9 +278,10 @@ def _cancellation() -> Unwinding | None:
     """
     if (loop := running_loop()) is None:
         # No loop runs in this thread, so the caller may be in `await to_thread(...)`. Report the
-        # cancellation of the task that made that call, if it is still recorded. The call_soon()
-        # callback below usually clears the record as soon as the task is suspended. From Python
-        # 3.14 on, however, a task is not suspended if its thread finishes quickly.
+        # cancellation of the task that made that call, if `_cancellations` still has it. Usually it
+        # does not, because the `await` suspends the task and the call_soon() callback below then
+        # clears the record. From Python 3.14 on, however, the `await` does not suspend the task if
+        # the thread finishes quickly.
         task = (reference := _canceled_task.get()) and reference()
         return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]
@@ -309,10 +315,11 @@ def _propagates(code: CodeType, offset: int, level: int) -> bool | None:
     """
     flow = ControlFlow(code)
     exits, starts = flow.named("POP_EXCEPT"), {flow.at(offset)}
-    # Count the `except` and `finally` clauses that are running at `offset`. The compiler gives each
-    # clause a cleanup handler whose second instruction, two bytes in, is POP_EXCEPT. However,
-    # `handlers` also has the cleanup handlers of clauses that have not started, and that an
-    # exception at `offset` would enter. Each such clause starts with PUSH_EXC_INFO, so subtract
+    # Return None if no more than `level` `except` or `finally` clauses are running at `offset`. To
+    # count them, follow the chain of handlers that an exception at `offset` would reach. The
+    # compiler gives each clause a cleanup handler whose second instruction, two bytes in, is
+    # POP_EXCEPT, so count those. The chain also includes the clauses that such an exception would
+    # newly enter, which are not running yet. Each of those starts with PUSH_EXC_INFO, so subtract
     # their number.
     handlers = flow.handlers_of(offset)
     not_entered = len(flow.named("PUSH_EXC_INFO").intersection(handlers))

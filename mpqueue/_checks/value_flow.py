@@ -48,8 +48,9 @@ def _uses_result(code: CodeType, call: int, use: int) -> bool:
     start, end = min(flow.copies(flow.at(call))), flow.at(use)
     # For each variable assigned since the call, whether its value depends on the call's result.
     derived: dict[str, bool] = {}
-    # `depends` is true if the current statement uses the result. `last_read` is the value that
-    # `depends` had when the code last tested a condition or read a variable in `derived`.
+    # `depends` is true if the current statement uses the call's result. `last_read` is true if the
+    # most recent condition, or the most recent statement that read a variable in `derived`, used
+    # that result. It decides the outcome for a `raise` statement; see below.
     depends = last_read = True
     # If the previous instruction may have ended a statement, its line number. Otherwise, None.
     ended_line = None

@@ -29,9 +29,11 @@ def refuse_yield(depth: int = 0) -> None:
     """Raise UnsettledItem if the `with` block that will settle the item contains a yield.
 
     The check applies to the innermost `with` block on the call stack, so it also works if the item
-    is entered through a wrapper or an `ExitStack`. A generator that implements a context manager
-    may yield, and the check then applies to its caller's block instead. Any generator may yield a
-    constant, because that cannot pass the item to the caller.
+    is entered through a wrapper or an `ExitStack`. There are two exceptions:
+
+    - A `@contextmanager` generator may yield inside the block. The `with` block that uses that
+      generator is then checked instead.
+    - Any generator may yield a constant, because that cannot pass the item to the caller.
 
     Args:
         depth: The number of frames to skip, starting with the caller's.

@@ -91,7 +91,9 @@ def _obstacle(stats: Stats) -> str | None:
         return "every item in the queue is delayed, so no space is freed until one is due"
     if not stats.consumer_attached:
         return "no consumer is freeing space"
-    return None if stats.depth else "the consumer has no items to remove"
+    if not stats.depth:
+        return "the put does not fit although the queue is empty, so no ack can free space for it"
+    return None
 
 
 def out_of_space(queue: StdlibMixin[Any]) -> bool:

@@ -25,7 +25,10 @@ def pack(entries: Mapping[int, bytes]) -> bytes:
 
 
 def unpack(data: bytes) -> dict[int, bytes]:
-    """Return the first entry of each type. Decoding stops at a truncated entry."""
+    """Decode an extension into a mapping of entry types to values.
+
+    If a type is repeated, its first value is used. Decoding stops at a truncated entry.
+    """
     entries: dict[int, bytes] = {}
     offset = 0
     while (start := offset + _PREFIX.size) <= len(data):

@@ -38,9 +38,10 @@ ADVICE = {
 
 
 def explained(example: str) -> Callable[[F], F]:
-    """Make a constructor raise TypeError with a remedy for another library's arguments.
+    """Decorate `__init__` so that it rejects arguments that are meant for another queue library.
 
-    `example` is a correct call, which the message includes.
+    For example, `Queue("jobs", maxsize=10)` raises a TypeError that suggests `capacity`. `example`
+    is a correct call, which the message includes.
     """
 
     def decorate(init: F) -> F:

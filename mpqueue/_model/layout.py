@@ -108,7 +108,9 @@ CODE_OF_BYTE: Final = tuple(
     next((meaning for code, meaning in _MEANINGS.items() if (byte ^ code).bit_count() <= 1), -1)
     for byte in range(256)
 )
-"""The state code for each byte value, correcting one flipped bit, or -1 if there is none.
+"""Maps the lowest byte of a frame's state word to one of CODES, or to -1 if the byte is invalid.
+
+A byte that differs from a code in only one bit maps to that code.
 
 The codes in MARKS are written only to frames that are already published, so they map to READY.
 """

@@ -21,7 +21,10 @@ CODE_OF_BYTE: Final = tuple(
     next((code for code in layout.MARKS if (byte ^ code).bit_count() <= 1), 0)
     for byte in range(256)
 )
-"""The mark code for each byte value, correcting one flipped bit, or 0 if there is none."""
+"""Maps the lowest byte of a state word to one of `layout.MARKS`, or to 0 if the word is no mark.
+
+A byte that differs from a code in only one bit maps to that code.
+"""
 
 
 class Mark(NamedTuple):
@@ -46,8 +49,9 @@ def _check_bits(payload: int) -> int:
 def held(attempts: int) -> int:
     """Return the state word for a held item with the given number of attempts.
 
-    The word's due time field is 0, which means that the item has no retry delay and that another
-    item may have caused its last failure. A nonzero value attributes the failure to this item.
+    The due time in the result is 0, so the item has no retry delay. The value 0 also means that the
+    item's last failure is not known to be its own fault, as after a crash with several items in
+    flight.
     """
     return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD
 
@@ -66,7 +70,7 @@ def decode(state: int) -> Mark | None:
         return Mark()
     if code == layout.MARK_RESOLVED:
         return Mark(number=payload)
-    units = payload >> ATTEMPTS_BITS
+    units = payload >> ATTEMPTS_BITS  # The due time. The values 0 and 1 both mean "no delay".
     return Mark(payload & 0xFFFF, units << layout.MARK_DUE_SHIFT if units > 1 else 0)
 
 
@@ -87,9 +91,10 @@ def is_held(state: int, committed_mark_number: int) -> bool:
 
 
 def hole_bytes(state: int) -> int:
-    """Return the size of the freed byte range that starts at a frame with this state word.
+    """Return the size in bytes of the hole that a state word describes, or 0 if it describes none.
 
-    Such a range replaces consecutive resolved frames. Return 0 if the word does not start one.
+    A hole is a series of resolved frames whose disk blocks were freed. The state word of its first
+    frame stores its size.
     """
     units = state >> PAYLOAD_SHIFT
     valid = state & 0xFFF == _check_bits(units) << 8 | layout.HOLE

@@ -139,7 +139,7 @@ def _number(name: str, value: int, least: int) -> int:
 
 
 def delays_of(value: Iterable[float]) -> tuple[float, ...]:
-    """Convert the `backoff` option to a tuple, because an iterator can be read only once."""
+    """Return the `backoff` option as a tuple, which, unlike an iterator, can be read repeatedly."""
     if isinstance(value, (str, bytes, Mapping, set, frozenset)) or not hasattr(value, "__iter__"):
         raise ValueError(
             f"option backoff is {value!r}: it must be a sequence of seconds such as (60, 300, 900)"
@@ -214,7 +214,7 @@ def requested(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def warn_if_ignored(path: str, given: Mapping[str, Any], stored: Mapping[str, Any]) -> None:
-    """Issue one warning that lists the given options that differ from the stored ones."""
+    """Warn if `Queue()` was given options that differ from those that the existing queue stores."""
     names = [name for name in given if not to_native({name: given[name]}).items() <= stored.items()]
     if not names:
         return

@@ -26,7 +26,7 @@ _COUNTS = range(4, RING // 2 + 1)
 # generous max_segments takes no disk space by itself.
 _SLACK = 3
 # The number of segments to add to the computed count. The oldest and the newest segment are only
-# partly used, and one more is reserved for compaction.
+# partly used, and producers must leave one segment free for the items that the consumer moves.
 _EXTRA_SEGMENTS = 3
 
 
@@ -167,7 +167,7 @@ def is_full(free_bytes: int, backlog_bytes: int, depth: int) -> bool:
 
 
 def fraction_used(stats: Stats) -> float:
-    """Return how close the queue is to the first limit that it will reach, from 0 to 1."""
+    """Return how full the queue is, from 0 to 1, relative to the limit that it will reach first."""
     return stats.backlog_bytes / max(1, stats.backlog_bytes + stats.free_bytes)
 
 

@@ -102,8 +102,8 @@ class Stats:
         epoch: A number that increases whenever `control` is rebuilt, for example after a reboot or
             when a copy of the queue is first opened. It is part of every item ID.
         segments: The number of segment files in use, including those that are preallocated or are
-            waiting to be reclaimed. A trimmed segment (one in which the disk blocks of the resolved
-            items were freed) counts as a fraction, according to the size of its remaining items.
+            waiting to be reclaimed. Segments in which the disk blocks of the resolved items were
+            freed count only in proportion to the size of their remaining items.
         kept_segments: The number of freed segment files kept for reuse.
         disk_bytes: The total size of the segment files and of `control`, `cursor`, `keys` and
             `meta`. It excludes `corrupt/` and `dead/`.
@@ -124,14 +124,14 @@ class Stats:
         cursor_writes: Counter of writes of the ack state to disk.
         corrupt_saved: Counter of corrupt byte ranges quarantined in `corrupt/`.
         corrupt_skipped: Counter of corrupt byte ranges that could not be quarantined.
-        members: The number of entries in the member table, including those of handles that no
-            longer exist. New handles reuse such entries.
+        members: The number of entries in the member table, which lists the queue's handles. The
+            number includes the entries of handles that no longer exist, which new handles reuse.
         members_alive: The number of open handles that have an entry in the member table.
         consumer_attached: Whether a process holds the consumer role.
         consumer_pid: The consumer's process ID in its own PID namespace, or 0 if there is no
             consumer or it has no entry in the member table.
         blocked_on_claim: The process ID of a live producer whose unfinished put blocks the
-            consumer, or 0 if there is none or it has no entry in the member table.
+            consumer. It is 0 if there is no such producer, or if the member table does not list it.
         recoveries: Counter of rebuilds of `control` after a reboot, corruption or a failed flush.
         recovered_at_most: An upper bound on the number of unflushed items that were lost in the
             last system crash. The policy "none" has no such bound, so the value then counts only

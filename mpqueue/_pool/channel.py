@@ -64,8 +64,9 @@ Kind = Literal[
     "missing_key",
     "broken_connection",  # The job needs a new worker, because a database connection is unusable.
     "unwritable",  # The pool must stop, because a file that later jobs also use cannot be written.
-    # The job is waiting for space in the queue. In this report, `position` is a counter that
-    # increases whenever an item enters or leaves the queue.
+    # A put that the job has made is waiting for space in the queue. In this report, `position` is
+    # not a position in the batch, but a counter that increases whenever an item enters or leaves
+    # the queue.
     "blocked",
     "compressing",  # `cause` is the path of a compressed file that the worker has open, or "".
     "truncated",  # The worker opened the file `cause` with mode "w" during startup.
@@ -236,10 +237,11 @@ class WorkerEnd:
             idle(self.permits.fileno())
 
     def is_deadlocked(self, progress: int) -> bool:
-        """Return whether the supervisor has refused this worker's put, which is waiting for space.
+        """Return whether a put that is waiting for space must raise Full to end a deadlock.
 
-        Each refusal is returned only once. Without a refusal, send a "blocked" report, which the
-        supervisor may answer with `Channel.refuse_put()`.
+        Only the supervisor can decide that. This method therefore sends a "blocked" report and
+        returns False. If the supervisor answers with `Channel.refuse_put()`, a later call returns
+        True, once for each refusal.
 
         `progress` is a counter that increases whenever an item enters or leaves the queue. A
         refusal is ignored if the counter has changed since the report, because there may be space.

@@ -38,10 +38,11 @@ if TYPE_CHECKING:
 # How long a job waits for the asyncio tasks and subprocesses that its handler left running. The
 # wait needs a limit, because a task such as a keep-alive never ends.
 TASK_WAIT_SECONDS = 10.0
-# A job waits for its leftover asyncio tasks for at most this fraction of the time until its
-# timeout. Without this limit, a handler that creates a network client on first use would never
-# succeed under a short timeout. The job would time out while waiting for the client's background
-# task, the worker would be replaced, and the retry would create the client again.
+# A job waits for its leftover asyncio tasks or subprocesses for at most this fraction of the time
+# that remains until its timeout. Without this limit, a handler that creates a network client on
+# first use would never succeed under a short timeout. The job would time out while waiting for the
+# client's background task, the worker would be replaced, and the retry would create the client
+# again.
 _TIMEOUT_SHARE = 0.8
 
 # The modules whose iterators do their work only when they are consumed, such as `map`.
@@ -115,8 +116,9 @@ def finish_initializer(result: Any, run: Callable[[Coroutine[Any, Any, Any]], ob
     """
 
     async def wait() -> None:
-        # The initializer's tasks keep running while the worker runs jobs, and an unfinished put in
-        # one of them must not prevent the ack of a job. Keep their puts apart from any job's.
+        # Make the initializer the owner of the puts of the tasks that it creates. Those tasks keep
+        # running while the worker runs jobs, and an unfinished put in one of them must not prevent
+        # the ack of a job.
         uncommitted.begin_block()
         await result
 
@@ -290,7 +292,8 @@ async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
 
     Return the final value of `result`. Raise its error, or a task's unretrieved exception. Raise
     StillRunning if a task outlasts wait_limit(), and UnsettledItem if a put is unfinished. If
-    `result` fails and `shared_loop` is true, wait for the tasks before raising.
+    `result` fails, also wait for the tasks before raising, unless `shared_loop` is false, which
+    means that the caller cancels them.
     """
     import asyncio
 

@@ -8,11 +8,11 @@ The worker cannot safely roll back a connection, which may belong to another thr
 The pool replaces the worker instead, in two cases:
 
 - A failed job has left a write transaction open. Its locks would block the other workers, and the
-  next job would see or commit its partial writes. The worker is kept if that transaction might also
-  contain the writes of acked jobs.
-- A later job finds the connection unusable. Replacing the worker at the first database error would
-  often be needless, because many handlers reconnect by themselves. It would also be risky, because
-  a new worker may be unable to start during an outage.
+  next job would see or commit its partial writes. However, the worker is kept if that transaction
+  might also contain the writes of acked jobs, because ending the worker would roll them back.
+- A job has failed, and a later job finds the connection unusable. The pool does not replace the
+  worker at the first failure, because many handlers reconnect by themselves, and because a new
+  worker may be unable to start during a database outage.
 """
 
 from __future__ import annotations
@@ -104,7 +104,11 @@ class HandlerConnections:
         return finish
 
     def has_open_writes(self) -> bool:
-        """Return whether a failed job has left a write transaction that can be discarded."""
+        """Return whether a failed job has left a write transaction that is safe to roll back.
+
+        A connection is ignored unless it was checked for uncommitted writes after every successful
+        job. Its transaction could otherwise also contain the writes of acked jobs.
+        """
         # Return False if examining a connection raises. The transaction of a broken connection has
         # already been rolled back.
         with suppress(Exception):

@@ -14,7 +14,7 @@ from mpqueue._util import descriptors, linux
 
 
 class DeletionCheck:
-    """Detects a write to a deleted file by checking whether the file's offset has changed."""
+    """Detects a write to a deleted file: the file has no links left, and its offset has changed."""
 
     def __init__(self) -> None:
         self._offsets: dict[weakref.ref[io.FileIO], int] = {}

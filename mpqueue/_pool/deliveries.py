@@ -199,10 +199,11 @@ class Deliveries:
         with contextlib.suppress(Sealed):
             if self.consumer.next_delay() is not None:
                 return False
-            # The consumer has no item scheduled, but `delayed_items` can still be nonzero. It also
-            # counts items that are waiting to be dead-lettered, and delayed items that the consumer
-            # cannot see until they are flushed. A checkpoint deals with both: it flushes the queue,
-            # reclaims the space of acked items, and tries the dead-lettering again.
+            # The consumer knows of no delayed item, but `delayed_items` can still be nonzero. That
+            # statistic also counts two other kinds of items: those that are waiting to be
+            # dead-lettered, and delayed items that the consumer cannot see until they are flushed.
+            # A checkpoint deals with both, because it flushes the queue, reclaims the space of
+            # acked items, and tries the dead-lettering again.
             if stuck := queue.stats().delayed_items:
                 self.consumer.checkpoint()
                 if self.consumer.next_delay() is not None:
@@ -239,8 +240,9 @@ class Deliveries:
         Return True if other output is still waiting to be delivered. If the output cannot be
         delivered, release the unsettled items and stop the supervisor instead of raising.
 
-        `signalled` is true if a shutdown was requested. In that case, the wait for a pipe's reader
-        is limited, and a broken pipe is neither reported as an error nor attributed to a job.
+        `signalled` is true if a shutdown was requested. In that case, the program that reads stdout
+        gets only a limited time to read the rest. If that program has exited, the broken pipe is
+        not reported as an error, and no job is charged with a failed attempt.
         """
         try:
             while self._output.pending and (items := self._output.take(signalled)):
@@ -300,8 +302,9 @@ class Deliveries:
         `delay` is in seconds. If it is None, the delay is taken from the backoff.
         """
         if delay is None:
-            # Skip any zeros in the backoff. Postponing counts no attempt, so the item never
-            # advances to the next delay, and a delay of 0 would retry it in a busy loop.
+            # Use the first nonzero delay of the remaining backoff. Postponing counts no attempt, so
+            # the item would get the same delay every time, and a delay of 0 would retry it in a
+            # busy loop.
             delay = next(filter(None, self._delays(items[0])), POSTPONE_S)
             delay = max(delay, _MIN_BACKOFF_S)
         if cause is not None:
@@ -389,8 +392,9 @@ class Deliveries:
         elif self._policy.until_empty:
             stats, rejected = self.consumer.queue.stats(), len(self._rejected)
             # Count the consecutive failures to dead-letter while no other item is ready or running.
-            # Delayed items do not reset the count. The rejected items themselves are delayed while
-            # they wait for space, and the statistics cannot tell them from jobs that await a retry.
+            # Ignore delayed items, although some may be jobs that will run later. An item that is
+            # waiting for space in the dead-letter queue is delayed too, and the statistics cannot
+            # tell the two kinds apart.
             idle = stats.ready_items + stats.reserved_items <= rejected
             self._idle_rejects = self._idle_rejects + 1 if idle else 0
             if stats.depth <= rejected or self._idle_rejects > _IDLE_REJECTS_MAX * rejected:

@@ -44,8 +44,9 @@ if TYPE_CHECKING:
 
 _CAUSE_MAX = 300
 _DETAILS_MAX = 50_000
-# The job that was running when a termination signal last reached this worker. It is recorded only
-# if a job has used subprocesses, because the signal may have stopped one of them.
+# The job that was running when a termination signal last reached this worker. The same signal may
+# have stopped a subprocess of that job, so the job's success cannot be trusted. This variable is
+# not set if no job in this worker has started a subprocess.
 _signaled_job: object = None
 
 
@@ -81,9 +82,9 @@ def main(
     if method == "fork":
         output.after_fork(shared)
     output.prevent_freezing(forked=method == "fork")
-    # The pool warns if each worker opens the same file with mode "w". Exempt the files that a
-    # worker inherits from the fork server. Those files were truncated only once, and all workers
-    # share one file offset, so no output is overwritten.
+    # `preloaded` lists the files that the fork server had already opened with mode "w". They are
+    # exempt from the pool's warning about workers that truncate the same file. The fork server
+    # truncated them only once, and all workers share one file offset, so no output is overwritten.
     preloaded = output.truncated_files() if method == "forkserver" else set()
     _configure_process(end)
     # multiprocessing has made the pool's start method this process's default. Restore the
@@ -130,8 +131,8 @@ def _serve(
         _restore_signals()
         files = output.OpenFiles(inherited)
         stray_errors.install()
-        # Report the errors of the asyncio tasks that ran during startup. If they were reported
-        # later, they would fail the first job.
+        # Log the unretrieved exceptions of the asyncio tasks that ran during startup. If they were
+        # found later, they would fail the first job.
         stray_errors.collect_kept_tasks()
         # Flush the text that was printed during startup, so that it is not attributed to a job.
         with contextlib.suppress(Exception):

@@ -27,7 +27,7 @@ class OutputRelay:
     queue_uuid = ""
     """The UUID of the queue that the jobs come from. The supervisor sets it."""
     poll_s = 0.01
-    """How often to check whether output has been read. A pipe has no event for that."""
+    """The seconds between checks of whether stdout has been read. poll() has no event for that."""
 
     @property
     def pending(self) -> bool:
@@ -50,7 +50,7 @@ class OutputRelay:
         """
 
     def separates_keyed_jobs(self) -> bool:
-        """Return whether each job whose item has a deduplication key must be submitted alone."""
+        """Return whether a job whose item has a deduplication key needs its own submit() call."""
         return False
 
     def take(self, signalled: bool) -> Sequence[Item[Any]]:

@@ -174,7 +174,8 @@ class OpenFiles:
         self._new: Files = []
         self._stdout = getattr(sys.stdout, "buffer", None)
         # The highest reference count that each binary file has had at the end of a job. A higher
-        # count suggests that a job has wrapped the file; see _has_new_references().
+        # count suggests that a job has wrapped the file, for example in a TextIOWrapper, whose
+        # buffer must then be flushed too.
         self._references: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         # The reference counts of `_stdout` and `_files` at the end of the previous job.
         self._last_counts: list[int] = []
@@ -295,8 +296,9 @@ class OpenFiles:
     def _has_new_references(self) -> bool:
         """Return whether a binary file is new or has a higher reference count than ever before.
 
-        A higher count suggests that a job has wrapped the file, for example in a TextIOWrapper. The
-        counts are saved, so each increase is reported only once.
+        A higher count suggests that a job has wrapped the file in an object with its own buffer,
+        such as a TextIOWrapper. The caller then searches the heap for that object. The counts are
+        saved, so each increase is reported only once.
         """
         files = [self._stdout, *map(operator.call, self._files)]
         if (counts := list(map(sys.getrefcount, files))) == self._last_counts:
@@ -316,11 +318,15 @@ class OpenFiles:
         self._compressed = _compressed_files([*map(operator.call, self._compressed), *found])
 
     def lasting_error(self) -> OSError | None:
-        """Flush after a failed job, and return any error that would also fail the next jobs."""
+        """Flush after a failed job, and return any error that would also fail the next jobs.
+
+        If the flush fails, collect garbage to close the files that only the failed job used, and
+        flush again. Only an OSError from that second flush is returned.
+        """
         with contextlib.suppress(Exception):
             self.flush()
             return None
-        gc.collect()  # Close the files that only the failed job used.
+        gc.collect()
         with contextlib.suppress(Exception):
             try:
                 self.flush()
@@ -621,14 +627,14 @@ def _run_finalizers(needed: object) -> list[str]:
     seen: set[int] = set()
     _inner_first([needed, sys.stderr], seen)
     found = find_instances(lambda kind: hasattr(kind, "__del__"))
-    # The two sorts below determine the order of finalization in the cases where the references
-    # between the objects leave it open. Within a reference cycle, the object that is earliest in
-    # `found` is finalized first. A GzipFile is in a cycle with its buffers and must be closed
-    # before them, so move buffers and other private objects to the end.
+    # The loop below finalizes each object before the objects that it refers to. The two sorts
+    # decide the remaining cases. The first sort is for reference cycles, in which the object that
+    # is earliest in `found` is finalized first. A GzipFile is in a cycle with its buffers and must
+    # be closed before them, so move buffers and other private objects to the end.
     found.sort(key=lambda each: type(each).__module__ == "_io" or type(each).__name__[:1] == "_")
-    # Among objects that do not refer to each other, the one that is last in `found` is finalized
-    # first. Move the application's objects to the very end, because their finalizers may still use
-    # a file or connection through a global variable.
+    # The second sort is for objects that do not refer to each other. Among those, the one that is
+    # last in `found` is finalized first. Move the application's objects to the very end, so that
+    # their finalizers run while the files and connections in global variables are still open.
     found.sort(key=lambda each: not isinstance(each, _FILE) and _package(each) not in _STANDARD)
     own, ordered, failures = set(map(id, found)), _inner_first(found, seen), []
     for each in reversed(ordered):

@@ -10,7 +10,7 @@ Each worker occupies a *slot*, which gets a new worker whenever the previous one
 Invariants:
     An item is acked only after its worker has finished the job without reporting a failure.
     A delivery counts as an attempt only in two cases: the job is known to have started, or it was
-    sent as a batch of one.
+    the only job in its batch.
 """
 
 from __future__ import annotations
@@ -131,9 +131,9 @@ class Scheduler(Supervisor):
             if not worker.lingering:
                 yield worker.exit_descriptor, select.POLLIN, activate
             # Do not poll the stdout pipe of a busy worker whose jobs have never printed anything.
-            # The worker writes a delimiter to the pipe after every job, and each one would wake the
-            # supervisor. Polling starts once the batch has run for RECALL_SECONDS, so a job that
-            # does fill the pipe blocks only that long.
+            # The worker writes a delimiter to the pipe after every job, and each delimiter would
+            # wake the supervisor. Polling starts once the batch has run for RECALL_SECONDS, so a
+            # job that unexpectedly fills the pipe is blocked for at most that long.
             if worker.stdout and (worker.stdout.used or worker.recalled or not worker.working):
                 yield from worker.stdout.poll_targets()
 
@@ -157,8 +157,9 @@ class Scheduler(Supervisor):
                 return True
             if items:
                 # If the batch has only one job, count its attempt before it starts. The job might
-                # kill the supervisor, which could then count nothing. A restarted supervisor begins
-                # with batches of one job, so such a job eventually runs out of attempts.
+                # kill the supervisor, for example by exhausting the memory, and the attempt could
+                # then not be counted afterward. A restarted supervisor begins with batches of one
+                # job, so such a job eventually runs out of attempts.
                 if len(items) == 1:
                     self.deliveries.begin(items)
                 idle.pop().send(items, ordered)
@@ -264,9 +265,10 @@ class Scheduler(Supervisor):
 
     def _ack(self, worker: Worker, end: int) -> None:
         if items := worker.take(end):
-            # A job may be running again because the program that reads stdout rejected its output.
-            # If any job is a retry, pass on each job's output separately, so that another rejection
-            # can be traced to one job.
+            # Pass on each job's output separately in two cases. First, a job is a retry, perhaps
+            # because the next command in the shell pipeline rejected its output. Another rejection
+            # can then be traced to one job. Second, an item has a deduplication key, and the output
+            # relay requires such jobs to be submitted alone.
             retried = self.output.captures and any(item.attempts > 1 for item in items)
             keyed = self.output.separates_keyed_jobs() and any(x.key is not None for x in items)
             for part in [[item] for item in items] if retried or keyed else [items]:
@@ -566,10 +568,10 @@ def _lost_output(worker: Worker, code: int, cause: str, killed: str) -> str:
     """
     reported = worker.exit_failure is not None
     if worker.quitting:
-        # A worker reports when it has finished its cleanup. Without that report, any nonzero status
-        # is a failure. After the report, death by a signal is still a failure, because C libraries
-        # flush their buffers later. A positive status after the report is ignored, because it may
-        # not be a failure: reap() returns 1 if the real status is unknown.
+        # `reported` is true if the worker has said that its cleanup is finished. If it has not, any
+        # nonzero status is a failure. If it has, only death by a signal (a negative status) is a
+        # failure, because C libraries may not have flushed their buffers yet. A positive status is
+        # ignored then, because reap() also returns 1 if the real status is unknown.
         died = code < 0 if reported else code != 0
         ending = killed or (f"it died while it was exiting ({cause})" if died else "")
         return "; ".join(filter(None, (worker.exit_failure, ending)))

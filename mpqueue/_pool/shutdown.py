@@ -72,9 +72,9 @@ class Shutdown:
         By default, systemd signals every process of a service, including the job's. Such a job is
         not at fault, so its attempt is not counted.
 
-        Any other failure during a shutdown must count as an attempt. Otherwise, a job that causes
-        the shutdown itself would be retried forever and block the queue. The same would happen if
-        `timeout 60 mpqueue exec` were run repeatedly and a job needed more than 60 seconds.
+        Any other failure during a shutdown must count as an attempt. Otherwise, a job that triggers
+        the shutdown and then fails would be retried forever and block the queue. So would a job
+        that needs more than 60 seconds, if `timeout 60 mpqueue exec` were run repeatedly.
         """
         return self.signal != 0 and code in (-self.signal, 128 + self.signal)
 

@@ -97,11 +97,11 @@ def allow_cancellation(task: Any, coroutine: object) -> None:
     def on_done(task: Any) -> None:
         if not task.cancelled():
             return
-        # `held` lists the unstarted coroutines that were passed as arguments to `coroutine`. Add
-        # the ones in the task's local variables, by walking the traceback of the task's
-        # CancelledError. Find that exception through the garbage collector, because task.result()
-        # raises it only once, and the application would then not receive it. If another task has
-        # already received the exception, nothing is added.
+        # `held` starts with the unstarted coroutines that were passed as arguments to `coroutine`.
+        # Add those in the task's local variables, which the traceback of its CancelledError still
+        # refers to. Do not get that exception from task.result(), which raises it only once, so
+        # that the application would no longer receive it. Find it through the garbage collector
+        # instead. It is not found if another task has already received it.
         for error in gc.get_referents(task):
             if issubclass(type(error), BaseException):
                 for frame, _ in traceback.walk_tb(error.__traceback__):

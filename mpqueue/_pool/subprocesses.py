@@ -71,9 +71,10 @@ def forget_ended() -> None:
 def were_used() -> bool:
     """Return whether this process has a subprocess, or has waited for one since forget_ended().
 
-    The worker's signal handler calls this to find out whether the signal may also have stopped a
-    subprocess. Ended subprocesses count because Python runs signal handlers late. The signal can
-    therefore end a subprocess, and the job can wait for it, before the signal handler runs.
+    The worker's signal handler calls this to find out whether the same signal may have stopped a
+    subprocess. A subprocess that has already ended counts too, because Python runs signal handlers
+    with a delay. By then, the signal may have ended the subprocess, and the job may have collected
+    its exit status.
     """
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)

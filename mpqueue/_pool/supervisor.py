@@ -229,8 +229,10 @@ class Supervisor(ABC):
         start soon, and no finished job is still waiting for its ack. `max_jobs` is the number of
         jobs that can run at once.
 
-        After a True result, every job must report again that it is waiting, so only one put is
-        refused. The result is always False during a shutdown with a limited grace period.
+        After a True result, this method returns False until every job has reported again that it is
+        waiting. Only one put is therefore refused at a time.
+
+        The result is always False during a shutdown with a limited grace period.
         """
         if self.stopping and self.policy.grace is not None:
             # During a shutdown, let the puts keep waiting. Raising Full would cost the job an

@@ -163,9 +163,9 @@ class Worker(Child):
         self.free_retry = tasks > 1
         """Whether this worker can still grant one retry that does not count toward `max_attempts`.
 
-        The retry goes to the first job that fails only because it left an asyncio task running.
-        That task may belong to a network client that the handler creates on first use. The retry
-        then reuses the client, starts no new task, and succeeds.
+        The retry goes to the first job that fails only because it left an asyncio task or an
+        executor call running. Such a task may belong to a network client that the handler creates
+        on first use. The retry then reuses the client, starts no new task, and succeeds.
 
         No such retry is granted if workers are replaced after every job. Each retry would create a
         new client, so the job would be retried forever.
@@ -218,8 +218,9 @@ class Worker(Child):
         if permits:
             keep_first = not self._exited and unstarted == self.first + len(self.items)
             unstarted -= keep_first
-            # Send the END permit back even if the worker is dead. Otherwise a second recall() would
-            # find no permits, and would wrongly report that the worker had finished every job.
+            # Give the worker back the END permit, and the first job's permit if that job is kept.
+            # Do so even if the worker is dead. Otherwise a second recall() would find no permits,
+            # and would wrongly report that the worker had finished every job.
             self.channel.send_permits(JOB * keep_first + END)
         kept = len(self.items) - unstarted
         recalled, self.items = self.items[kept:], self.items[:kept]

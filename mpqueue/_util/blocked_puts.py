@@ -1,10 +1,10 @@
 """Detect a deadlock in which a command run by `mpqueue exec` puts into its own, full queue.
 
 When a command's put is waiting for space, the command notifies `mpqueue exec`. It inherits no
-descriptor for that purpose, so it sends a datagram to an abstract Unix socket. The variable
-MPQUEUE_EXEC_JOB holds the job's address, in the form "QUEUE_UUID.RUN:JOB", and the part before the
-colon is the socket's name. Any local user can see that name, but cannot pose as a job, because JOB
-is random.
+descriptor for that purpose, so it sends a datagram to an abstract Unix socket. The environment
+variable MPQUEUE_EXEC_JOB holds the job's address, in the form "QUEUE_UUID.RUN:JOB". RUN and JOB are
+random strings that identify the `mpqueue exec` process and the command. The part before the colon
+is the socket's name. Any local user can see that name, but cannot pose as a job without JOB.
 """
 
 from __future__ import annotations

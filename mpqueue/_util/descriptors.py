@@ -65,7 +65,7 @@ def needs_name(fd: int) -> bool:
     - True if the file has a name.
     - False if it has no name, but can still be read through this or another descriptor. An example
       is a temporary file that captures the output of a process.
-    - True if it has neither a name nor a reader, which means that it has already been deleted.
+    - True if it has neither a name nor a reader. The file was deleted, so writes are being lost.
     """
     status = os.fstat(fd)
     if status.st_nlink or not stat.S_ISREG(status.st_mode):
@@ -195,10 +195,10 @@ class Descriptor:
     def fileno(self) -> int:
         """Return the descriptor's number, or raise OSError if any code has closed it.
 
-        A forked child does not inherit its parent's lock on the file, so in a child this method
-        tries to take the lock. While the parent is alive, a failure is ignored, because the parent
-        presumably holds the lock. After the parent has exited, a failure means that another process
-        holds it, and BlockingIOError is raised.
+        If `lock()` was called before a fork, the child does not inherit the lock, so in the child
+        this method tries to take it. If that fails while the parent is alive, the parent presumably
+        holds the lock, and the call succeeds. If the parent has exited, an unrelated process holds
+        the lock, and BlockingIOError is raised.
         """
         if self.closed or self.lost:
             who = "" if self.closed else " by other code in this process"

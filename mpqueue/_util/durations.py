@@ -8,7 +8,8 @@ MIN_POLL_S = 0.01  # A loop that polls much more often than this keeps a CPU cor
 def as_seconds(value: float) -> float:
     """Return a duration as a built-in number, which can be added to the time of a clock.
 
-    The sum of a float and a `numpy.float32` is a float32, which is too imprecise for a time.
+    A caller may pass a `numpy.float32`, for example. Adding that to `time.time()` would give a
+    float32, which is too imprecise for a timestamp.
     """
     if type(value) in (int, float):
         return value

@@ -25,8 +25,8 @@ def sleeper() -> Callable[[float], None] | None:
     if monkey is None or hubs is None or not monkey.is_module_patched("time"):
         return None
     hub = hubs.get_hub_if_exists()
-    # The hub is gevent's event loop. A thread without one has no other greenlets, and the hub's own
-    # callbacks cannot sleep.
+    # The hub is gevent's event loop. Block if this thread has no hub, because there are then no
+    # other greenlets to run. Also block inside a callback of the hub, where gevent cannot switch.
     if hub is None or hub is sys.modules["greenlet"].getcurrent():
         return None
     # Unless threading is patched, another greenlet could block the whole thread by waiting for a

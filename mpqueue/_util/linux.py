@@ -128,8 +128,8 @@ def pass_on_niceness(session: int) -> bool:
     """Give a child's session this process's nice value. Return False if the call must be repeated.
 
     Each job runs in its own session. With autogroups (see sched(7)), the kernel divides the CPU
-    among sessions regardless of the nice values of their processes, so nice(1) would have no effect
-    on jobs.
+    among sessions regardless of the nice values of their processes, so starting the worker pool
+    under nice(1) would not lower the priority of its jobs.
 
     The kernel accepts only one unprivileged change every RENICE_INTERVAL_S seconds. If it refuses
     this change for that reason, the result is False. Other errors are ignored.
@@ -266,8 +266,9 @@ def is_in_lower_layer(path: Path) -> bool:
     """Return whether overlayfs must copy a file before it can be written, or False if unknown.
 
     overlayfs has no interface for this question, but it copies the file when it is opened for
-    writing. A file size limit of 0 makes that copy fail without using disk space. The limit briefly
-    applies to the whole process, so no other thread may write to a file during this call.
+    writing. This function opens the file under a file size limit of 0, so that the open fails if a
+    copy is needed. The limit briefly applies to the whole process, so no other thread may write to
+    a file during this call.
     """
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     try:
@@ -320,7 +321,8 @@ def is_abandoned(descriptor: int) -> bool:
     if not path.endswith(" (deleted)"):  # Some filesystems report no links for any file.
         return False
     for link in glob.iglob("/proc/[0-9]*/fd/*"):
-        with contextlib.suppress(OSError):  # The link's mode shows the descriptor's access mode.
+        with contextlib.suppress(OSError):  # The descriptor may have been closed meanwhile.
+            # The link's S_IRUSR bit is set if the descriptor is open for reading.
             if os.readlink(link) == path and os.lstat(link).st_mode & stat.S_IRUSR:
                 return False
     return True

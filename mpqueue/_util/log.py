@@ -1,6 +1,6 @@
 """Report problems through the `mpqueue` logger or the `warnings` module.
 
-`logging` is slow to import, so it is loaded for the first warning. The logger has no NullHandler,
+`logging` is slow to import, so it is loaded only on first use. The logger has no NullHandler,
 so Python prints its warnings to stderr if the application has not configured logging. That is
 deliberate, because some losses of data are reported only in the log.
 """

@@ -1,4 +1,6 @@
-"""Kill a consumer's subprocesses when it dies, so that they stop working on redelivered items.
+"""Kill the subprocesses of a consumer that has died.
+
+The next consumer receives the dead one's items, so the old subprocesses must stop working on them.
 
 The reaper is a helper process that reads from a pipe whose write end only the consumer holds. An
 unexpected end of file means that the consumer has died.
@@ -32,7 +34,7 @@ _COMMAND_ID_VARIABLE = b"_MPQUEUE_COMMAND_ID"
 # is not visible yet.
 _SCRIPT = """
 import _signal as signal, sys
-# Ignoring the signals would discard a pending SIGTERM, which was_terminated() must be able to see.
+# Block the signals instead of ignoring them, so that a SIGTERM stays pending for was_terminated().
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 sessions, registered = {}, 0
 for line in sys.stdin.buffer:
@@ -46,7 +48,9 @@ for line in sys.stdin.buffer:
         sys.exit()
 
 import os, time
-for session, start_time in sessions.items():  # Kill the leaders' groups before the slow import.
+# Importing `linux` is slow, so first kill the leaders' own process groups. Skip a leader that has a
+# start time, because `linux` is needed to check that its PID has not been reused.
+for session, start_time in sessions.items():
     try:
         if not start_time:
             os.killpg(session, signal.SIGKILL)
@@ -142,7 +146,7 @@ class ProcessReaper:
 
     def _send(self, number: int, start_time: int = 0) -> None:
         if not self._pipe.closed:
-            with contextlib.suppress(BrokenPipeError):  # Subprocesses still run if the reaper died.
+            with contextlib.suppress(BrokenPipeError):  # Carry on without a reaper if it has died.
                 self._pipe.write(b"%d %d\n" % (number, start_time))
 
 

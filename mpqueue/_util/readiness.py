@@ -25,7 +25,8 @@ def writable(file: Any, timeout: float | None = None) -> bool:
 
 def _wait(files: Iterable[Any], event: int, timeout: float | None) -> list[int]:
     milliseconds = None if timeout is None else min(max(0, timeout) * 1000, _TIMEOUT_MAX_MS)
-    if not hasattr(select, "poll"):  # eventlet removes it, and its own select() has no limit.
+    # eventlet removes select.poll(), but its replacement for select() accepts any descriptor.
+    if not hasattr(select, "poll"):
         descriptors = [file if isinstance(file, int) else file.fileno() for file in files]
         reads, writes = (descriptors, []) if event == select.POLLIN else ([], descriptors)
         seconds = milliseconds and milliseconds / 1000

@@ -1,4 +1,4 @@
-"""Conventions that all signal handlers follow."""
+"""Constants and helpers for the code that handles or blocks signals."""
 
 import signal
 from collections.abc import Callable

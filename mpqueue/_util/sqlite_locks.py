@@ -38,7 +38,7 @@ def retry(
     """Repeat `call` while the database is locked, until the connection's busy timeout expires.
 
     A nonzero `limit_ms` can shorten the wait. If `call` takes the write lock, `write_lock` is the
-    path of the database. Such calls in one process run in FIFO order.
+    path of the database. Threads of this process that wait for that lock get it in FIFO order.
     """
     cursor, ticket = sqlite3.Cursor(connection), object()
     [(timeout_ms,)] = cursor.execute("PRAGMA busy_timeout")
@@ -113,22 +113,24 @@ def _blocks_backup(connection: sqlite3.Connection, schema: str) -> bool:
 
 def process_has_write_lock() -> bool:
     """Return whether any connection in this process holds the write lock of a database file."""
-    # The kernel merges adjacent locks, so a range may begin at the preceding PENDING byte.
+    # A writer may also lock SQLite's PENDING byte, which comes just before the RESERVED byte. The
+    # kernel then reports both as one lock that starts at the PENDING byte.
     starts = _WAL_WRITE_BYTE, _RESERVED_BYTE - 1, _RESERVED_BYTE
     return any(start in starts for start in linux.own_write_locks())
 
 
 def statement_cache(connection: sqlite3.Connection) -> Any:
-    """Return an object that lives as long as `connection`, but supports weak references.
+    """Return the connection's internal statement cache, or None if it cannot be found.
 
-    The statement cache is an lru_cache that wraps the connection. Return None if there is none.
+    A `sqlite3.Connection` does not support weak references, but its cache (an lru_cache) does and
+    lives exactly as long. The cache's `__wrapped__` attribute is the connection.
     """
     parts = gc.get_referents(connection)
     return next((x for x in parts if getattr(x, "__wrapped__", None) is connection), None)
 
 
 def weak_reference(connection: sqlite3.Connection) -> Callable[[], sqlite3.Connection | None]:
-    """Refer to a connection without keeping it, and therefore its write lock, alive."""
+    """Emulate `weakref.ref(connection)`. A strong reference could keep a write lock held."""
     if (cache := statement_cache(connection)) is None:
         return lambda: None
     reference = weakref.ref(cache)

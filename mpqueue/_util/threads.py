@@ -14,8 +14,9 @@ from mpqueue._native import thread_key
 class _Current(threading.local):
     """Provides a `key` that identifies the calling thread and, unlike its ID, is never reused.
 
-    A thread that C code has started keeps its key, although Python discards its thread-local data
-    after each callback. If gevent has patched `threading`, each greenlet has its own key.
+    The key stays the same even in a thread that C code has started, for which Python discards the
+    thread-local data after each callback. If gevent has patched `threading`, each greenlet has its
+    own key.
     """
 
     _is_patched = threading.local.__module__ != "_thread"
@@ -33,7 +34,8 @@ def current_frames() -> dict[int, FrameType]:
     if sys.version_info >= (3, 12) or not gc.isenabled():
         return sys._current_frames()
     # Early releases of Python 3.11 can deadlock if garbage is collected during _current_frames().
-    # map() makes all three calls in C, so no other thread can run or fork between them.
+    # Disable the collector for that call. map() makes all three calls in C, so that no other thread
+    # can run or fork while the collector is disabled.
     calls: list[Any] = [gc.disable, sys._current_frames, gc.enable]
     frames: dict[int, FrameType] = list(map(operator.call, calls))[1]
     return frames

@@ -59,9 +59,9 @@ def _dispatch(words: list[str]) -> int:
     if not (secret and (reader := stdout_pipe.Reader()).is_pipe):
         return int(args.run(args))
     pipe_format.announce_decrypted(reader.descriptor)
-    # This process holds a lock on the pipe, which tells the reader that the output is decrypted.
-    # Exiting would release the lock, so wait until the output has been read. Do not wait if a
-    # signal stopped the command.
+    # announce_decrypted() took a lock on the pipe. While the lock is held, a `put` or `import` that
+    # reads the pipe refuses to store the output unencrypted. Exiting would release the lock, so
+    # wait until the output has been read, unless a signal stopped the command (code 128 or more).
     if (code := int(args.run(args))) < 128:
         sys.stdout.flush()
         reader.wait(

@@ -69,7 +69,8 @@ mpqueue get jobs
 mpqueue exec jobs -j 4 -- ./handle.sh
 """
 _PATH_METAVARS = ("PATH", "FILE", "DIR", "DEST", "SOURCE")
-# Only these arguments can legitimately be a URL or a connection string.
+# Only arguments with these metavars may look like a URL or a connection string. For any other
+# argument, Parser.check() refuses a value that matches _URL, because it may contain a password.
 _URL_METAVARS = ("URL", "CONNINFO", "CMD", "KEY", "TEXT", "FORMAT", "SPEC", "NAME=VALUE")
 _URL = r"(?s)[^/]*(://|:.*@)|exec:\S*\s|(.*\s)?password\s*="
 _UNITS = "Write times as 50ms, 10s, 5m, 1h or 7d, and sizes as 64K, 16M or 1G."
@@ -81,8 +82,8 @@ class _StoreOnce(argparse._StoreAction):
     An option that takes a count, a size, a time or one of a fixed set of choices may be repeated,
     and its last value wins. This lets a user override an option that a wrapper script passes.
 
-    An empty path is also refused, because it would select the default path or the current
-    directory. So is the path "-", by which the user probably means stdin or stdout.
+    Two values are refused for any path argument. An empty string would select the default path or
+    the current directory. "-" would name a file, although the user probably means stdin or stdout.
     """
 
     def __call__(self, parser: Any, namespace: Any, value: Any, option: str | None = None) -> None:
@@ -141,8 +142,9 @@ class Parser(argparse.ArgumentParser):
         """Refuse unknown arguments, and values that may be secrets, without showing any secret."""
         connects = any(action.metavar in ("URL", "CONNINFO") for action in self._actions)
         if unknown:
-            # Show only the first unknown word, without its value. If the subcommand connects to a
-            # server and that word is not an option, hide it too, because it may be a password.
+            # Show only the first unknown word, without its value: "--token=abc" is shown as
+            # "--token ...". If that word is not an option and the subcommand connects to a server,
+            # show only "...", because the word may be a password.
             option = re.match(r"--[\w-]+|-\w", unknown[0])
             first = option[0] if option else "" if connects else unknown[0]
             shown = first if unknown == [first] else f"{first} ...".lstrip()
@@ -173,16 +175,19 @@ class Parser(argparse.ArgumentParser):
             raise exit_codes.UsageError(f"{name}: there is no such file; pass a key file's path")
 
     def _match_arguments_partial(self, actions: Any, arg_strings_pattern: str) -> list[int]:
-        # In `forward PATH --once URL`, Python 3.11 would treat URL as omitted when it reaches the
-        # option ("O"). Leave optional positional arguments unmatched until after the option, as
-        # Python 3.13 does.
+        # In `forward PATH --once URL`, Python 3.11 would conclude at --once that the optional URL
+        # was omitted. Leave optional positional arguments unmatched until after the option, as
+        # Python 3.13 does. In `arg_strings_pattern`, "O" stands for an option.
         counts = super()._match_arguments_partial(actions, arg_strings_pattern)
         while counts and not counts[-1] and arg_strings_pattern.startswith("O", sum(counts)):
             counts.pop()
         return counts
 
     def error(self, message: str) -> NoReturn:
-        """Exit with a usage error. A URL and all text after it are hidden, to protect secrets."""
+        """Exit with a usage error, replacing possible secrets in `message` with "...".
+
+        This hides the values of unknown options, and all text after a URL's scheme or "password=".
+        """
         for value in self._hidden - {"", *self.subcommands}:
             message = message.replace(repr(value), "'...'").replace(f"={value} ", "=... ")
         super().error(re.sub(r"(?s)(://?|:(?=\S*@)|\bexec:|password=).+", r"\1...", message))

@@ -62,7 +62,8 @@ class Base:
         """Create a codec. If the application defines __init__(), save its arguments for pickle."""
         self = super().__new__(cls)
         if cls.__new__ is not Base.__new__:
-            # A subclass's __new__() made this call, and may not have passed on its arguments.
+            # A subclass overrides __new__(), so `args` and `kwargs` may not be the constructor's
+            # real arguments. Do not check or save them.
             return self
 
         # Reject unexpected arguments here. object.__init__() would normally do so, but it ignores

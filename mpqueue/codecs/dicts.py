@@ -14,8 +14,9 @@ _CONTAINERS = (dict, list, tuple)
 def dict_subclasses(value: Any) -> list[dict[Any, Any]]:
     """Return the instances of dict subclasses in a value, which must have no reference cycle."""
     try:
-        # marshal refuses every subclass of a built-in type, and is much faster than a Python loop.
-        # Version 2 saves the time that later versions spend on tracking shared references.
+        # marshal raises ValueError for a dict subclass, so success proves that there is none. That
+        # test is much faster than _search(). Format version 2 is used because later versions spend
+        # time on tracking shared references.
         marshal.dumps(value, 2)
     except ValueError:
         return list(_search(value))
@@ -40,7 +41,8 @@ def _search(value: object) -> Iterator[dict[Any, Any]]:
 def require_single_values(mapping: Any) -> None:
     """Raise ValueError if `mapping` is a multidict that has several values for one key.
 
-    Such a mapping is accepted if its `items()` returns all of a key's values together.
+    Encoders call `items()`, which in most multidicts returns only one value for each key. A
+    multidict is accepted if its `items()` returns the whole list of values instead.
     """
     if not hasattr(type(mapping), "getlist"):
         return

@@ -34,9 +34,9 @@ class FieldCipher:
     def __init__(self, ring: KeyRing, key_state: KeyState, queue: object = None) -> None:
         """Derive the ciphers from the user's encryption keys in `ring`.
 
-        `key_state` is the queue's record of its keys. The caller must have verified `ring` with it.
-        If the open `queue` is given, failure reasons are encrypted with a new key once the queue
-        has switched to it.
+        `key_state` is the queue's record of its keys. The caller must already have called
+        `ring.verify(key_state, ...)`. Pass the open `queue` to let the cipher notice when another
+        process rotates the keys, so that later failure reasons are encrypted with the new key.
         """
         aead = library("cryptography.hazmat.primitives.ciphers.aead", "crypto")
         self._invalid = library("cryptography.exceptions", "crypto").InvalidTag
@@ -66,8 +66,8 @@ class FieldCipher:
             return reason
         data = reason.encode("utf-8", "backslashreplace")[:REASON_MAX]
         # The keys may have been rotated since this consumer started, so read the key file again and
-        # encrypt with its current key. Without a key file, refresh() switches to the queue's newest
-        # key.
+        # encrypt with its current key. If there is no key file, refresh() below switches to the
+        # newest key that the queue has recorded.
         if (ring := self._writer._ring.reloaded()) != self._writer._ring:
             self._writer = _Bound("reason", Bytes(), ring, self._uuid)
         with contextlib.suppress(KeyMismatch):  # A missing key must not prevent a nack.

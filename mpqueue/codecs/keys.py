@@ -120,9 +120,10 @@ class KeyRing(_Unpicklable):
 
         `key_state` lists the queue's keys. A different key with the same ID counts as lacking.
 
-        Return False if the queue has not recorded `id`. Also return False if the queue recorded key
-        `id` before all of this object's keys, because the user has then presumably removed it on
-        purpose.
+        Return False if the queue has not recorded `id`, or if that key is older than all the keys
+        in this KeyRing. For example, suppose that the queue recorded keys 1, 2 and 3, and this
+        KeyRing has only key 2. The result is True for key 3, but False for key 1, which the user
+        has presumably removed on purpose.
         """
         uuid, _, recorded, _ = key_state
         check = dict(itertools.dropwhile(lambda key: key[0] not in self._keys, recorded)).get(id)
@@ -154,7 +155,7 @@ class KeyRing(_Unpicklable):
     def dedup_mask(self, key_state: KeyState) -> bytes:
         """Return the secret that protects deduplication keys, encrypted with the current key.
 
-        The queue stores the result when it is first opened with that key.
+        The queue stores the result the first time that it is opened with a new current key.
         """
         return bytes(self._masked(self.dedup_secret(key_state), self.current, key_state[0]))
 
@@ -178,10 +179,10 @@ class KeyRing(_Unpicklable):
 
         uuid, _, recorded, _ = key_state
         is_recorded = any(id == self.current for id, _ in recorded)
-        # The queue's newest key may have been added to the key file since the file was read, so
-        # look for it there. Do so only if the queue already knows the key `current`. An unknown
-        # `current` may be an old, retired key, and if this check passed, the caller would register
-        # it as the newest one.
+        # If this KeyRing lacks the queue's newest key, read the key file again, because the key may
+        # have been added since. Skip that if the queue has not recorded `self.current`, so that the
+        # verification fails below. `self.current` may then be an old, retired key, and after a
+        # successful verification the caller would record it as the queue's newest key.
         if is_recorded and (newest := recorded[-1][0]) not in self._keys:
             ring = self.reloaded()
             if newest in ring._keys and compare_digest(ring.check(newest, uuid), recorded[-1][1]):
@@ -229,7 +230,7 @@ class ProducerKey:
     def refresh(self) -> None:
         """Set `self.id` to the key for new items. Raise KeyMismatch if no key is safe to use.
 
-        After a successful check, this does nothing for a second.
+        To limit file reads, a call within one second of a successful check returns at once.
         """
         if (now := time.monotonic()) - self._checked_at < _FILE_CHECK_S:
             return

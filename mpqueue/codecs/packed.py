@@ -139,7 +139,8 @@ class Msgspec(Base, Generic[T]):
                 such as 1 and "1".
         """
         body = self._encode(value)
-        # An empty dict in the body may be a dict subclass whose items msgspec did not see.
+        # msgspec encodes some dict subclasses as empty although they have items. Look for those if
+        # the body may contain an empty dict, which is b"\x80" in MessagePack.
         if isinstance(value, dict) and (b"{}" if self._is_json else b"\x80") in body:
             for mapping in dict_subclasses(value):
                 require_own_items(mapping)
@@ -184,7 +185,7 @@ class Msgspec(Base, Generic[T]):
 def _has_loose_time(value: Any, fields: dict[Any, list[str]]) -> bool:
     """Return whether `value` contains a `datetime.time` that has a `tzinfo`.
 
-    `==` may ignore that `tzinfo`, so it cannot show whether decoding has preserved the value.
+    Encoding can drop that `tzinfo`, as with a ZoneInfo, and `==` would still find the times equal.
     `fields` is the result of `schema.time_fields()` for the codec's type.
     """
     if (names := fields.get(type(value))) is None:
@@ -290,9 +291,9 @@ def _instant(value: datetime | time) -> object:
     offset. Without that replacement, `==` would find the same instant in two zones unequal during
     the hour that repeats when daylight saving time ends.
 
-    If `value` has no offset, the key is the pair (`value`, `value.tzinfo`), because `==` would
-    ignore the `tzinfo`. The key ignores `fold`, which encoding loses. A put of `datetime.now()`
-    therefore works during the repeated hour.
+    If `value` has no offset, the key is the pair (`value`, `value.tzinfo`), because `==` alone
+    would not notice a lost `tzinfo`. The `fold` attribute is also lost, but is deliberately not
+    compared. Otherwise, a put of `datetime.now()` would fail during the repeated hour.
     """
     if (offset := value.utcoffset()) is None:
         return value, value.tzinfo
@@ -359,8 +360,9 @@ def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator
             if (body := encode(each)) in elements:
                 yield each, elements[body]
                 continue
-            # No decoded element has the same encoding. That is acceptable if decoding may have
-            # converted this element to another type. Otherwise, the set must have an equal element.
+            # No decoded element has the same encoding as `each`. That is acceptable if decoding may
+            # have converted it to the declared type, as set[float] turns 1 into 1.0. Otherwise, the
+            # decoded set must contain an element that equals `each`.
             must_be_equal = type(each) in decoded_types or _field_names(each) is not None
             if must_be_equal and each not in list(received):  # `each` may be unhashable.
                 raise _changed(each, each)

@@ -13,7 +13,7 @@ from mpqueue._native import body_of
 from mpqueue.codecs.base import Base
 from mpqueue.codecs.dicts import dict_subclasses, require_own_items, require_single_values
 
-# A JSON key that may have been converted from a number, a bool or None.
+# Matches a JSON key that may have been converted from a number, a bool or None, as in {"1": ...}.
 _CONVERTED_KEY = re.compile(rb'"(?:[-0-9][-+.e0-9]*|true|false|null)":')
 
 
@@ -68,7 +68,9 @@ class Json(Base):
                 such as a web form, has several values for a key.
         """
         body = self._to_text(value).encode()
-        if type(value) is not dict or body.rfind(b"{"):  # A flat dict has no other dict to check.
+        # Skip the search for a plain dict whose only "{" is at index 0, because it has no nested
+        # dict.
+        if type(value) is not dict or body.rfind(b"{"):
             for mapping in dict_subclasses(value):
                 require_single_values(mapping)
                 require_own_items(mapping)
@@ -90,7 +92,8 @@ class Json(Base):
 class FiniteJson(Json):
     """A JSON codec that refuses to decode numbers such as 1e999, which `Json` reads as infinity.
 
-    `Json` must accept such numbers, because `Outbox.watch()` writes SQLite's infinity as 9e999.
+    The command line uses it to validate input. `Json` itself must accept such numbers, because the
+    triggers that `Outbox.watch()` creates write SQLite's infinity as 9e999.
     """
 
     def __init__(self) -> None:

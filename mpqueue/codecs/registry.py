@@ -1,8 +1,8 @@
 """Look up codecs by name and select the codec for a queue.
 
-R1  The codec name that a queue records is untrusted. It can therefore select only a codec in
-    `_SAFE`, with or without "+zstd". These codecs execute no code while decoding. The caller must
-    request any other codec explicitly.
+The codec name that a queue records is untrusted, because anyone who can write the queue's files can
+change it. It can therefore select only a codec in `_SAFE`, with or without "+zstd". These codecs
+execute no code while decoding. The caller must request any other codec explicitly.
 """
 
 from __future__ import annotations
@@ -221,7 +221,9 @@ class Decoder(NamedTuple):
                 raise _failure(item, self.codec, self.path, error) from error
         try:
             raise error
-        finally:  # Break the error's reference cycle, which would keep the item in flight.
+        finally:
+            # The error's traceback refers to this frame. Delete the locals, or the resulting cycle
+            # would keep `item` alive, and thus in flight, until the next garbage collection.
             del item, error
 
 

@@ -12,7 +12,10 @@ from collections.abc import Iterator
 from typing import Any
 
 DIGITS = 12
-"""The number of hex digits in a type's hash. "msgpack:<hash>+zstd+aes" must fit 31 characters."""
+"""The number of hex digits in a fingerprint.
+
+A codec name has at most 31 characters, and the longest one is "msgpack:<fingerprint>+zstd+aes".
+"""
 
 
 def fingerprint(type: Any) -> str:

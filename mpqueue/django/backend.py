@@ -119,7 +119,8 @@ class Backend(BaseTaskBackend):
             errors=[],
             worker_ids=[],
         )
-        # TaskResult has converted each multidict to a dict with only one value for each key.
+        # Refuse a multidict, such as a QueryDict, that has several values for a key. TaskResult has
+        # silently kept only one of them in its copy of the arguments, so check the originals.
         for mapping in dicts.dict_subclasses([args, kwargs]):
             dicts.require_single_values(mapping)
         message = {
@@ -136,8 +137,9 @@ class Backend(BaseTaskBackend):
         try:
             queue.put_nowait(message, delay=delay)
         except QueueRemoved as error:
-            # Do not repeat the put, because it may have added the task to the original queue. The
-            # error must also be reported, because earlier tasks may have been lost with that queue.
+            # The queue's directory was deleted or replaced. Do not retry with a new handle, because
+            # the put may already have added the task to the old queue. The caller must also see the
+            # error, because earlier tasks may have been lost with that queue.
             _discard_handle((self.alias, task.queue_name), queue)
             error.add_note("The task backend has closed the queue. The next enqueue() reopens it.")
             raise

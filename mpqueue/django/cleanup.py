@@ -50,8 +50,9 @@ def roll_back(*, close: bool) -> None:
     A connection is always closed if its rollback fails, or if the task entered an `atomic()` block
     and never left it.
 
-    Django's own cleanup after a request is not enough. It misses a transaction that was begun with
-    raw SQL, and leaves a connection with an open `atomic()` block unusable.
+    The cleanup that Django runs after a request is not enough. It does not notice a transaction
+    that was begun with raw SQL. It also leaves a connection unusable if an `atomic()` block is
+    still open.
     """
     for connection in _open_connections():
         raw, reusable = connection.connection, False
@@ -78,9 +79,9 @@ def recover_pools() -> None:
 
     Close the connections of threads that have ended, which returns those connections to their pool.
 
-    Connections of live threads cannot be closed, because they may still be in use. If a pool has
-    run out of connections, it is replaced with a new pool instead. Connections that were borrowed
-    from the old pool stay open.
+    The connections of live threads may still be in use, so they stay open. If a pool has failed to
+    provide a connection, close that pool, so that Django creates a new one for the next query.
+    Connections that were borrowed from the old pool remain usable.
     """
     borrowers = _borrowers.copy()
     for connection, thread in borrowers.items():

@@ -64,8 +64,9 @@ def run_task(alias: str, queue_name: str, pool_started: float, message: Any) -> 
     task. An exception from the task propagates to the pool.
 
     The item may name a task that this worker lacks, or whose parameters do not match the item's
-    arguments. If the item was put after the pool started and is less than _DEPLOY_SECONDS old,
-    raise NeedsRestart. Otherwise, raise LookupError or TypeError.
+    arguments. If the item was put after the pool started and is less than _DEPLOY_SECONDS old, it
+    may come from newer code, so raise NeedsRestart to have it retried. Otherwise, raise LookupError
+    for a missing task or TypeError for mismatched arguments.
     """
     result = _result(alias, queue_name, pool_started, message)
     db.reset_queries()

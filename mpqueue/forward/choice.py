@@ -42,8 +42,9 @@ class Choice:
             for problem, reported in self._problems.items():
                 if self.value and not reported:
                     self._problems[problem] = True
-                    # Only the displayed text may change, because the state file stores a hash of
-                    # the original.
+                    # Shorten the separator for display only. The summary itself must keep its
+                    # wording, because the state file identifies a possible loss by a hash of that
+                    # summary.
                     reason = problem.replace(EXTENT_SEPARATOR, ": ")
                     self._warn(f"--acked {self.value} applies because {reason}")
         if self.value and not self._problems:

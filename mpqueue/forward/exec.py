@@ -13,8 +13,8 @@ sequence, loop or pipeline fails if any of its commands fails.
 An interrupted command cannot report its progress, so forwarding resumes from the offset stored in
 the queue. A batch may therefore be repeated. A repeated record has the same `id` as before.
 
-The forwarder does not rewind the offset in the queue when it resends acked records, so that offset
-cannot show the progress of a resend. The sink saves that progress separately, in `Command.receipt`.
+The offset in the queue stays unchanged while the forwarder resends acked records, so it cannot show
+the progress of a resend. The sink saves that progress separately, in `Command.receipt`.
 """
 
 from __future__ import annotations
@@ -51,10 +51,11 @@ _FIRST_RUNS = 10
 # secrets. Other users can read a process's command line, but not its environment.
 _VARIABLE = b"_MPQUEUE_COMMAND"
 _SCRIPT = (
-    # If a signal without a trap kills a command, Bash prints that command's text, which may contain
-    # secrets. The script therefore traps every signal, except for those after `trap -`, which
-    # need no trap. SIGKILL gets an empty trap, the only kind that a subshell inherits. The other
-    # signals cannot have an empty trap, because the command would then ignore them.
+    # If a signal kills a command and the shell has no trap for that signal, Bash prints the
+    # command's text, which may contain secrets. The script therefore traps every signal, and then
+    # uses `trap -` to exempt those for which Bash prints no text. A subshell inherits only empty
+    # traps, so SIGKILL gets an empty one. The other signals cannot have an empty trap, because the
+    # command would then ignore them.
     b'[ -z "$BASH_VERSION" ] || { trap "exit 1" {1..64}; trap "" KILL; '
     b"trap - INT PIPE CHLD CONT TSTP TTIN TTOU URG WINCH; shopt -s inherit_errexit 2>/dev/null; }; "
     b'set -e; eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
@@ -147,11 +148,11 @@ class Command(BaseSink):
         return self._confirmed
 
     def _load_omissions(self) -> str:
-        """Return "", because a command cannot store a list of the items that it did not receive.
+        """Return "", which stands for an empty list of the items that the sink lacks.
 
-        This sink does not need such a list. Other sinks need it if the queue is rolled back to a
-        snapshot while they keep their offset. This sink's offset is stored in the queue, so it is
-        rolled back too.
+        A command cannot store such a list, but does not need one. Other sinks need it because they
+        keep their offset if the queue is rolled back to a snapshot. This sink's offset is stored in
+        the queue, so it is rolled back too.
         """
         return ""
 
@@ -227,9 +228,10 @@ class Command(BaseSink):
                 _VARIABLE: os.fsencode(self._command),
             },
             start_new_session=True,
-            # If this process dies, the reaper process sees its pipe close, and finds the command
-            # by the ID in its environment. The child has that environment only after exec().
-            # Let the child keep the pipe open until then, so that the reaper cannot overlook it.
+            # If this process dies, a pipe to the reaper process closes. The reaper then kills the
+            # command, which it finds by an ID in the command's environment. The child has that
+            # environment only after exec(). With close_fds=False, the child holds the pipe open
+            # until exec(), so the reaper cannot start its search too early.
             close_fds=False,
         )
         try:

@@ -294,9 +294,9 @@ class LinesFile(BaseSink):
 
         WriteConflict tells the forwarder that the batch was not written. After any other error, the
         forwarder reads the sink offset, and assumes that the batch was written if that offset has
-        advanced. That would be wrong if the file has different items with the same offsets. This
-        happens if the queue's machine is reverted to a snapshot that includes its memory, while the
-        file is on another machine.
+        advanced. That would be wrong if the file has different items with the same offsets. For
+        example, the queue's virtual machine is reverted to a snapshot that includes its memory, and
+        reuses offsets. A file on another machine is not reverted, and keeps the old items.
         """
         try:
             if self._file is not None:

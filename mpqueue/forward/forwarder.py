@@ -16,10 +16,10 @@ I4  `Sink.last_offset()` runs all of the sink's checks. It is called on every co
 I5  Records that a broker loses in a failover are resent only while a forwarder is running. Before a
     run ends successfully, the forwarder therefore waits for the broker's replicas, and warns if one
     of them may lack records.
-I6  An acked item expires only if its `retain` period has ended and a later check of the sink has
-    succeeded. During an outage of any length, the queue therefore keeps the items that a failover
-    may have lost. A resend restarts the `retain` period of all retained items. The time of the
-    resend is saved, so later runs observe the new period too.
+I6  An acked item expires (is deleted from the queue) only if its `retain` period has ended and a
+    later check of the sink has succeeded. During an outage of any length, the queue therefore keeps
+    the items that a failover may have lost. A resend restarts the `retain` period of all retained
+    items. The time of the resend is saved, so later runs observe the new period too.
 """
 
 from __future__ import annotations
@@ -93,22 +93,23 @@ class Forwarder:
         batch: The maximum number of records in a batch.
         batch_bytes: The maximum total body size of a batch, in bytes. A single item may exceed it.
         linger: Seconds to wait for more items after the first item of a batch.
-        retry_timeout: Seconds to keep retrying an unavailable sink. With None, a failure of the
-            first connection is raised, and later failures are retried indefinitely. However, with
-            None, `run(once=True)` gives up if the first ten runs of an `exec:` command all fail.
+        retry_timeout: Seconds to keep retrying an unavailable sink. If it is None, a failure of the
+            first connection is raised, and later failures are retried indefinitely. The exception
+            is `run(once=True)` with an `exec:` sink, which then gives up if the command has failed
+            ten times and has never worked.
         wait: Seconds to wait for another consumer to exit.
         strict: Raise `SinkLost` if the sink has lost records that cannot be resent.
         acked: What to do if the sink lacks acked items, and the forwarder cannot tell whether they
-            were lost. "resend" sends them again or counts them as lost, "skip" continues without
-            them, and None raises `SinkRefused`. For example, the argument is needed after a switch
-            to an empty sink or an unused name. It is also needed if the queue has no record of what
-            was sent, or if items are gone after a change to the sink's storage. It applies only
-            until `run()` has connected once. "skip" dismisses the possible losses for which earlier
-            runs raised `SinkRefused`. If there are none, it can dismiss one new possible loss.
-        trust_backup: For a queue that was restored from a backup, declare that the original queue's
-            forwarder neither counted a loss nor raised `SinkRefused` after the backup. If any items
-            were forwarded before the backup, the restored queue's first run needs either this
-            argument or `acked="resend"`.
+            were lost. This happens, for example, after a switch to an empty sink or an unused name,
+            if the queue has no record of what was sent, or if items are gone after a change to the
+            sink's storage. "resend" sends the items again or counts them as lost, "skip" continues
+            without them, and None raises `SinkRefused`. "skip" applies only to the possible losses
+            for which earlier runs raised `SinkRefused`, or to one new possible loss if there were
+            none. The argument has no effect after `run()` has connected once.
+        trust_backup: Use this argument for a queue that was restored from a backup. It declares
+            that, after the backup was made, the original queue's forwarder neither counted a loss
+            nor raised `SinkRefused`. If any items were forwarded before the backup, the restored
+            queue's first run needs either this argument or `acked="resend"`.
         on_warning: Receives warnings for the operator. By default they are logged.
 
     Raises:
@@ -153,9 +154,9 @@ class Forwarder:
     _has_sent = False  # Whether check() found that this queue or its original has sent any item.
     _unverified: tuple[str, ...] = ()  # What check() could not verify.
     # The exception types that indicate a requested stop, such as SIGTERM. If one of them is raised,
-    # run() checks the sink once more and re-raises it. The caller then shows the count of lost
-    # items to the user, so run() clears that count in the state file, as it does for SinkLost.
-    # After any other exception, the count stays in the file for the next run to report.
+    # run() checks the sink once more and re-raises the exception. The caller must then show `lost`
+    # to the user, because run() marks those losses as reported in the state file. run() does the
+    # same for SinkLost. After any other exception, the losses are left for the next run to report.
     _reported_after: tuple[type[BaseException], ...] = ()
     # Called just before run() collects its results and clears the counts that it reports.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
@@ -330,9 +331,9 @@ class Forwarder:
                         f"missing; the next run{how} writes them again or counts them as lost"
                     )
                 else:
-                    # End the sink's minimum retention period before the consumer closes. The
-                    # consumer then frees the acked items that were kept only for that period.
-                    # Producers cannot free them.
+                    # Some sinks make the queue keep acked items for `_min_retain_s` seconds. Cancel
+                    # that minimum now, so that the consumer frees those items when it closes. They
+                    # would otherwise keep using space, because producers cannot free them.
                     with suppress(MpqueueError):
                         self._queue._retain_at_least(0)
 
@@ -600,8 +601,9 @@ class Forwarder:
                 self.sent += accepted
                 feed.unacked += items[done : done + accepted]
                 done += accepted
-                # If another batch is ready, skip this save. Adding that batch to the ledger also
-                # saves this one's confirmation.
+                # If this batch is complete and the next one is already reserved, do not save yet.
+                # The state file is saved when the next batch is added to the ledger, and that save
+                # includes the confirmation of this batch.
                 if done < len(items) or not feed.has_next:
                     self._save_and_ack(feed, reconciler)
             else:
@@ -685,9 +687,12 @@ class Forwarder:
     ) -> Iterator[None]:
         """Add the records to the ledger before the `with` block can store them in the sink.
 
-        They are normally added before the block runs. If the sink supports it and the records leave
-        no gap, they are added during the write, just before the sink commits. At the same point,
-        the items of the previous write are acked, unless `feed` is None.
+        The records are normally added before the block runs. To save time, they are instead added
+        during the write, just before the sink commits, if the sink supports that and the records
+        directly follow the sink's last record.
+
+        Unless `feed` is None, the items of the previous write are acked as soon as the records have
+        been added.
         """
 
         def offer() -> None:
@@ -697,9 +702,9 @@ class Forwarder:
 
         if feed is not None and reconciler.needs_acks(records):
             self._save_and_ack(feed, reconciler)
-        # Read `_calls_before_commit` from the class and not from the instance. A proxy object may
-        # return the real sink's value, but fail to pass an assignment to `_before_commit` on to
-        # that sink.
+        # Read `_calls_before_commit` from the class, so that it is false for a proxy that wraps a
+        # sink. A proxy may forward attribute reads but not assignments. The real sink would then
+        # never get the `_before_commit` callback, and the batch would not be added to the ledger.
         overlaps = getattr(type(self._sink), "_calls_before_commit", False)
         if not (overlaps and reconciler.is_continuation(records)):
             offer()

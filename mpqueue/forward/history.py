@@ -37,9 +37,9 @@ def _first_queued(
 ) -> Position:
     """Return the position of the first queued item for which `accept` returns true.
 
-    The search stops at the first unfinished put, and after the position `until` unless that is 0.
-    If it finds no item, return the position of the unfinished put at which it stopped, or else the
-    position that the next put will get.
+    The search stops at the first unfinished put. If `until` is not 0, it also stops after that
+    position. If no item is found, return the position of the first unfinished put that the search
+    has seen, or else the position that the next put will get.
     """
     stats, puts = queue._counter_stats(), UnfinishedPuts()
     with reader.inspect(queue.path) as view:
@@ -157,9 +157,9 @@ def is_delayed(queue: Queue[Any], position: Position) -> bool:
 def verified_until(queue: Queue[Any], ledger: Ledger, stored: Iterable[Offset]) -> Position:
     """Return the position up to which `--acked resend` need not resend records, or 0.
 
-    `stored` yields the offsets of the sink's records in ascending order. This function goes through
-    the ledger's confirmed records until it reaches one that the sink lacks. Among the records
-    before that one, it returns the last that is gone from the queue, or 0 if none is gone.
+    `stored` yields the offsets of the sink's records in ascending order. This function finds the
+    first confirmed record in the ledger that the sink lacks. Among the records before that one, it
+    returns the position of the last that the queue no longer stores, or 0 if there is none.
 
     For example, the sink has items 1 to 8 of 10, and the queue still stores items 6 to 10. The
     result is item 5. Items 6 to 8 are resent although the sink has them, because a resend also

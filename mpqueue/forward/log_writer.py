@@ -79,9 +79,9 @@ from mpqueue.forward.sink import BaseSink, RecordRefused, SinkChanged, SinkRefus
 from mpqueue.pipeline import ONCE_ID
 
 _COMPARED_RECORDS = 8  # This many consecutive records are compared with the end of a log.
-# A log that should be new counts as a restored copy if it ends with this many consecutive records,
-# or has _COMPARED_RECORDS consecutive records in its last CHUNK bytes. Fewer do not count, because
-# another program's lines can equal a record by chance.
+# After a rotation, the log should be new. It counts as a restored copy if it ends with this many
+# consecutive records that logd wrote earlier, or if its last CHUNK bytes contain _COMPARED_RECORDS
+# such records. Fewer do not count, because another program's lines can equal a record by chance.
 _RESTORED_RECORDS = 2
 # The notes in the state file normally hold `LogWriter.style`, the name of the log's line format.
 _MIXED = "mixed"  # Replaces that name if the log may have lines in several formats.
@@ -98,7 +98,7 @@ _EMPTIED_TWICE = (
 class LogFile(BaseSink):
     """A `Sink` that appends the bodies of records to a file. It stays open until `release()`."""
 
-    # Lines have no IDs, so the offset of a log that has lost lines can be too low.
+    # Lines have no IDs, so after a loss the offset is an estimate. The log may have later records.
     _offset_is_exact = False
     _can_fail_back = False
     _min_retain_s = COPY_WINDOW_S
@@ -163,8 +163,9 @@ class LogFile(BaseSink):
         try:
             self._file._require_checkpoint()
         except OSError as error:
-            # Report that nothing was written. If the machine was reverted to a snapshot of its
-            # memory, the checkpoint can describe other records with this batch's offsets.
+            # WriteConflict tells the forwarder that nothing was written. It must not infer that
+            # from the checkpoint's position. If the machine was reverted to a snapshot of its
+            # memory, the checkpoint can describe other records that have this batch's offsets.
             raise WriteConflict(error.strerror) from error
         # An empty body marks an item that could not be decoded. Write only the records before it.
         entries = list(map(_OFFSET_AND_BODY, takewhile(_BODY, batch)))
@@ -310,9 +311,9 @@ class LogWriter(Forwarder):
 
     def _pump(self, feed: Feed, reconciler: Reconciler, once: bool, interval: float) -> None:
         super()._pump(feed, reconciler, once, interval)
-        # While the log's directory is missing, routine checks only mark the log as stale, because
-        # the directory may reappear. The run must not end with a stale log, so force it to be
-        # reopened.
+        # A log is stale if its checkpoint file has changed or vanished. While the log's directory
+        # is missing, routine checks tolerate that, because the directory may reappear. The run must
+        # not end in that state, so raise an error that makes the forwarder reopen the log.
         if self._file.stale:
             raise SinkChanged(
                 "another program has changed, replaced or deleted the checkpoint file (.mark)"
@@ -369,10 +370,10 @@ class LogWriter(Forwarder):
         if uuid in ancestors:
             position = min(position, position_of((ancestors[uuid] + 1, 0)) - 1)
         related = uuid == self._queue.uuid or uuid in ancestors
-        # A missing ledger is normal on the first run, so treat it as lost only if logd has written
-        # records before. Assume that it has if the state file is not empty, or if the checkpoint
-        # comes from this queue or its original. The exception is an empty state file together with
-        # a checkpoint that has no position, which shows that the earlier run wrote nothing.
+        # A missing ledger is normal on the first run, so treat it as lost only if logd has run
+        # before. That is assumed if the state file is not empty. It is also assumed if the
+        # checkpoint comes from this queue or its original, unless the state file exists but is
+        # empty and the checkpoint has no position. Such a run was stopped before it wrote anything.
         has_run = self._state_size or (related and (position or self._state_size is None))
         ledger_lost = bool(has_run) and not file.state.sink
         outdated = file.state.sink == address and not ledger.explains(position)
@@ -509,9 +510,10 @@ class LogWriter(Forwarder):
         if not start:  # No record was recognized in the log.
             start = estimate if self._count_suffices(estimate, end, delta) else oldest
             if delta.copytruncate and start > oldest:
-                # The log was rotated by copying and truncating it (copytruncate). The copy may end
-                # with lines from another program, which make the loss look smaller. Go back further
-                # by the number of expected lines that the files lack.
+                # The log was rotated by copying and truncating it (copytruncate). If another
+                # program appended lines to it before the copy, the line count understates the loss.
+                # Search the files for the lines up to `start`, and move `start` back by one record
+                # for each line that is not found.
                 absent, _ = self._count_absent(oldest, start, delta)
                 start = file.ledger.rewind(start, absent)
             lost = delta.lines - self._count_lines(start, end)
@@ -525,9 +527,9 @@ class LogWriter(Forwarder):
             lost = delta.lines + trailing - self._count_lines(start, end)
             if lost > 0:
                 if estimate < start and not self._stores_all(estimate - 1, start):
-                    # The line that was found may really be that of an earlier record with the same
-                    # text, which the queue no longer stores. Resume at the earlier estimate to be
-                    # safe.
+                    # The matching line may belong to an earlier record with the same text, which
+                    # the queue no longer stores. Resume at `estimate`, which is before `start`,
+                    # because repeating lines is better than losing them.
                     start = estimate
                 lost = self._exclude_foreign_lines(lost, trailing, oldest, start, delta)
         already_rewritten = min(position_of(delta.repeated), end)
@@ -545,8 +547,8 @@ class LogWriter(Forwarder):
         """Return an upper bound on the number of lost lines that came from this queue.
 
         The log has lost `missing` lines, some of which another program may have written. Only the
-        records in (after, until] are considered. `trailing` is the number of lines that follow the
-        last record in the log. The result is 0 if the file is a copy made by copytruncate.
+        records in (after, until] are considered. `trailing` is the number of lines in the log after
+        the last record that was recognized. The result is 0 for a copy made by copytruncate.
         """
         if delta.copytruncate:
             return 0
@@ -587,11 +589,12 @@ class LogWriter(Forwarder):
         - The log is a copy made by copytruncate, and has lost lines. The caller checks the copy.
         - The number of lines and the last bytes are unchanged, so the log was only edited.
         - The number of lines is unchanged, and the search covered a full CHUNK bytes, in which it
-          would have recognized any unedited record. To hide a loss, another program would have had
-          to append that many bytes, in exactly as many lines as were lost.
+          would have recognized any unedited record. The lines were then probably edited in place. A
+          loss is unlikely, because another program would have had to replace it line for line.
         - The log has lost lines, and the search failed because the queue no longer stores the
-          record at `start`. In addition, either the records in (start, end] have exactly the size
-          that the file has lost, or one of those records is gone from the queue too.
+          record at `start`. In addition, the size that the file has lost must equal that of the
+          records in (start, end]. If the queue lacks one of those records too, the size is not
+          compared.
         """
         if (delta.copytruncate and delta.lines > 0) or not delta.ending:
             return True

@@ -2,12 +2,14 @@
 
 The list is stored in the sink. See `_model.forwarding.omissions.Omissions`.
 
-If the queue is rolled back to a snapshot, an item can be queued again and appear in the ledger as
-sent, although the sink never stored it and a later batch passed over it. Only the sink's list then
-shows that the item is missing. Every item that a batch passes over must therefore be added to the
-list before that batch is stored. Only delayed items are exempt, because the forwarder never acks
-one as already sent (see `Sequencer._admit`). They are common, and listing them would cost a request
-per batch.
+For example, a batch of items 5 and 6 is added to the ledger. The sink rejects item 5, which is
+dead-lettered, and a second batch with only item 6 *passes over* item 5. If the queue is then rolled
+back to a snapshot from before the rejection, item 5 is queued again and the ledger lists it as
+sent. Only the sink's list shows that the sink lacks it.
+
+Every item that a batch passes over must therefore be added to the list before that batch is stored.
+Only delayed items are exempt, because the forwarder never acks one as already sent (see
+`Sequencer._admit`). Delayed items are common, and listing them would cost a request per batch.
 
 A range that a batch passes over is known to consist of delayed items if all of the following are
 true:
@@ -99,8 +101,8 @@ class OmissionList:
         if after < (start := min(self.saved.start, until)):
             self.ranges.add((after, start))
         self._is_unused = not last
-        # This condition excludes logd, whose list is not exact. If logd cannot identify the lost
-        # records, it lists every record that it has written.
+        # logd's list must not be added to `_exact`, because logd lists every record that it has
+        # written if it cannot identify the lost ones. `records_reboots` is false for logd.
         if self.records_reboots:
             exact = self.saved.ranges[self.is_full :]
             self._exact.update(Omissions(0, exact).between(after, until))
@@ -156,11 +158,12 @@ class OmissionList:
         Rolling the queue back to a snapshot also rolls back its count of lost items, but not the
         sink's copy of that count. The result is the larger of two estimates:
 
-        - The sink's count minus the queue's count, but at most the number of acked items that the
-          ledger lists and the sink may lack. This estimate is too low if the forwarder has since
-          counted losses on another server.
+        - The sink's count minus the queue's count. For example, if the sink has 5 and the queue has
+          2, then 3 losses were erased. This estimate is capped at the number of acked items that
+          are in both the ledger and the sink's list. It is too low if the queue's count has since
+          grown because of losses on another server.
         - The number of acked items that the ledger lists as sent or presumed sent, but that the
-          sink certainly lacks according to its list. This estimate is at most the sink's count.
+          sink certainly lacks according to its list. This estimate is capped at the sink's count.
         """
         ledger, counted = self._file.ledger, self.saved.lost
         listed = [span for each in self.ranges for span in ledger.between(*each)]
@@ -208,8 +211,10 @@ class OmissionList:
 
     def _is_exempt(self, skipped: Range, stats: Stats) -> bool:
         (epoch, seq), (last_epoch, last_seq) = map(offset_of, skipped)
-        # A range is not exempt if recovery may have removed items from it. Recovery removes
-        # incomplete items at the end of an epoch, and corrupt items anywhere in the earlier epochs.
+        # A range must be listed if recovery may have removed items from it, because those were not
+        # necessarily delayed items. Recovery removes incomplete items at the end of an epoch, which
+        # affects a range that spans two epochs. If the queue has reported corruption, recovery may
+        # also have removed items anywhere before the current epoch.
         recovered = epoch < (stats.epoch if stats.loss_events else last_epoch)
         return not last_seq or (seq + 1 >= self._exempt_from and not recovered)
 

@@ -11,9 +11,9 @@ may limit the size of a request.
 An outage or a rate limit causes the same failures as a size or time limit, and smaller writes make
 a rate limit worse. Three rules keep writes large in those cases:
 
-- A failed write is retried several times at the same size if a write with at least as many records
-  has succeeded before. This does not apply if the write has reached the forwarder's own timeout, or
-  if its size in bytes is near or above one that has already failed.
+- If a write with at least as many records has succeeded before, a failed write is retried several
+  times at the same size. It shrinks sooner if it has reached the forwarder's own timeout, or if its
+  size in bytes is near or above a size that has already failed.
 - After the size has been reduced, each successful write doubles it.
 - A size that fails repeatedly and never succeeds is probably above a real limit. Writes stay below
   that size, and try it again at increasing intervals until it succeeds.
@@ -32,7 +32,9 @@ from mpqueue.forward.record import Record
 from mpqueue.forward.sink import BaseSink, SinkUnavailable
 
 _SLOW_S = 1.0  # A write that fails after this long may have reached another program's timeout.
-_STEP = 4  # A failure divides the write size, or multiplies the timeout or interval, by this.
+# A failure can divide the write size by this factor. The factor also multiplies the timeout of a
+# single record, and the number of successful writes before a failed size is tried again.
+_STEP = 4
 # The maximum interval, in successful writes, before a size that has failed is tried again. If the
 # sink really has a size limit, about one write in this many fails.
 _MAX_SUCCESSES_NEEDED = 64
@@ -54,7 +56,8 @@ class Pacer:
         self._sink = sink
         self._timeout_s = sink.write_timeout
         self._limit = math.inf  # The maximum size of a write, in bytes.
-        # The size of the largest failed write. `_limit` is removed once it has grown to this size.
+        # The size of the largest failed write. Once `_limit` reaches it, writes are unlimited
+        # again.
         self._failed_size = 0
         # A size that has failed and has not succeeded since then, or infinity if there is none.
         self._suspect_size = math.inf

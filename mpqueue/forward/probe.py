@@ -109,9 +109,10 @@ class Prober:
 
     This class writes to the state file only in `save_doubt()` and for `Source.annotate`.
 
-    With --acked resend, some sinks reset their offset at once. Before that happens, this class
-    calls `require_resendable` with the position after which the records will be resent. With
-    --strict, that function raises SinkLost if any of those records is gone from the queue.
+    With --acked resend, some sinks reset their offset as soon as they are opened, which cannot be
+    undone. This class therefore first calls `require_resendable` with the position after which the
+    records will be resent. With --strict, that function raises SinkLost if any of those records is
+    gone from the queue.
     """
 
     def __init__(
@@ -178,7 +179,8 @@ class Prober:
         watches += tuple(self._watch_forgotten(state))
         watched = [self._check_watch(found, watch) for watch in watches]
         saved, bases, gaps = self._check_bases(state, found.bases)
-        # If --acked skip has just abandoned a former name, also drop the watches for that name.
+        # If --acked skip has just ended the checks of a former name, also drop the watches (the
+        # other ranges that are still checked) for that name.
         abandoned = _places(found.bases) - _places(saved)
         watched = [(each, end) for each, end in watched if (each.uuid, each.name) not in abandoned]
         if not (has_sent := position_of(state.offset) > end_of(saved)):
@@ -187,9 +189,11 @@ class Prober:
         ends = {until for _, until in gaps}
         gone = [base for base in saved if base.name and base.position in ends]
         if last and saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
-            # An earlier run used --acked skip because its sink lacked the early items. This sink
-            # has some of those items, so it must be another sink, which the queue used before that
-            # run. Check it again without the ranges that were skipped.
+            # An earlier run switched to a sink that lacked the early items, and --acked skip
+            # declared that they need not be sent there. The open sink ends with one of those items,
+            # so the forwarder must have returned to a sink that it used before that switch. This
+            # sink is expected to have the early items, so check it again as if they had not been
+            # skipped.
             _, bases, gaps = self._check_bases(state, without_skips(saved))
             last = self._open(queue.uuid, own, (end_of(bases), _NO_END))
         stats = queue._counter_stats()
@@ -221,20 +225,23 @@ class Prober:
         """Return whether the sink's last record, at `position`, is not the item that was sent.
 
         The offset alone does not identify the item. If a virtual machine is reverted to a snapshot
-        that includes its memory, the queue keeps its epoch and reuses the offsets of the items that
-        it sent after the snapshot. Even a confirmed offset is ambiguous then, because the sink may
-        have been restored from a backup that has those earlier items.
+        that includes its memory, the queue keeps its epoch. It then gives new items the offsets of
+        items that it sent before the revert. Even a confirmed offset is ambiguous, because the sink
+        may since have been restored from a backup that has the old item at that offset.
 
         The result is False if the queue's files no longer have the item.
         """
-        # An earlier run may have sent an encrypted item as plaintext, and this one may not decrypt.
+        # Do not compare a confirmed item of an encrypted queue. An earlier run may have sent the
+        # decrypted body, whereas this run may have no key, so the same item would appear to differ.
         encrypted = "+aes" in self._queue.options.codec
         if not position or (encrypted and position <= self._ledger.confirmed):
             return False
         expected = self._records_between(position - 1, position)
         unlisted = position > self._ledger.confirmed and not self._ledger.was_sent(position)
         if unlisted and history.is_delayed(self._queue, position):
-            # is_foreign() accepts such an item although the ledger does not list it.
+            # is_foreign() accepts a queued, delayed item as the sink's last record even if the
+            # ledger does not list it. Build a ledger with only that item, so that it is compared
+            # too.
             ledger = Ledger(position)
             ledger.sink, ledger.spans = position - 1, [Span(position, position, 1)]
             expected = history.missing_records(self._queue, ledger, 0)
@@ -262,8 +269,10 @@ class Prober:
         """
 
         def answer(doubt: Doubt = Doubt.UNREAD, *_: object) -> str | None:
-            # Give the sink the value of --acked only if it asks whether to use a server that may be
-            # a former primary. The answer to that question applies to all names and UUIDs.
+            # The sink calls this function to report a possible loss. Normally return None, so that
+            # the sink refuses and the range counts as gone. The exception is the question whether
+            # to use a server that may be a former primary. That concerns the whole server and not
+            # only this range, so --acked answers it as usual.
             asks = doubt is Doubt.FORMER_PRIMARY
             return self._answer_sink(watch.uuid, watch.name, 0, doubt) if asks else None
 
@@ -319,9 +328,9 @@ class Prober:
         - The parts that the sink has lost.
 
         If all records of a former name are gone or unreadable, --acked skip abandons that name, so
-        that it is no longer checked. However, if this run switches to an unused name, "skip" only
-        means that the acked items need not be sent under the new name. The former name's records
-        then count as missing if they are gone.
+        that it is no longer checked. The exception is a run that changes --name to an unused name.
+        In that run, "skip" only means that the acked items need not be sent under the new name. If
+        they are also gone from the former name, they count as missing.
         """
         abandoned: list[Base] = []
         renaming = self.questions.renaming
@@ -391,7 +400,9 @@ class Prober:
         switch = Switch.begin(before, plan, self._ledger, self._queue.uuid)
         found = {uuid: self._look_up(uuid, state) for uuid in switch.uuids}
         switch = switch.observing(found)
-        # A receipt also depends on the name and UUID, so it is comparable only if they match.
+        # If the sink does not recognize the last run's receipt, it is a different database. That
+        # test is valid only if the name and UUID are unchanged, because a receipt depends on them
+        # too.
         if before.name == state.name and not plan.bases and before.receipt > 0:
             self._is_elsewhere = rejects(before.receipt)
         if any(found.values()):
@@ -573,9 +584,10 @@ class Prober:
     def questions_in(self, error: SinkError) -> set[int]:
         """Return the hashes of the possible losses that --acked skip may dismiss in the next run.
 
-        They are the possible loss that caused `error`, and any that result from a missing ledger.
-        This method appends the latter to the error's message, so that the operator sees everything
-        that "skip" will dismiss. If "skip" cannot dismiss `error`, the result is empty.
+        The result covers the possible loss that caused `error`. If the ledger is missing, it also
+        covers the possible losses that follow from that, and this method adds them to the error's
+        message. The operator thus sees everything that "skip" will dismiss. If "skip" cannot
+        dismiss `error`, the result is empty.
         """
         questions, state = self.questions, self._file.state
         # "skip" never dismisses a loss that the sink reports during a switch to an unused name.
@@ -695,7 +707,8 @@ class Prober:
     def _count_received(self, spans: Sequence[Span]) -> int:
         """Implement `Source.count_received`."""
         if (omissions := self._load_omissions()) is None:
-            # Without the sink's list of unsent items, any presumed item may be a dead letter.
+            # Count only the items that were certainly sent. An item that is only presumed sent may
+            # have been dead-lettered instead, and this sink keeps no list that would show it.
             return count_certain(spans)
         presumed = history.presumed_items(self._queue, spans)
         stored = sum(not omissions.between(each - 1, each) for each in presumed)

@@ -137,19 +137,22 @@ class Reconciler:
     def _mark_server(self, found: Probe) -> Probe:
         """After a reboot of the queue's machine, store the queue's new epoch in the sink.
 
-        A reboot may have rolled the queue's disk back. If items were queued at that time, the
-        server may lack some of them although it has later ones. This method first arranges for
-        those queued items to be sent under new offsets. The epoch that it then stores tells later
-        connections that they need not repeat this step for this server.
-        `_model.forwarding.omissions.Reboots` has the details.
+        A reboot may have rolled the queue's disk back. For example, the forwarder passed over item
+        6 and sent item 7 to this server, and the rollback has queued item 6 again. The server's
+        offset, 7, then wrongly implies that the server has item 6.
+
+        This method first arranges for such queued items to be sent under new offsets. It then
+        stores the epoch in the server, which tells later connections that the first step is done
+        for this server. `_model.forwarding.omissions.Reboots` has the details.
 
         Return a copy of `found` whose `state` is the one to save in the state file.
         """
         file, state, epoch = self._file, found.state, self._queue._counter_stats().epoch
         reboots = file.reboots
         for (_, until), written in self._omissions.diverged.items():
-            # The epoch can be stored in the sink only for the current name and UUID. If this range
-            # was sent under a former name or UUID, mark it as trusted in the state file instead.
+            # The server may lack the items in this range, which end at `until`. Storing the epoch
+            # in the server settles that question only for the current name and UUID. For a former
+            # name or UUID, record in the state file instead that the range needs no further check.
             if until <= end_of(found.bases):
                 reboots = reboots.trusting(written, until)
         if state.reboot < epoch and offset_of(history.oldest_queued(self._queue))[0] < epoch:
@@ -206,11 +209,11 @@ class Reconciler:
         """Open and examine the sink."""
         self.report, before = self.report._replace(rejected=0), self._omissions.saved
         found = self.prober.probe()
-        # The sink stores a copy of the loss count. If that copy has decreased, a failover may have
-        # brought back records that were counted as lost. The forwarder's own count may then be too
-        # high, but it cannot be lowered. The ledger no longer lists those records, so the forwarder
-        # would not notice if the sink lost them again. If the sink's list of omitted items has also
-        # changed, report the count as an upper bound.
+        # The sink stores a copy of the forwarder's count of lost records. If that copy has
+        # decreased, the broker has switched to an older server, which may still have records that
+        # were counted as lost. Do not lower the count, because the ledger no longer lists those
+        # records and a second loss of them would go unnoticed. Instead, report the count as an
+        # upper bound, unless both servers list the same omitted items.
         if self._file.state.unreported and found.counted < before.lost:
             omitted = self._omissions.saved.between(0, found.position)
             self.report = self.report.bounded(omitted == before.between(0, found.position))
@@ -221,8 +224,8 @@ class Reconciler:
 
         If the last run used the same address and name, also update the state file:
 
-        - Save that number. The next run then knows of the loss even if it uses another sink, or if
-          other clients have since written to the sink and so hidden the loss.
+        - Save the number of missing items. The next run then knows of the loss even if it uses
+          another sink, or if other clients have since written to the sink and so hidden the loss.
         - If `renew` is true and nothing is missing, save the sink's current receipt for every name
           and UUID.
         """
@@ -249,18 +252,18 @@ class Reconciler:
     def _find_unproven(self, found: Probe) -> Iterator[Range]:
         """Yield the ranges of queued items that the sink may lack although it has later ones.
 
-        For example, an item is dead-lettered, later items are sent, and the queue's disk is then
-        rolled back to a snapshot. A rollback begins a new epoch, so only earlier epochs are
-        checked.
+        For example, item 5 is dead-lettered and item 6 is sent. The queue's disk is then rolled
+        back to a snapshot in which item 5 is still queued, and the sink offset wrongly implies that
+        the sink has item 5. A rollback begins a new epoch, so only earlier epochs are checked.
 
-        If the sink supports it, this method reads the offsets of the sink's records. It yields the
-        items that it does not find there. Which items it checks depends on the sink:
+        This method reads back the offsets of the sink's records, if the sink supports that, and
+        yields the items that are not among them. The items that are checked depend on the sink:
 
-        - If the sink does not store `Omissions`, it checks even confirmed items, because the sink
+        - If the sink does not store `Omissions`, even confirmed items are checked, because the sink
           may have lost them after the snapshot.
-        - If the sink stores `Omissions` and has gained a partition, it checks only unconfirmed
-          items. After the snapshot, the new partition may have received those items and lost them.
-        - If the sink stores `Omissions` and has not gained a partition, it checks nothing.
+        - If the sink stores `Omissions` and its table has gained a partition, only unconfirmed
+          items are checked. The new partition may have received and lost them after the snapshot.
+        - If the sink stores `Omissions` and has gained no partition, nothing is checked.
         """
         has_list = self._omissions.is_kept
         if not found.last or (has_list and not self._sink._has_outgrown(found.state.receipt)):
@@ -278,9 +281,10 @@ class Reconciler:
             for position in history.queued_until(self._queue, until, latest):
                 if position <= self.ledger.confirmed and self.ledger.was_sent(position):
                     raise self._refusal(Problem(Reason.NEVER_SENT, offset_of(position)))
-        # The sink offset normally proves that the sink stored the record at that offset. There are
-        # two exceptions. If `_offset_is_exact` is false, the sink may only be repeating the offset
-        # that the forwarder gave it. If `has_list` is true, a partition may have lost the record.
+        # The sink offset normally proves that the sink has the record at that offset. There are two
+        # exceptions. If `_offset_is_exact` is false, the sink may only be repeating the offset that
+        # the forwarder gave it. If `has_list` is true, this code runs only because the table has a
+        # new partition, and that partition may have lost the record.
         stored = {found.position} if self._sink._offset_is_exact and not has_list else set()
         for offset in self._sink._read_back(offset_of(end + 1)):
             stored.add(position_of(offset))
@@ -315,10 +319,11 @@ class Reconciler:
         gives new items the offsets of items that it has already sent. If the next write then
         failed, the forwarder would find those offsets in the sink and assume that it had succeeded.
 
-        A broker stores the enqueue time of its last item, which normally reveals reused offsets.
-        However, a moved or imported item keeps its original enqueue time, and a file sink stores no
-        time to compare. In those cases, this method checks the sink, unless the sink was already
-        checked after the batch's last item was put.
+        The extra check is normally unnecessary, because a broker stores the enqueue time of its
+        last item, and a different time reveals a reused offset. That does not work for a moved or
+        imported item, which keeps its original enqueue time, or for a file sink, which stores no
+        time to compare. This method checks the sink only in those cases, and only if the batch's
+        last item was put after the previous check.
         """
         if batch.items[-1].seq < self._checked_seq:
             return
@@ -378,9 +383,9 @@ class Reconciler:
     def verify_bases(self) -> None:
         """Before a write, check that the sink still has the records of a former name or UUID.
 
-        The check is needed only until the sink has a record under this queue's own UUID and name.
-        Until that record exists, the sink reports no offset for this queue whether or not it has
-        lost data, so a write would not reveal a loss.
+        A write normally reveals a loss, because it fails if the sink offset has moved back.
+        However, the sink has no offset under the queue's current UUID and name until it has stored
+        a first record under them. This method does nothing once that record exists.
 
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
@@ -467,7 +472,7 @@ class Reconciler:
         """Return the number of leading records that the sink already has.
 
         Raises:
-            SinkRefused: A record is not above the sink offset, but was never sent.
+            SinkRefused: A record is at or below the sink offset, but was never sent.
         """
         latest = self._file.state.offered_time
         # Use an index, because iterating over `PlainRecords` builds a `Record` for every item.
@@ -590,9 +595,11 @@ class Reconciler:
         file, state, position = self._file, self._file.state, position_of(offset)
         file.apply(Change(position - 1, position))
         if self.ledger.end < position:
-            # After a power cut, all items up to the offset `offered` are presumed sent, which would
-            # put this record back in the ledger. Reset `offered` to zero. Lowering it to the
-            # ledger's end would be wrong, because later records may have been sent and lost.
+            # `offered` is the offset of the last item that may have been sent. After a power cut,
+            # all items up to it are presumed sent, which would put this record back in the ledger.
+            # Reset `offered` to zero, which means that it is unknown. Setting it to the ledger's
+            # end would claim that nothing later was ever sent, but the sink may have lost later
+            # records.
             state, self._permitted = state._replace(offered_epoch=0, offered_seq=0), (0, 0)
         file.save(state)
         file.sync()

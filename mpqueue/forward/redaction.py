@@ -30,7 +30,8 @@ _OWN_WORDS = (
 def secrets_in(url: str) -> set[str]:
     """Return the passwords and tokens in a URL, or in a comma-separated list of URLs.
 
-    A password that equals a user name is omitted, because hiding that name would reveal it.
+    A password that equals a user name is omitted. Otherwise, a message would show "..." where the
+    user name belongs, and a reader could tell that the user name is also the password.
     """
     found = re.findall(r"[?&]\w*(?:password|secret|_key)=([^&]*)", url)
     users = re.findall(r"[?&]\w*user(?:name)?=([^&]*)", url)

@@ -5,15 +5,17 @@ resumes after it, so each record is stored once. A sink must therefore never ret
 itself. A failed write may store the first records of the batch, but must not skip any. A write must
 fail if the sink's offset is no longer the one that it last reported.
 
-A sink that is rolled back to an earlier state normally still has every record up to its offset.
-The exception is a rollback that undoes a *repair*, which is a resend of records below the offset.
-For example, a sink with offset 10 loses records 1 to 5 and receives them again. It then fails over
-to a replica that missed the resend. The offset is still 10, but the records are gone again. A sink
-that makes repairs must detect this case.
+A sink that is rolled back to an earlier state normally still has every record up to its offset. The
+exception is a rollback that undoes a resend of records below the offset. For example, a sink with
+offset 10 loses records 1 to 5 and receives them again. It then fails over to a replica that missed
+the resend. The offset is still 10, but the records are gone again. A sink that accepts records
+below its offset must detect this case.
 
-If the queue's disk is rolled back, two servers can also reach the same offset with different
-records. The forwarder detects that for a sink that stores `Omissions`. Any other sink must itself
-detect that it is connected to the broker's former leader again.
+If the queue's disk is rolled back, two servers of a broker can also reach the same offset with
+different records. For example, one server receives items 5 and 7 before the rollback, and the other
+receives items 5, 6 and 7 after it. The forwarder detects this case if the sink stores `Omissions`,
+the list of the items that its batches left out. Any other sink must itself detect that it is
+connected to the broker's former leader again.
 
 If a sink may have lost confirmed records, it calls `Source.acked()`. The call reports the possible
 loss. It returns "resend" or "skip" if the operator has passed an `--acked` option that applies to
@@ -86,9 +88,9 @@ class SinkError(MpqueueError):
     """The base class of sink errors."""
 
     # A sink sets this function if a server setting may have discarded confirmed records. The
-    # forwarder passes each saved receipt (the sink's data for detecting a loss) through the
-    # function, which marks the receipt as untrusted. The next connection therefore treats missing
-    # records as possibly lost, even if the operator has corrected the setting in the meantime.
+    # function takes a receipt (the sink's data for detecting a loss) and returns a copy that is
+    # marked as untrusted. The forwarder applies it to every saved receipt. The next connection then
+    # treats missing records as possibly lost, even if the setting has since been corrected.
     _distrust: Callable[[int], int] | None = None
     # A function that adds this error's reason to the JSON text that the forwarder saves for the
     # sink, so that the next run can show the same reason.
@@ -227,9 +229,10 @@ class BaseSink(Sink):
     # a rotation only while the file is open, so the forwarder does not call `close()` before it
     # calls `open()` again.
     _is_file = False
-    # Whether SIGTERM should wait briefly for the current write, because the next run may be unable
-    # to tell what an interrupted write has stored. This is unsafe if the write starts a program,
-    # which could receive the signal too and then report a false success.
+    # Whether the forwarder should let the current write finish, for a short time, before it acts on
+    # SIGTERM. Set this if the next run may be unable to tell what an interrupted write has stored.
+    # Do not set it if the write starts a program. That program could receive the signal too, and
+    # exit with status 0 without having stored the batch.
     _finishes_writes = False
     _min_retain_s = 0.0  # While the forwarder runs, it retains acked items for at least this long.
     # Whether a failover can replace the sink with a server that has received different items.
@@ -302,9 +305,10 @@ class BaseSink(Sink):
     def _next_batch(self, records: Sequence[Record]) -> Sequence[Record]:
         """Return the first one or more of `records`, which will form the next write.
 
-        If a sink cannot store omissions and is going to reject a record, it must put that record in
-        a batch by itself. Otherwise, after a rollback of the queue, a later record of the same
-        batch would appear to confirm the rejected one.
+        A sink that cannot store `Omissions` must put a record that it is going to reject in a batch
+        by itself. Suppose that the ledger lists a batch of items 5 and 6, and the sink rejects 5
+        but later stores 6. If the queue is then rolled back to that ledger, the sink offset 6 would
+        wrongly imply that the sink has item 5.
         """
         return records
 

@@ -2,7 +2,7 @@
 
 - `ledger` states the invariant, and records which items were sent.
 - `reconciliation` compares the ledger with a sink, and decides how to continue.
-- `questions` decides which possible losses the option --acked answers.
+- `questions` decides whether the option --acked lets the forwarder continue after a possible loss.
 - `destination` decides where to resume after the address, the name or the UUID has changed.
 - `bases` tracks the records that were sent before such a change.
 - `omissions` describes the items that a sink lacks although it has later ones.

@@ -55,12 +55,12 @@ destination comes last.
 
 
 class Watch(NamedTuple):
-    """A range of records that the sink has under a former `uuid` or `name`, and must keep.
+    """A range of records under a former `uuid` or `name` that the forwarder keeps checking.
 
-    The forwarder had to resend these records under the current UUID and name. Those that it could
-    not resend were counted as lost and removed from the ledger. However, the sink still has the old
-    copies, and the operator may rely on them. The forwarder therefore keeps checking those copies,
-    and reports a loss if they disappear.
+    For example, the operator changes the name from "a" to "b" and passes `--acked resend`. The
+    records that the queue no longer stores cannot be resent, so they are counted as lost and
+    removed from the ledger. However, the sink still has them under "a", and the operator may rely
+    on those copies. The forwarder therefore reports a loss if the copies disappear.
 
     After the queue is rolled back to a snapshot, a `Watch` also covers the records that were sent
     under a former name after the snapshot, which the ledger no longer lists.
@@ -115,10 +115,10 @@ def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, 
 
     Return two values:
 
-    - The bases of the new destination. They are the ranges in `sent` that precede the last range
-      with `uuid` and `name`, or all of `sent` if it has no such range. The list is cut off before
-      the first range that has another name and ends at or after `stored`, so that the records from
-      that range on are resent.
+    - The bases of the new destination. They are `sent`, shortened in two steps. First, the last
+      range with `uuid` and `name`, if any, and all later ranges are dropped. Second, if a range has
+      another name and ends at or after `stored`, it and all later ranges are dropped too, so that
+      their records are resent.
     - The receipt that was saved for `uuid` and `name`, or NO_EVIDENCE if there is none. It is
       invalidated if later records were sent under another UUID or name.
     """
@@ -152,7 +152,7 @@ def recall(departures: Departures, address: str, bases: Bases, own: Base) -> Bas
     Any ranges that were saved when the forwarder left "a" are added in the same way.
 
     `own` has the UUID, name and last stored position of the destination at `address`. The receipts
-    of the added ranges are invalidated.
+    of the added ranges are passed through `invalidated()`.
 
     Two addresses may lead to the same sink. Entries of `departures` with the same name but another
     address are therefore used too, unless they are older than the entry for `address`.
@@ -208,9 +208,9 @@ def skip_until(bases: Bases, position: Position, uuid: str) -> Bases:
     """Return `bases` with an entry that marks the records up to `position` as skipped.
 
     The entry shows that the operator passed `--acked skip` for those records. It replaces the
-    ranges up to `position` that were sent under `uuid`, this queue's UUID. If this queue was
-    restored from a backup, the ranges that the original queue sent are kept, because the forwarder
-    needs them if it returns to the previous sink.
+    ranges up to `position` that were sent under `uuid`, this queue's UUID. Ranges with another UUID
+    were sent by the queue from whose backup this one was restored. They are kept, because the
+    forwarder needs them if it returns to the previous sink.
     """
     earlier = (base for base in bases if base.position <= position and base.uuid != uuid)
     return (*earlier, Base(position), *(base for base in bases if base.position > position))
@@ -226,8 +226,8 @@ def check_bases(
     checked.
 
     Returns:
-        The bases with their current receipts and without the records that the sink has lost, and
-        the ascending ranges (after, until] of those records.
+        A pair. The first element is `bases`, with updated receipts and without the records that the
+        sink has lost. The second lists the lost records as ascending ranges (after, until].
     """
     first = len(bases) - len(checked(bases))
     kept, gaps, start = bases[:first], [], end_of(bases[:first])

@@ -55,8 +55,8 @@ def after_restore(
     """Adapt `plan` if the queue was restored from a backup, and therefore has a new UUID.
 
     The records up to `confirmed` are then stored under the UUID of the original queue. `origin` and
-    `receipt` are from the saved state. `ancestors` has the UUID and last epoch of each earlier
-    queue.
+    `receipt` are the `State` fields of those names, as the backup saved them. `ancestors` has the
+    UUID and last epoch of each queue from which this one descends through restores.
     """
     state, bases = plan.state, plan.bases
     if origin >= state.origin:
@@ -94,7 +94,11 @@ class Switch(NamedTuple):
         return self.before.sink == self.state.sink
 
     def observing(self, found: Mapping[str, Position]) -> Switch:
-        """Return a copy that reflects `found`, the position of the last record for each UUID."""
+        """Return a copy with invalidated receipts for the ranges that a new address may lack.
+
+        `found` maps each UUID to the position of its last record at the new destination. See
+        `at_new_address()`. If only the name changes, the object is returned unchanged.
+        """
         if self.keeps_address:
             return self
         # The records under other names are assumed to exist until their ranges are checked.
@@ -121,10 +125,9 @@ class Switch(NamedTuple):
         # An earlier --acked skip applied only to the previous destination.
         bases, receipt = resume(without_skips(self.sent), uuid, state.name, stored)
         if is_rejected(receipt):
-            # The latest receipt does not describe this destination, so fall back to `last`, the
-            # receipt that was saved for this destination. It is usable only if the destination has
-            # received no later records. Such records may have arrived through another address, and
-            # may be in a partition that `last` does not describe.
+            # `receipt` came from another table, stream or file. Use `last` instead, but only if
+            # this destination has no records after `last.position`. Later records could have
+            # arrived through another address of the same sink, and `last` cannot reveal their loss.
             covers = last and found[uuid] <= last.position
             receipt = invalidated(last.receipt) if last and covers else NO_EVIDENCE
         bases = recall(departures, state.sink, bases, Base(stored, uuid, name=state.name))
@@ -148,10 +151,10 @@ class Switch(NamedTuple):
         bases = tuple(base for base in sent[:-1] if base.position <= skipped)
         if skipped > end_of(bases):
             bases += (sent[-1]._replace(position=skipped),)
-        # Decide whether later connections must check that the sink has the earlier records. If only
-        # the name has changed, they must, because this same sink received the records. At a new
-        # address, they must only if the last range was sent under a former name and the sink has
-        # some of the earlier records. In all other cases, mark the records as skipped.
+        # Mark the earlier records as skipped, so that later connections do not look for them. In
+        # two cases, the sink is expected to have those records, so they stay unmarked:
+        # - Only the name has changed, so this same sink received them.
+        # - The last range was sent under a former name, and the new address has some of them.
         found = (has_records(state, base) for base in checked(bases))
         if not self.keeps_address and (bases[-1].name == name or not any(found)):
             bases = skip_until(bases, skipped, self.uuid)
@@ -164,9 +167,9 @@ class Switch(NamedTuple):
         range after `stored` that was sent under another name, so that later checks notice if those
         copies are lost.
         """
-        # Clear the receipts, so that the sink creates new ones when the ranges are checked. With an
-        # old receipt, the sink might report an earlier possible loss again. The records would then
-        # count as gone, although the sink may still have them.
+        # Clear the receipts (the sink's data for detecting a loss), so that the sink creates new
+        # ones when the ranges are checked. An old receipt could make the sink repeat an earlier
+        # report of a possible loss, and records that it still has would then count as gone.
         sent = tuple(base._replace(receipt=0) for base in self.sent)
         watches = watches_for(self.ledger, sent, stored, self.state.sink)
         watches = [each for each in watches if each.name != self.state.name]

@@ -25,11 +25,9 @@ NAMES = (NAME, LOGD_NAME)
 PROGRESS_NAME = "progress"
 """The file that holds a copy of the header of `forward`, followed by the writing queue's UUID."""
 PLACEHOLDER = b"\0"
-"""The contents of `logd` if records were written, but the disk had no space for the header."""
-UNSAVED = -1
-PURGED = -3
-ALL_NAMES = 1
-_OUTDATED = -2
+"""The contents of the state file `logd` if logd wrote output but had no space to save its state."""
+UNSAVED, _OUTDATED, PURGED = -1, -2, -3  # Special values of `State.running`.
+ALL_NAMES = 1  # The value of `State.in_doubt` for a possible loss that can affect any name.
 _DECIMAL_RECEIPT_BITS = 104
 # To fit in one sector, the header stores these groups of fields as lists, without their names.
 _GROUPS = {
@@ -85,17 +83,17 @@ class State(NamedTuple):
         sent: The total number of records that sinks have confirmed.
         lost: The number of confirmed records that sinks lost and that could not be resent.
         offered_epoch: The epoch of the last item that may have been sent.
-        offered_seq: The sequence number of that item. The forwarder can reset both fields to 0 when
-            it removes lost, rejected or unwritten records from the ledger, so that a reconstruction
-            of the ledger does not list those records again.
+        offered_seq: The sequence number of that item. After a power cut, the ledger is
+            reconstructed up to this item. When the forwarder removes lost, rejected or unwritten
+            records from the ledger, it can reset both fields to 0 so that they do not reappear.
         offered_time: A Unix time in seconds. No item that was put later has been sent.
         receipt: A value that the sink uses to detect a loss. See `Source.receipt`.
-        rejected: The sequence number of the last item that the sink rejected and that stayed in the
-            queue because it could not be dead-lettered, or 0. The acks of all earlier items that
-            the sink accepted are durable.
+        rejected: If the sink rejects an item and dead-lettering it fails, the item stays queued.
+            This is the sequence number of the last such item, or 0. The earlier items that the sink
+            accepted have all been durably acked.
         unreported: The part of `lost` that no forwarder has reported on exit yet.
-        origin: The first epoch of the queue that wrote the file. It is 0 unless that queue is a
-            restored backup.
+        origin: If the queue that wrote the file was restored from a backup, its first epoch after
+            the restore. Otherwise 0.
         running: Whether the ledger on disk is complete. The values are:
             0: Every change has been synced.
             A positive number: Changes were written but not synced, in the epoch with this number.
@@ -108,14 +106,15 @@ class State(NamedTuple):
             last reported that count on exit, or 0 if none has.
         missing: An upper bound on the confirmed records that the sink is known to lack, and that
             have been neither resent nor counted in `lost` yet.
-        in_doubt: Nonzero if the sink has reported a possible loss that --acked has not yet
-            answered. The value is ALL_NAMES, or `scope_of(uuid, name)` for the affected name.
+        in_doubt: Nonzero if the sink has reported a possible loss, and the operator has not yet
+            responded by passing --acked. The value is `scope_of(uuid, name)` for the affected name,
+            or ALL_NAMES.
         bases: A checksum of the saved `Bases` of the current and earlier destinations. If the
-            journal is incomplete, the checksum shows whether the journal still has them. It is 0 if
-            there are no bases, and -1 if they were lost.
+            journal is incomplete, the checksum shows whether the bases in it are up to date. The
+            value is 0 if there are no bases, and -1 if they were lost.
         passed: The highest sequence number that a batch has passed over, or 0. For example, a batch
             of items 5 and 7 passes over item 6. An item up to this number that the ledger does not
-            list must not be sent under its current offset.
+            list must be moved to the end of the queue, and sent under its new sequence number.
         reboot: The newest epoch in `Reboots`, or 0. If the journal does not list this epoch, the
             journal is out of date.
     """

@@ -18,17 +18,19 @@ Every decision of the forwarder follows from this invariant:
 - A record that the sink has lost is removed from the ledger only by a `Change` that counts it as
   lost. Before the sink offset moves past such a record, the record is therefore either resent or
   counted.
-- If the forwarder switches to another destination, the ledger is kept and only `Bases` changes.
-  The bases of the previous destination are saved, and apply again if the forwarder returns to it.
-- A record can be counted as lost although the sink has it under another name or UUID. A `Watch`
-  then tracks it, so that it is counted again if the sink really loses it.
+- If the forwarder switches to another address or name, the ledger is kept. Only `Bases`, the list
+  of where the earlier records are stored, changes. The old list is saved, and applies again if the
+  forwarder switches back.
+- A record that could not be resent under a new name or UUID is counted as lost, although the sink
+  still has the old copy. A `Watch` then tracks that copy, and counts another loss if it disappears.
 
 The invariant must hold for every server that can become the sink, because a failover can switch to
 any server in any of its earlier states. That server may even have a batch that was never confirmed.
 Removing a record from the ledger keeps the invariant, but adding one below some server's offset
 breaks it. For example, after a batch of items 5 and 7, a server may have offset 7 without item 6,
-even if the write failed. Item 6 is therefore never sent under its current offset, and is moved to
-the end of the queue instead. See `State.passed` and `_sinks.offsets`.
+even if the write was reported as failed. Item 6 is therefore never sent as item 6. It is moved to
+the end of the queue instead, where it gets a new sequence number. See `State.passed` and
+`_sinks.offsets`.
 
 Rolling the queue's disk back to a snapshot breaks the invariant. `omissions` explains how the
 forwarder restores it. `reconciliation` decides how the ledger changes when the forwarder connects.
@@ -118,16 +120,19 @@ class Change(NamedTuple):
 
 
 NO_EVIDENCE = -1
-"""The receipt for a destination about which nothing is known. It equals `invalidated(0)`."""
+"""The receipt (a sink's data for detecting a loss) to use if none was saved for a destination.
+
+It equals `invalidated(0)`.
+"""
 
 
 def invalidated(receipt: int) -> int:
     """Return `receipt` with a flag that says that the sink lacks the last confirmed record.
 
-    A receipt is a value that a sink defines and uses to detect a loss. The flagged (invalid) form
-    is its bitwise complement, which is negative. The sink can therefore recover the original value,
-    and use it to check the earlier records. A receipt that is already negative is returned as it
-    is.
+    A receipt is a number that a sink defines and the forwarder saves, so that the sink can later
+    detect a loss. The flagged form is the bitwise complement, which is negative. The sink can undo
+    the complement and still use the original value to check the earlier records. A receipt that is
+    already flagged is returned unchanged.
     """
     return receipt if receipt < 0 else ~receipt
 
@@ -199,8 +204,12 @@ class Ledger:
         return [part for span in spans for part in span.clip(after, until)]
 
     def between_seqs(self, start: Position, end: Position, after: int, until: int) -> list[Span]:
-        """Return the sent ranges with positions in (start, end] and seqs in (after, until]."""
-        # Sequence numbers ascend only among the records that were sent under one name.
+        """Return the ranges of sent items whose sequence numbers are in (after, until].
+
+        Only the items whose positions are in (start, end] are considered.
+        """
+        # _locate() is a binary search, so limit it to (start, end]. Sequence numbers ascend among
+        # the records that were sent under one name, but not necessarily across the whole ledger.
         window = self._overlap(start, end)
         low, high = self._locate(after, window), self._locate(until, window)
         return self.between(max(start, low), min(end, high))
@@ -232,11 +241,11 @@ class Ledger:
         return [(end, span.first - 1) for end, span in ends if end < span.first - 1]
 
     def fills_gap(self, spans: Sequence[Span]) -> bool:
-        """Return whether sending `spans` would insert an item among the unconfirmed records.
+        """Return whether `spans` has an unconfirmed item that precedes `end` but is not listed.
 
         For example, the sink rejected item 5 of a batch with items 5 to 7, so the ledger lists only
-        items 6 and 7. The run ended before item 5 was dead-lettered, and the next run sends the
-        same batch.
+        items 6 and 7, which are not confirmed yet. The run ended before item 5 was dead-lettered.
+        If the next run is about to send items 5 to 7 again, the result is true because of item 5.
         """
         return any(
             count_possible(self.between(part.first - 1, part.last)) < part.records

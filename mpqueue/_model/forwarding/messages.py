@@ -255,15 +255,15 @@ class Report(NamedTuple):
         return self._replace(advice=_RECOUNTED)
 
     def warned(self) -> Report:
-        """Return a copy for the next warning, after the losses so far have been reported."""
+        """Return a copy in which the details of the warning that was just logged are reset."""
         return self._replace(exact=True, skips=False, advice=_RETAIN)
 
     def describe(self, lost: int, exact: bool, resendable: int, strict: bool, retain: float) -> str:
         """Return the message for `lost` records that cannot be resent.
 
         `exact` is false if `lost` is only an upper bound. `resendable` is the number of other
-        missing records, which can still be resent. `strict` and `retain` are the options of those
-        names.
+        missing records, which can still be resent. `strict` is the option --strict, and `retain` is
+        the queue's option of that name.
         """
         if self.skips:
             return f"--acked skip loses at most {count(lost, 'item')} that the previous sink lacked"

@@ -5,10 +5,10 @@ records that were removed from it later, because they were lost or left the queu
 sink does not have those records. The queue cannot distinguish such a rollback from a power cut, so
 the forwarder also stores a list of the removed records in the sink. See `Omissions`.
 
-A rollback also erases `State.passed`, so the queue can send an item to one server after another
-server has passed over it. The first connection to each server after a reboot therefore stores the
-new epoch on that server. A server without that epoch is trusted only for the records that were
-confirmed before the reboot. See `Reboots`.
+A rollback also makes the queue forget which items it has passed over (`State.passed`). It can then
+send item 6 to one server, although another server has item 7 without item 6. The first connection
+to each server after a reboot therefore stores the new epoch on that server. A server without that
+epoch is trusted only for the records that were confirmed before the reboot. See `Reboots`.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ class Omissions(NamedTuple):
     before it stores item 6. Any replica or backup that has item 6 therefore shows that item 5 is
     missing. Programs that consume the sink's records do not change the list.
 
-    A listed item counts as not stored, even if the ledger says that it was sent. Listing too many
-    items can cause duplicates, but no loss.
+    The forwarder assumes that the sink lacks a listed item, even if the ledger says that the item
+    was sent. Listing an item that the sink does have can cause a duplicate, but no loss.
     """
 
     lost: int = 0
@@ -54,8 +54,8 @@ class Omissions(NamedTuple):
     start: Position = 0
     """The position after which the list begins. The sink may lack any item up to this one.
 
-    For example, a destination that was started with `--acked skip` lacks the earlier items. They
-    are kept apart from `ranges`, because their absence does not indicate a loss.
+    For example, a destination that was started with `--acked skip` lacks the earlier items. Those
+    items are not listed in `ranges`, because their absence does not indicate a loss.
     """
 
     @classmethod

@@ -7,8 +7,8 @@ counted as lost. "skip" can hide a loss, so its scope is limited:
 I1  "skip" answers the questions that earlier runs have reported for this address and name since the
     last successful connection. `StateFile.questions` lists them.
 I2  If the address or name has changed, "skip" also means that the new destination does not need the
-    acked items. If neither has changed and no question has been reported, "skip" answers the first
-    question that arises.
+    acked items. If neither has changed and no earlier run has reported a question, "skip" answers
+    the first question of this run.
 I3  In a run that switches to an unused name, "skip" never dismisses a loss that the sink reports.
 I4  If the ledger is missing, every error that asks for --acked also mentions the missing ledger, so
     that one "skip" can answer both questions.
@@ -62,7 +62,8 @@ class Questions(NamedTuple):
     def answer(self, summary: str) -> str | None:
         """Return the value of --acked if it answers the question `summary`, or else None.
 
-        Unlike `ask()`, this method never lets "skip" answer a question that is not in `skippable`.
+        "skip" answers only the questions in `skippable`. Unlike `ask()`, this method makes no
+        exception for the first question of a run.
         """
         allowed = self.skippable is None or self.hash_of(summary) in self.skippable
         return self.acked if allowed or self.acked != "skip" else None
@@ -83,19 +84,19 @@ class Questions(NamedTuple):
     def ask_for_sink(
         self, doubt: Doubt, uuid: str, name: str, has_ledger: bool, extent: str = ""
     ) -> tuple[Questions, str | None]:
-        """Return an updated copy of this object, and the --acked value that answers a sink.
+        """Return an updated copy of this object, and the --acked value for a sink's report.
 
         The sink has reported that it may have lost records that were sent under the queue's `uuid`
         and `name`. The returned value is None if --acked does not apply to that loss. The rules of
-        `ask()` decide, with the additional limits on "skip" in I3 and I4. The copy records the
-        possible loss in its `doubt` field, unless the kind of loss is `Doubt.FORMER_PRIMARY`.
+        `ask()` apply, with the limits on "skip" in I3 and I4 of the module's docstring. The copy
+        records the possible loss in its `doubt` field, except for `Doubt.FORMER_PRIMARY`.
 
         `has_ledger` is false if the ledger is missing or incomplete. `extent` describes which items
         may be lost, if the sink knows that (I5).
         """
         summary = doubt.summary(name, uuid, extent)
-        # A former primary's offset shows exactly which records it lacks, so require --acked but do
-        # not set `doubt`.
+        # The server may be a former primary that missed the writes after a failover. Require
+        # --acked, but do not set `doubt`: the server's offset shows exactly which records it lacks.
         if doubt is Doubt.FORMER_PRIMARY:
             return self.ask(summary)
         scope = ALL_NAMES if doubt is Doubt.STORAGE else scope_of(uuid, name)
@@ -111,5 +112,6 @@ class Questions(NamedTuple):
         return asked.ask(summary)
 
     def _reserving(self, summary: str) -> Questions:
+        """Return a copy in which "skip" answers `summary`, if it answers no question so far."""
         first = self.skippable == frozenset()
         return self._replace(skippable=self.hashes_for(summary)) if first else self

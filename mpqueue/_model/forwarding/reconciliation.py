@@ -80,7 +80,7 @@ class Probe(NamedTuple):
     # The ranges in `gaps` for which the sink reported only the first missing record. The sink may
     # still have the later records of such a range.
     inexact_gaps: Sequence[Range] = ()
-    gone: Sequence[Problem] = ()  # A reason to refuse, for each former name with a range in `gaps`.
+    gone: Sequence[Problem] = ()  # One refusal for each former name that has a range in `gaps`.
     # Whether the address or name has changed, and the sink has no records from this queue.
     unused: bool = False
     has_sent: bool = False  # Whether a record was confirmed under the current UUID and name.
@@ -136,7 +136,7 @@ class Probe(NamedTuple):
         """Count the records that have disappeared from the ranges in `watched`.
 
         Those ranges were sent under a former name or UUID. Records that are in the ledger are not
-        counted, because they were or will be resent under the current one.
+        counted, because they were or will be resent under the current name and UUID.
 
         Return an upper bound on the count, and the parts of the ranges that must still be checked.
         """
@@ -147,9 +147,9 @@ class Probe(NamedTuple):
             total = unlisted(watch.after, watch.until)
             lost += min(total, unlisted(stored, watch.until))
             if watch.after < stored and (total or self.position < stored):
-                # The range now ends at `stored`, so reduce its number of records to match.
-                # Otherwise, the resent records after `stored` would later count as missing from the
-                # ledger.
+                # Shorten the range to end at `stored`, and reduce `records` to match. A later check
+                # counts `records` minus the ledger's entries in the range. With the old value, that
+                # difference would wrongly include the records after `stored`.
                 listed = count_possible(ledger.between(watch.after, stored))
                 records = min(watch.records, listed + min(total, unlisted(watch.after, stored)))
                 watches.append(watch._replace(until=stored, records=records))
@@ -185,7 +185,7 @@ class Outcome(NamedTuple):
     # The ranges that are treated as missing although the sink may have them. The caller marks them
     # as `Kind.PRESUMED`, so that their loss is reported as an upper bound.
     doubted: tuple[Range, ...] = ()
-    loss: Change = Change(0, 0)  # Counts the missing records that can no longer be resent.
+    loss: Change = Change(0, 0)  # The ledger edit that counts unrecoverable records as lost.
     # The ranges under a former name or UUID that later connections must keep checking.
     watches: Sequence[Watch] = ()
 
@@ -226,9 +226,10 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
     _, watches = found.review_watches(facts.ledger)
     if found.restored and not options.trust_backup:
         # After the backup, the original queue may have counted records as lost and sent later ones.
-        # The sink offset does not reveal such a loss, so treat all earlier records as lost. Refuse
-        # "skip", because it ignores every loss, including one that the sink shows now.
-        # --trust-backup is safer, because it assumes only that the original queue lost nothing.
+        # The sink offset does not reveal such a loss, so require "resend" and treat every record
+        # from before the backup as missing. Do not accept "skip", which would also ignore a loss
+        # that the sink shows now. An operator who knows that the original queue found no loss can
+        # pass --trust-backup instead.
         if acked != "resend":
             return outcome._replace(refusal=Problem(Reason.RESTORED))
         outcome = outcome._replace(answered=(*outcome.answered, Problem(Reason.RESTORED)))
@@ -277,8 +278,8 @@ def _mismatch(facts: Facts, found: Probe, acked: str | None) -> Problem | None:
     if found.last_differs:
         return Problem(Reason.NEVER_SENT, last)
     # If this queue did not send the sink's last record, resuming after that record could skip
-    # queued items. That cannot happen if the record is older than the last confirmed one, because
-    # up to that point, the ledger shows which items were sent.
+    # queued items. There is no such risk if the record is older than the last confirmed one,
+    # because the ledger shows which of the items up to the confirmed one still have to be sent.
     is_older = found.has_sent and last < (found.state.epoch, found.state.seq)
     if is_foreign(facts, found) and not is_older and found.oldest_queued <= position_of(last):
         return Problem(Reason.NEVER_SENT, last)
@@ -292,9 +293,9 @@ def _reuses_numbers(ledger: Ledger, found: Probe, last: Offset) -> bool:
 
     `last` is the offset of the sink's last record.
 
-    Recovery skips enough sequence numbers to cover a power cut, but not the rollback of a disk. A
-    sink compares sequence numbers to find lost records, so a record from before the rollback would
-    hide the loss of a later one with the same number. logd counts lines and is not affected.
+    Sequence numbers are not reused after a power cut, but they can be after the queue's disk is
+    rolled back to a snapshot. A sink finds lost records by their sequence numbers, so an old record
+    500 would hide the loss of a new record 500. logd counts lines instead, and is not affected.
     """
     starts = [offset_of(span.first) for span in ledger.spans]
     if found.epoch_first_seq:
@@ -347,25 +348,25 @@ def ledger_problem(facts: Facts, position: Position | None, resolved: Position) 
 
 
 def is_foreign(facts: Facts, found: Probe) -> bool:
-    """Return whether the sink ends with a record that this queue has no record of sending."""
+    """Return whether the sink ends with an item that this queue is not known to have sent."""
     if found.last is None:
         return False
     ledger, state, position = facts.ledger, found.state, position_of(found.last)
     if facts.before.origin == state.origin and any(a < position <= b for a, b in facts.retracted):
         return False  # A failover has brought back a record that this queue sent.
     if position <= ledger.confirmed:
-        # The sink's last item is not above the confirmed offset, but this queue may never have sent
-        # it. In that case, it may have come from a copy of the queue. This does not apply to logd,
-        # whose offset is only estimated by counting lines.
+        # Even below the confirmed offset, the ledger may show that this queue never sent the item.
+        # A copy of the queue may then have sent it. Skip this test for logd, whose offset is only
+        # estimated by counting lines.
         own = end_of(facts.bases) < position < ledger.confirmed and not facts.is_logd
         return state.offset is None or (own and ledger.may_be_foreign(position))
     # Do not trust unconfirmed ledger entries that were restored from a backup. The original queue
     # may have dead-lettered those items instead of sending them.
     if facts.before.origin != state.origin:
         return True
-    # Accept a delayed item that is still queued. It may have been sent without being moved to the
-    # tail, and a power cut may then have undone its ack. The ledger that is reconstructed after a
-    # power cut does not list that item.
+    # A delayed item that is still queued may be this queue's own although the ledger lacks it.
+    # Suppose that the item was sent and acked, and a power cut then undid both the ack and the
+    # ledger entry. The reconstructed ledger does not list delayed items that are still queued.
     delayed = found.last_is_delayed and found.last <= state.offered
     return not (delayed or ledger.explains(position))
 
@@ -432,9 +433,10 @@ def adopt(
     changes: list[Change] = []
     before, ledger, possibly_sent = facts.before, facts.ledger.copy(), facts.possibly_sent
     foreign = is_foreign(facts, found)
-    # Take the loss counts from `before`, because logd's sink can increase them during a probe.
+    # Take the loss counts from `before`. logd's sink can increase them while it is being probed,
+    # so those in `found.state` may be out of date.
     state = found.state._replace(lost=before.lost, unreported=before.unreported, in_doubt=0)
-    if before.origin < state.origin:  # No server has any record under a restored queue's UUID.
+    if before.origin < state.origin:  # The queue was just restored, so its new UUID is unused.
         state = state._replace(passed=0)
     confirmed = position_of(state.offset)
     if foreign or before.origin < state.origin or confirmed < ledger.confirmed:
@@ -452,8 +454,8 @@ def adopt(
         if (change := ledger.weaken(*each, Kind.SUMMARY)).spans:
             apply(change)
     # After a rollback of the queue, the sink has a higher count of lost items than the queue. Adopt
-    # the sink's count, so that the next run does not report the same loss again. `forgotten` is
-    # subtracted here because it is part of the loss from decide().
+    # the sink's count, so that the next run does not report the same loss again. Leave out
+    # `forgotten`, which is added when the caller counts the loss that decide() returned.
     if found.counted > state.lost or found.forgotten:
         state = state._replace(lost=max(state.lost, found.counted - found.forgotten))
         # Mark the items that the sink lists as omitted as only partly sent, so that the next run

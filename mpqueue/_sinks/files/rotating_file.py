@@ -709,7 +709,8 @@ class RotatingFile:
                 self._open()
         finally:
             if changed:  # Warn after _open()'s checks, because stderr may be this same file.
-                self._warn(f"{changed}: the file was changed by another program or by a power cut")
+                cause = "either another program changed the file, or a power cut undid those writes"
+                self._warn(f"{changed}: the last lines written are now missing or altered; {cause}")
         if saved is None and self._position_of is not None:
             last = line_files.last_position(self._fd, self._size, self._position_of)
             if last is None:
@@ -718,8 +719,7 @@ class RotatingFile:
             if self._audit and self.position:
                 self._audit.distrust()
                 self._lines = self._audit.adopt(self._fd, self._position[1], self._saved)
-        # Rewrite both slots, because each records whether batches are flushed (`synced`), and the
-        # previous run may have used a different setting.
+        # Each slot records whether batches are flushed, which may differ from the previous run.
         self._write_both_slots()
 
     def _write_both_slots(self) -> None:

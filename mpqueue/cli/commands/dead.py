@@ -128,8 +128,8 @@ class _Selection:
     """A predicate that tests whether a dead letter matches the LABEL and --reason arguments.
 
     The predicate also records which of the requested labels it has not seen yet, so that they can
-    be reported as missing. With -n, no label is reported as missing, because the search can end
-    before it reaches that dead letter.
+    be reported as missing. With -n, no label is reported as missing, because the search stops after
+    N matches and may not reach every requested dead letter.
     """
 
     def __init__(self, args: argparse.Namespace) -> None:

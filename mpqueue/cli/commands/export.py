@@ -62,10 +62,10 @@ class _Writer:
     def _flush(self) -> None:
         chunk, self._pending = self._pending, self._pending[-_WITHHELD_BYTES:]
         data = memoryview(chunk)[:-_WITHHELD_BYTES]
-        # Write the first PIPE_BUF bytes separately, because the kernel writes that many to a pipe
-        # atomically. Every boundary between two items in `data` lies within those bytes. A signal
-        # can interrupt the second write at any byte, but the output then ends inside an item, where
-        # the reader can detect the truncation.
+        # An interrupted export must not end exactly between two items, where it would look
+        # complete. Every boundary between items in `data` lies within the first PIPE_BUF bytes.
+        # Write those bytes separately, because a pipe accepts a write of that size atomically. The
+        # remaining bytes belong to one item, so a signal may safely interrupt the second write.
         for part in data[:PIPE_BUF], data[PIPE_BUF:]:
             self._out.write(part)
             self._out.flush()
@@ -132,8 +132,8 @@ def run(args: argparse.Namespace) -> int:
             writer.write(export_format.trailer(found + view.unreadable))
         writer.finish(export_format.LAST if args.format == "jsonl" else b"")
         output.sync_stdout()  # Make the export durable, as the user may destroy the queue next.
-        # This process holds a lock on the pipe, which tells the reader the format. Exiting would
-        # release the lock, so wait until the output has been read.
+        # The reader learns the format from a lock that this process holds on the pipe (see
+        # `pipe_format`). Exiting would release the lock, so wait until the output has been read.
         if pipe.is_pipe:
             pipe.wait("the reader cannot detect the format after export has exited")
         if count_dead_letters(args.path) != 0:  # Also warn if the dead letters cannot be counted.

@@ -205,10 +205,11 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
         )
         failed = False
     except exit_codes.Terminated as stop:
-        # After SIGTERM, the exit status is normally 0. With --once, 0 would wrongly imply that
-        # every ready item was sent, so exit with 143 instead. After SIGHUP, exit with 129 so that a
-        # service manager restarts the forwarder, because that signal is often not a request to
-        # stop. If there is a loss to report, status 5 takes precedence over both.
+        # After SIGTERM, the exit status is normally 0. Re-raising gives 143 for SIGTERM or 129 for
+        # SIGHUP instead. Re-raise with --once, because 0 would imply that every ready item was
+        # sent. Also re-raise after SIGHUP, which is often not a request to stop, so that a service
+        # manager restarts the forwarder. Never re-raise if items were lost, because the status must
+        # then be 5.
         unfinished = once or stop.number == signal.SIGHUP
         if unfinished and not (forwarder.lost or forwarder.missing or forwarder.loss_events):
             raise

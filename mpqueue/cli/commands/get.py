@@ -4,12 +4,14 @@ If stdout is a pipe or a Unix socket, an item is acked only after the reader has
 item is not written until then, so a reader such as `head` cannot buffer items and discard them.
 To ack an item only after it has been processed, use `mpqueue exec`.
 
-A script such as `if jobs=$(mpqueue get -n 10 spool)` discards the output of a command that fails,
-which would lose the acked items. A *counted* get therefore succeeds once it has acked an item. A
-get is counted if its limit is one item, or if it has a numeric limit and no --follow. If a counted
-get has acked an item and then reaches one that it cannot write, such as a corrupt one, it stops
-there, and the next get fails. If the queue reports an I/O error, the counted get prints the error
-and still succeeds.
+A *counted* get is one with a fixed number of items: either the limit is one item, or -n gives a
+number and --follow is not used. Scripts often capture its output, as in `if jobs=$(mpqueue get -n
+10 spool)`, and discard that output if the command fails. The acked items would then be lost. Once a
+counted get has acked an item, it therefore exits with status 0 even in these cases:
+
+- It reaches an item that it cannot write, such as a corrupt one. It stops before that item, and the
+  next get fails on it.
+- The queue reports an I/O error. The error is printed on stderr.
 """
 
 from __future__ import annotations
@@ -99,8 +101,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Get items until the count is reached, the timeout expires, or a sealed queue is drained.
 
-    By default, an undecodable item also stops the command. An item that contains the format's
-    separator stops it unless only one item was requested.
+    By default, an undecodable item also stops the command. So does an item that contains the
+    format's separator, such as a newline, because it would be read as several items. Such an item
+    is allowed if only one item was requested.
     """
     if args.key_file is not None and args.format in ("jsonl", "u32") and not args.allow_plaintext:
         raise exit_codes.UsageError(
@@ -128,7 +131,7 @@ def run(args: argparse.Namespace) -> int:
         writer = _ItemWriter(consumer, args.format, args.undecodable, limit == 1, counted)
         stack.callback(writer.report_dead_letters)
         if not (limit or follow or timeout):
-            # Get at most as many items as are queued now, even if the reader keeps adding more.
+            # Get at most as many items as are queued now, even if producers keep adding more.
             limit = max(len(queue), 1)
         batch = FILE_BATCH if output.stdout_is_file() else BATCH
         while not limit or writer.done < limit:
@@ -182,9 +185,10 @@ def _only_reporting_errors(condition: Callable[[], bool]) -> Iterator[None]:
     try:
         yield
     except (MpqueueError, OSError) as error:
-        # Find the exception that began this chain of errors. If a signal or a closed stdout stopped
-        # the command, `error` came from closing the queue afterward. Raise `error` in that case,
-        # because suppressing it would make the interrupted command succeed.
+        # Look through the exceptions that were being handled when `error` was raised. For example,
+        # Ctrl-C may have stopped the command, and closing the queue may then have raised `error`.
+        # After a signal or a closed stdout, do not suppress `error`, because the interrupted
+        # command would exit with status 0.
         cause: BaseException | None = error
         while isinstance(cause, MpqueueError | OSError) and not isinstance(cause, BrokenPipeError):
             cause = cause.__context__
@@ -241,8 +245,8 @@ class _ItemWriter:
         failed. If its delivery counted as an attempt, killing `get` would delay the item and
         eventually dead-letter it.
 
-        Call this before each reserve, because it passes the queue's max_attempts to the consumer,
-        and that option can change at any time.
+        Call this before each reserve, so that the consumer has the current value of the queue's
+        max_attempts, which can change at any time.
         """
         self._consumer._supervise(self._consumer.queue.options.max_attempts or 0)
 
@@ -315,7 +319,7 @@ class _ItemWriter:
         return error
 
     def _ack(self, items: list[mpqueue.Item]) -> None:
-        """Ack and count the items. They count as acked even if saving the acks fails."""
+        """Ack the items, and add the acked ones to `done` even if saving the acks then fails."""
         try:
             self._consumer.ack_many([item for item in items if not item.settled])
         finally:
@@ -383,7 +387,8 @@ class _ItemWriter:
                 try:
                     item.ack()
                 except OSError as error:
-                    # Do not raise, or the caller would take this for a failed write to stdout.
+                    # Return the error instead of raising it. The caller would treat a raised
+                    # OSError as a failed write to stdout.
                     return error
         return None
 
@@ -433,9 +438,10 @@ def _release(items: list[mpqueue.Item]) -> None:
 
 
 def _next_is_corrupt(consumer: mpqueue.Consumer) -> bool:
-    """Return whether the next item is corrupt, without skipping it.
+    """Return whether the next item is corrupt, without removing it from the queue.
 
-    A reserve would skip the item, and the next `get` could then no longer report the corruption.
+    Reserving would discard the corrupt item. It must stay in the queue, so that the next `get`
+    finds it and exits with status 5.
     """
     try:
         consumer.peek()

@@ -194,14 +194,18 @@ def _is_exported(entry: framing.Entry) -> bool:
 
 
 def _may_be_last_copy(entry: framing.Entry) -> bool:
-    """Return whether the entry comes from a subcommand that removes items, such as `get`."""
+    """Return whether the entry may be the only remaining copy of its item.
+
+    That is so if it was written by a subcommand that removes items from their queue, such as `get`.
+    """
     return bool(entry.checksum) and not entry.listed_by and not _is_exported(entry)
 
 
 class _Importer:
     """Puts batches of items, skipping those that were imported before.
 
-    The test for a repeat depends on the item, and covers only the queue's `key_window`:
+    Repeats are detected with deduplication keys, so only the newest `key_window` items are
+    recognized. The test depends on the item:
 
     - An item with an ID is skipped if an item with the same ID, body, headers, enqueue time and
       location (see `framing.locator`) was imported before. Its deduplication key is not compared,
@@ -210,8 +214,8 @@ class _Importer:
 
     A command such as `get` removes the items that it writes, so the input may hold the last copy of
     an item. Such an item is skipped only if the copy from the earlier import is still in this
-    queue. A copy that has left this queue may no longer exist. For example, it may have moved to
-    another queue, which was then restored from a backup.
+    queue. Otherwise, skipping could lose the item. For example, the earlier copy may have been
+    moved on to another queue, and then lost when that queue was restored from a backup.
     """
 
     def __init__(
@@ -228,8 +232,9 @@ class _Importer:
         self._allow_plaintext = allow_plaintext
         # The _identity() of each stored item that has a deduplication key, loaded on first use.
         self._ids: set[bytes] | None = None
-        # The unacked items that were imported or moved. Maps each _identity() to the location in
-        # this queue, as "UUID:SEQ". It is loaded on first use.
+        # This queue's unacked items that were imported or moved, rather than put directly. The dict
+        # maps the _identity() of each item to its location in this queue, as "UUID:SEQ".
+        # _has_copy() loads it on first use.
         self._queued: dict[bytes, str] | None = None
         # The queue's lowest unresolved sequence number. It is read at most once per batch.
         self._floor: int | None = None
@@ -272,8 +277,10 @@ class _Importer:
         """Return the entry, with a new ID if the user seems to have copied its line on purpose.
 
         A line with the same ID, body and headers as an earlier line is normally skipped as a
-        duplicate. It gets a new ID, and so becomes a separate item, if its due time differs or its
-        checksum shows that it was edited after the export.
+        duplicate. However, a user may copy a line of an export and change its due time to schedule
+        the same job twice. A repeated line therefore gets a new ID if its due time differs from
+        that of the first line, or if its checksum is missing or does not match its body and
+        headers.
         """
         line = hash((entry.id, entry.body, entry.headers and str(entry.headers)))
         due_at, copies = self._seen.get(line, (entry.due_at, 0))
@@ -359,12 +366,15 @@ class _Importer:
         """Put the simple entries directly, and yield each other entry for the caller to put.
 
         Most entries of an export are simple: they come from another queue with the same codec, were
-        not edited or moved, and have no deduplication key. Their `_identity()` serves as the key.
-        The order of the entries is preserved. A simple entry is also yielded in these cases:
+        not edited or moved, and have no deduplication key. Each is put with its `_identity()` as
+        the deduplication key. The order of the entries is preserved. Even a simple entry is yielded
+        in these cases:
 
         - Its put would block or is refused. The caller then flushes and waits, or reports an error.
-        - The queue drops it as a duplicate, but it may be the item's last copy.
-        - The queue is encrypted or has no `key_window`, or `_has_copy` has loaded `_queued`.
+        - The queue drops it as a duplicate, but `_may_be_last_copy` is true. The caller then checks
+          that the earlier copy is still queued.
+        - The queue is encrypted or has no `key_window`.
+        - The index `_queued` has been loaded. Only the caller's puts keep that index up to date.
         """
         if not self._window or self._queue._encode is not None:
             yield from entries
@@ -430,7 +440,8 @@ class _Importer:
         """Put the item unless it is a duplicate. Return the deduplication key used, or None."""
         content, entry = checksum(entry.body, entry.headers), self._encrypted(entry)
         if entry.listed_by == "dead" and not self._window:
-            # Drop the deduplication key, which stopped applying when the item was dead-lettered.
+            # The entry is a dead letter, and this queue does not accept deduplication keys. The key
+            # can be dropped, because it stopped applying when the item was dead-lettered.
             entry = entry._replace(key=None)
         if entry.metadata is None or not entry.id:
             self._claim(entry, entry.key)
@@ -499,9 +510,9 @@ class _Importer:
     def _put_keyed(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
         """Put the item with its own deduplication key, and return the key used.
 
-        The queue drops the put if it has seen that key before. That is correct if this same item is
-        already stored. Otherwise the key may belong to an unrelated item, so put the item again
-        with `identity` prefixed to the key.
+        The queue drops the put if it has seen that key before. If this same item is already stored,
+        nothing more is needed. Otherwise, an unrelated item may have used the key, so put the item
+        again with `identity` prefixed to the key.
         """
         used: bytes | None = key
         if not self._claim(entry, key) and identity not in self._stored_ids():
@@ -523,11 +534,12 @@ class _Importer:
         return self._ids
 
     def _has_copy(self, identity: bytes, source: str) -> bool:
-        """Return whether this queue has an unacked copy of the item at another location.
+        """Return whether this queue has an unacked copy of the item, other than the one being read.
 
         Only an item that was moved or imported counts as a copy. `identity` is the item's
         `_identity()` without a location. `source` is the location, as "UUID:SEQ", from which the
-        input entry was read. A copy at that location does not count.
+        input entry was read. A copy at that location does not count: in `get A | import A`, `get`
+        is about to ack it.
         """
         if self._queued is None:
             self.flush()
@@ -548,8 +560,8 @@ class _Importer:
         """Return the `_identity()` values of a stored item, or [] if it cannot be decrypted."""
         with contextlib.suppress(CodecError):
             content = checksum(self._plaintext(record.body), record.headers)
-            # Also return the identity for the time 0, to match input lines that have no enqueue
-            # time.
+            # An input line without an enqueue time is identified with the time 0, so return that
+            # identity too.
             return [self._identity(record.id, at, content) for at in (record.enqueued_at, 0)]
         return []
 
@@ -576,9 +588,9 @@ class _Importer:
     def _claim(self, entry: framing.Entry, key: bytes | None) -> bool:
         """Put the item without flushing it. Return False if it was dropped as a duplicate.
 
-        If the queue is full or its header lock times out, flush the earlier items and keep
-        retrying. Give up and raise that error once no space has been freed for the time given by
-        --stall-timeout. If the disk is full, raise NoSpace at once.
+        If the put raises Full or LockTimeout, flush the earlier items and keep retrying. Raise that
+        error once no space has been freed for the time given by --stall-timeout. If the disk is
+        full, raise NoSpace at once.
         """
         claim, metadata = self._queue._claim, entry.metadata or framing.Metadata()
         derived = key not in (None, entry.key)
@@ -618,8 +630,9 @@ class _Importer:
     def how_to_resume(self) -> str | None:
         """Return advice on how to resume the import, or None if it finished or made no progress.
 
-        The advice is to use --skip only if deduplication cannot be relied on. --skip needs
-        identical input, and a new export would omit the items that were acked in the meantime.
+        If deduplication will recognize the imported items, the advice is simply to run the command
+        again. --skip is the second choice, because it needs identical input, and a new export would
+        omit the items that were acked in the meantime.
         """
         last = self._last
         if self._finished or last is None or self.done == self._skipped:

@@ -146,7 +146,9 @@ class _Log(LogFile):
 
 
 def _finalize_status() -> None:
-    # After SinkRefused, LogWriter runs again, so signals must still be able to stop it.
+    # LogWriter calls this just before it reports its results. From then on, a signal must not
+    # change the exit status. After SinkRefused, however, LogWriter runs again, so signals must
+    # still be able to stop it.
     if not isinstance(sys.exception(), SinkRefused):
         Interrupts.finalize_status()
 
@@ -154,8 +156,8 @@ def _finalize_status() -> None:
 class _Text(Bytes):
     """A codec that passes text through unchanged and rejects other bodies.
 
-    logd never loads a custom codec. In an encrypted queue that has one, it applies this codec to
-    the decrypted bodies.
+    logd never loads a custom codec. If an encrypted queue has a custom codec, logd uses this class
+    in its place to read the decrypted bodies.
     """
 
     def __init__(self, name: str) -> None:
@@ -205,7 +207,8 @@ def _line_formatter(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]
     """Return a function that formats an item as a line. That function raises only CodecError."""
     with exit_codes.as_usage_error(ValueError, prefix=f"--format {args.format!r}: "):
         formatter = logging.Formatter(args.format)
-        # A format may omit the message on purpose, as in an access log that uses only `extra`.
+        # Reject a mistyped message field, such as {message}. A format that does not mention the
+        # message at all is allowed, as in an access log that uses only `extra` fields.
         mistyped = re.search(r"[({$]message\b", args.format)
         if mistyped and not re.search(r"%\((message|msg)\)", args.format):
             raise ValueError("every message would be discarded; write the field as %(message)s")

@@ -29,7 +29,8 @@ def run(args: argparse.Namespace) -> int:
             raise exit_codes.UsageError(
                 f"{args.path} holds {summary}; pass --yes to purge it anyway"
             )
-        # Without --yes, do not purge, because an item may have been put since the check above.
+        # Without --yes, the queue was empty at the check above. Do not call purge() in that case,
+        # because it would discard any item that has been put since the check.
         discarded = queue.purge() if args.yes else 0
         output.report(f"{queue.path}: discarded {count(discarded, 'item')}")
     return exit_codes.OK

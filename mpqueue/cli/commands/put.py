@@ -112,7 +112,7 @@ class _BatchWriter:
         self.print_error: OSError | None = None
 
     def put(self, entries: list[framing.Entry]) -> None:
-        """Put the entries in order, batching those that have no headers or delay of their own.
+        """Put the entries in order, in batches if they have no headers or delay of their own.
 
         With --header, every entry is put on its own.
         """
@@ -136,13 +136,15 @@ class _BatchWriter:
         if self._block_batch:
             seqs: Any = put(atomic=False, block=True)
             return [seqs] if keys else seqs
-        # repeat_put() keeps a refused batch from being counted in `Stats.full`. The caller retries
-        # the items of that batch, and each item that then finds the queue full is counted once.
+        # If this batch does not fit, the caller retries its items, and `Stats.full` counts each
+        # item that then finds the queue full. repeat_put() keeps the failure of the batch from
+        # being counted as well.
         return [_native.repeat_put(lambda _: put(block=False), False, 0)]
 
     def _put_plain(self, entries: list[framing.Entry]) -> None:
         dropped = self.dropped
-        # After a drop, put the remaining items one at a time, because a batch is unlikely to fit.
+        # Once --on-full drop has dropped an item, put the remaining items one at a time, because a
+        # batch is unlikely to fit in the full queue.
         while len(entries) > 1 and self.dropped == dropped:
             try:
                 ranges = self._put_batch(entries)
@@ -189,8 +191,9 @@ class _BatchWriter:
     def _record_accepted(self, seqs: Sequence[int]) -> None:
         """Count accepted items, and print their sequence numbers if --print-seq was given.
 
-        A failure to print is saved in `print_error`. Raising it here would leave stored items in
-        the input pipe, and the next run would put them again.
+        A failure to print is saved in `print_error` and handled later. At this point, the stored
+        items may not have been removed from the input pipe yet. If the error were raised here, the
+        next run would put those items again.
         """
         self.accepted += len(seqs)
         if self._print and self.print_error is None:
@@ -229,8 +232,9 @@ def run(args: argparse.Namespace) -> int:
     form = args.format or "lines"
     options: dict[str, Any] = {}
     batches = None
-    # Wait for input only if it can name the codec. Otherwise, create the queue at once, so that a
-    # consumer can open it while the producer is silent.
+    # With --jsonl or --frame u32, the input can specify the codec for a new queue, so wait for the
+    # input before creating the queue. With other formats, create the queue at once, so that a
+    # consumer can open it before any input arrives.
     if form == "jsonl" and not queues.exists(args.path):
         batches = framing.read_batches(sys.stdin.fileno(), form, key_from=key_from)
         options, batches = framing.options_for(batches, args.key_file is not None)
@@ -243,12 +247,17 @@ def run(args: argparse.Namespace) -> int:
     ):
         writer = _BatchWriter(queue, args, headers)
         max_size = queue.options.max_item
-        if key_from and (args.delay or form == "jsonl"):  # A JSON item can have its own delay.
+        # A delayed put is refused if it has the deduplication key of the job that issued it. If
+        # stdin carries the output of `exec` or `work`, that check must know which job wrote each
+        # item, so ask for the output of one job at a time. With --jsonl, an item can have its own
+        # delay even without --delay.
+        if key_from and (args.delay or form == "jsonl"):
             pipe_format.request_single_jobs(0, queue.uuid)
         # With --key-from, reject items that come from this same queue, as in `get A | put A`. The
         # queue may remember the key from the item's first put, and would drop the item as a
-        # duplicate. Two cases are safe: `--jsonl --key-from id`, because the ID did not exist
-        # before the first put, and dead letters, because the queue has forgotten their keys.
+        # duplicate. `--jsonl --key-from id` is allowed, because an ID is assigned by the first put
+        # and so cannot have been that put's key. Dead letters are allowed too, because the queue
+        # has forgotten their keys.
         checked = key_from and (form, key_from) != ("jsonl", "id")
         own = _uuids(Path(queue.path)) if checked else ()
         # Read the UUIDs of the dead-letter queue only when they are needed, because that queue may
@@ -368,9 +377,9 @@ def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:
     if key is not None and not 1 <= len(key) <= KEY_MAX:
         raise exit_codes.UsageError(f"--key has {len(key)} bytes (must be 1 to {KEY_MAX:,})")
     if args.key_from is not None and args.format != "jsonl":
-        # Reject a word as the delimiter, because the user probably meant a JSON field. The key
-        # would be the text before that word. Distinct lines often start with the same text, and
-        # would be dropped as duplicates.
+        # Reject a word as the delimiter. A user who writes `--key-from id` probably means a JSON
+        # field and has forgotten --jsonl. The key would be the text before "id", which is often the
+        # same in different lines, so those lines would be dropped as duplicates.
         if re.fullmatch(r"[_.]?[A-Za-z0-9]([\w.-]*\w)?", args.key_from):
             raise exit_codes.UsageError(
                 f"--key-from {args.key_from!r} is a name or number, not a delimiter; add --jsonl "

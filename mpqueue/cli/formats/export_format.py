@@ -178,9 +178,9 @@ class _FullReader:
 class _LineReader:
     """Parses JSON Lines, and detects whether one of the concatenated exports in it is truncated.
 
-    An export is truncated if its lines are numbered 1, 2, 3 and so on, but the final one lacks
-    `export_last`. If a number is out of sequence, the user has selected or reordered lines, so the
-    rest of the input is not checked. Lines that a program such as jq has reformatted are not
+    An export is truncated if its `export_line` fields count 1, 2, 3 and so on, but the final line
+    lacks `export_last`. If a number is out of sequence, the user has selected or reordered lines,
+    so the rest of the input is not checked. Lines that a program such as jq has reformatted are not
     checked either.
     """
 
@@ -225,8 +225,9 @@ class _LineReader:
         self._count = 0 if self._edited or found[2] else number
 
     def _end_export(self) -> None:
-        # If this export consists only of a repeat of the previous export's first line, it is a
-        # duplicated line and not a truncated export.
+        # A nonzero count means that the export's last line was not seen. One case is excused: a
+        # single line that repeats the first line of the previous export. That is a duplicated line,
+        # and not the start of a second export.
         if self._count > (1 if self._repeated else 0):
             self._truncated.append(self._count)
 
@@ -273,7 +274,8 @@ def _from_json(value: Mapping[str, Any]) -> framing.Entry:
         id=_id_of(metadata),
         checksum=str(value.get("checksum", "")),
         # A line from `mpqueue dead` has `dead_at`. Treat it as a dead letter only if it also has a
-        # location, because `import` could not otherwise tell it from the original item.
+        # location. A dead letter keeps the ID of the original item, so `import` needs the location
+        # to tell the two apart.
         listed_by="dead" if location and "dead_at" in value else "peek" if peeked else "",
     )
 
@@ -412,9 +414,9 @@ def _attempts(value: Mapping[str, Any]) -> int:
 def _used_attempts(attempts: int, export_codec: object, checksum: object) -> int:
     """Return the number of attempts to store for an imported line.
 
-    The lines of `get` and `exec` count that command's own delivery in `attempts`. Subtract 1 for
-    those lines, so that moving an item to another queue does not use up an attempt. They are
-    recognized by having a `checksum` and no `export_codec`.
+    In a line that `get` or `exec` wrote, `attempts` includes the delivery to that command, so a new
+    item has `"attempts": 1`. Subtract 1 for such a line, so that moving an item to another queue
+    does not use up an attempt. Such a line has a `checksum` and no `export_codec`.
 
     `export_codec` is the line's `codec` field if `export` wrote the line, and otherwise None.
     """

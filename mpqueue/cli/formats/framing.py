@@ -27,14 +27,16 @@ if TYPE_CHECKING:
     from mpqueue.reader.files import Meta
 
 FRAME_MAX = 1 << 31
-# These extension types occur only in exports.
+# Types of entries in an item's encoded metadata (its extension) that occur only in exports.
 EXT_FRAME_HASH, EXT_CHECKSUM, EXT_LOCATION = 0x7FFD, 0x7FFE, 0x7FFF
-# The start of the last frame of `export --frame full`. The first four bytes are an invalid
-# extension length, so that earlier versions do not import the trailer as an item.
+# The start of the trailer, which is the last frame of `export --frame full`. An item's frame starts
+# with the length of its metadata. The trailer has an invalid length there, so that earlier versions
+# of mpqueue, which know no trailer, do not import it as an item.
 TRAILER = b"\xff\xff\xff\xffmpqueue-end\0"
 _FULL_START = struct.pack("<HH", layout.EXT_ORIGIN, 32)  # The start of an exported extension.
 _FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
-# The fields that mpqueue itself writes. They are accepted in any line that has `enqueued_at`.
+# The fields of the JSON lines that commands such as `get` and `peek` print. An input line that has
+# `enqueued_at` is taken to be such output, and may have these fields instead of only _FIELDS.
 _OUTPUT_FIELDS = _FIELDS | {
     *("seq", "id", "enqueued_at", "key", "key_base64", "attempts", "failures", "location"),
     *("reason", "dead_at", "first_failure", "first_failed_at", "last_failure", "last_failed_at"),
@@ -74,12 +76,15 @@ class Entry(NamedTuple):
     codec: str | None = None
     """The codec of the item's source queue, if known. `body` has already been decrypted."""
     location: str = ""
-    """The source queue and sequence number, as "UUID:SEQ", if they differ from those in the ID."""
+    """The item's queue and sequence number when it was exported, as "UUID:SEQ". See `locator`.
+
+    This is "" if the item never moved, because its ID then has the same UUID and number.
+    """
     body_codec: str | None = None
     """The codec that encoded `body`, if known.
 
-    A queue with the codec "bytes" accepts the item whatever this field says, whereas it refuses an
-    item whose `codec` field names another codec.
+    This field is less strict than `codec`. For example, a queue with the codec "bytes" accepts an
+    item with `body_codec="json"`, but refuses one with `codec="json"`.
     """
     id: str = ""
     """The text of the item ID that is packed in `metadata.origin`."""
@@ -143,14 +148,14 @@ def read_batches(
         form: "lines", "null", "jsonl" or "u32".
         max_size: The queue's item size limit in bytes. It is used to bound memory use, so a larger
             item is not always rejected here.
-        key_from: The delimiter after each line's deduplication key, or the key's JSON field.
-            If it is None, a JSON line with a deduplication key is rejected, because the key would
-            be discarded. Lines from `mpqueue dead` are accepted, because a dead letter's key no
-            longer applies.
+        key_from: Where to find each item's deduplication key. For "jsonl", this is a field name.
+            For "lines" and "null", it is a delimiter, and the key is the text before it. If it is
+            None, a JSON line with a `key` or `key_base64` field is rejected, because that key would
+            be discarded. A line from `mpqueue dead` is exempt, because its key no longer applies.
         own: The UUIDs of the destination queue. A JSON line that was exported from that queue is
             rejected, unless it is a dead letter.
-        dead: A function that returns the dead-letter queue's UUIDs, by which dead letters can be
-            recognized.
+        dead: A function that returns the UUIDs of the destination's dead-letter queue. A line whose
+            `location` has one of these UUIDs counts as a dead letter.
 
     Raises:
         UsageError: The input is malformed.
@@ -282,12 +287,13 @@ def _read_split(
             yield [b"".join(pending), *parts[:-1]]
             pending, size = [parts[-1]], len(parts[-1])
         elif form == "null":
-            # No item is complete yet. Yield an empty batch anyway, so that the caller can refuse
-            # decrypted input before the next read removes it from the pipe.
+            # No item is complete yet. Yield an empty batch anyway, because the caller checks after
+            # each batch whether decrypted items would be stored as plaintext. That check must run
+            # before the next read removes the data from the pipe.
             yield []
-        # Reject binary input at the first NUL byte. Otherwise the search for a newline could read
-        # the whole input, and an `mpqueue get` that writes to the pipe would ack items that are
-        # never stored.
+        # Reject binary input at the first NUL byte. Otherwise, this loop could drain the pipe while
+        # it searches for a newline. If `mpqueue get` writes to the pipe, it acks each item that
+        # leaves the pipe, so those items would be lost.
         if form == "jsonl" and b"\0" in pending[-1]:
             raise InvalidInput(
                 "the input contains a NUL byte, so it is not JSON Lines; pass the format in which "
@@ -440,9 +446,9 @@ def options_for(
 ) -> tuple[dict[str, Any], Iterator[list[Entry]]]:
     """Return the options for a new queue, and an iterator to use in place of `batches`.
 
-    This waits for the first entry. If that entry names a codec, the options specify that codec
-    without "+aes", and otherwise they are empty. Raise UsageError if the entry comes from an
-    encrypted queue and `allow_plaintext` is false.
+    This waits for the first entry and takes its codec, without any "+aes". For example, "json+aes"
+    gives `{"codec": "json"}`. The options are empty if the entry names no codec. Raise UsageError
+    if the entry comes from an encrypted queue and `allow_plaintext` is false.
 
     The codec name comes from untrusted input. That is harmless, because a queue decodes items with
     an unsafe codec only if the user explicitly requests that codec.
@@ -506,11 +512,11 @@ def decodable(
 def check_codec(source: str | None, target: str, allow_plaintext: bool = False) -> None:
     """Check that an item exported with codec `source` may be put in a queue with codec `target`.
 
-    Raises UsageError if the codecs differ in more than encryption, or if an item from an encrypted
-    queue would be stored unencrypted and `allow_plaintext` is false.
+    Raises UsageError if the names differ in more than the suffix "+aes", or if an item from an
+    encrypted queue would be stored unencrypted and `allow_plaintext` is false.
 
-    A `source` of None means that the codec is unknown, and is always accepted. Plain bytes are
-    accepted for any codec, because `decodable` tests them.
+    A `source` of None means that the codec is unknown, and is always accepted. The source codec
+    "bytes" matches any target, because `decodable` tests whether the target can decode each body.
     """
     if source is None or source == target:
         return
@@ -574,10 +580,11 @@ def locator(meta: Meta) -> Locator:
     item is imported into queue B, moved to C and imported into B again. Its new location tells
     `import` that this is not a repeat of the first import.
 
-    An item should have the same location in a backup as in the original queue, although the backup
-    has a new UUID. For a QueueRecord, the record's epoch is therefore used to look up the UUID that
-    the queue had at the time of the put. An Item has no `epoch` attribute, so the current UUID is
-    used. Its location can then differ between the two queues, and `import` may store it twice.
+    A backup has a new UUID, but an item should have the same location there as in the original
+    queue. For a QueueRecord, the location therefore has the UUID that the queue had at the time of
+    the put, which is looked up by the record's epoch. An Item has no `epoch` attribute, so its
+    location has the current UUID. If the same Item is read from both the backup and the original,
+    its two locations then differ, and `import` may store both copies.
     """
     uuids = queues.uuids(meta)
 

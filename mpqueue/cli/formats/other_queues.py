@@ -121,8 +121,8 @@ def _queuelib(path: Path) -> Iterator[ForeignItem]:
     if (path / "info.json").exists():
         info = json.loads((path / "info.json").read_bytes())
         number, _, offset = info["tail"]
-        # The saved count is the minimum number of items to expect. It does not apply if queuelib
-        # has since consumed and deleted the chunk at which info.json says the items begin.
+        # Expect at least the number of items that info.json records. If the chunk file in which
+        # those items begin is gone, queuelib has consumed some of them since, so expect nothing.
         expected = info["size"] if (path / f"q{number:05}").exists() else 0
     for file in _chunks(path, number, offset):
         while head := file.read(4):
@@ -187,7 +187,7 @@ class _Table(NamedTuple):
     failed: str = "SELECT 0"
     """Counts the items that are marked as failed."""
     samples: str = ""
-    """Selects the serialized objects as bytes: first the pending ones, and then the others."""
+    """Selects the serialized items, pending ones first, from which to infer their format."""
 
 
 def _database(path: Path, table: str | None) -> Iterator[ForeignItem]:
@@ -212,7 +212,7 @@ def _database(path: Path, table: str | None) -> Iterator[ForeignItem]:
 def _choose_tables(connection: sqlite3.Connection, path: Path, name: str | None) -> list[_Table]:
     """Return a list with the table `name`, or with all queue tables if `name` is None.
 
-    In the second case, raise UsageError if more than one table has pending items.
+    If `name` is None, raise UsageError if more than one table has pending items.
     """
     tables = _tables(connection)
     if not tables:

@@ -54,7 +54,7 @@ class Snapshot(NamedTuple):
     error: str
     """The reason the queue could not be read, or an empty string."""
     stats: mpqueue.Stats | None
-    """The queue's statistics, or None if the queue is unreadable or awaits recovery."""
+    """The statistics, or None if the queue is unreadable or needs recovery, as after a reboot."""
     options: Mapping[str, Any]
     members: list[mpqueue.Member]
     segments: list[SegmentState]

@@ -224,8 +224,8 @@ class _Screen:
         lines = [head[:columns], *report(changes, columns)[:-1]]
         if len(lines) > rows:
             lines[rows - 1 :] = [f"... {len(lines) - rows + 1} more lines"[:columns]]
-        # Erase each line before writing it. Erasing after a full-width line would remove its
-        # last character.
+        # Erase each line before writing it. After a full-width line, the cursor stays on the last
+        # character, so erasing to the end of the line would remove that character.
         erase = Control((ControlType.ERASE_IN_LINE, 0))
         text = "\n".join(f"{erase}{line}" for line in lines + [""] * (rows - len(lines)))
         _write(Control.home(), text, Control.home())

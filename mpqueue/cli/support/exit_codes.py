@@ -76,7 +76,8 @@ def as_usage_error(*kinds: type[Exception], prefix: str = "") -> Iterator[None]:
 
 def lacks_descriptors(error: BaseException) -> bool:
     """Return whether the error was caused by the limit on open files."""
-    if isinstance(error, exceptions.WorkerStartError):  # It has only the text of its cause.
+    # A WorkerStartError has no errno, but its message quotes the error that caused it.
+    if isinstance(error, exceptions.WorkerStartError):
         return f"[Errno {errno.EMFILE}]" in str(error)
     return isinstance(error, OSError) and error.errno == errno.EMFILE
 

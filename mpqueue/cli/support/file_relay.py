@@ -24,9 +24,10 @@ from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.output import append_to_stdout, sync_stdout_name, would_extend_partial_item
 
 _CHUNK = 1 << 20
-# If the output of a job does not end with a newline, this extended attribute records the size and
-# modification time of the file after that output. A later run can then tell such an end from an
-# interrupted write.
+# A later run refuses to append lines to a file that does not end with a newline, because a write
+# may have been interrupted. However, a job's complete output can also lack the final newline. After
+# such output, this extended attribute records the file's size and modification time. If they still
+# match, the later run knows that nothing is missing.
 _OUTPUT_END = "user.mpqueue.output_end"
 
 # This program copies stdin to stdout. It forks, so that the supervisor need not reap it later.
@@ -54,8 +55,8 @@ class FileRelay(OutputRelay):
         self._unwritten: list[Items] = []
         self._dirty = False
         self._write_error: Exception | None = None
-        # Do not check for an incomplete last line if stderr goes to the same file, because a
-        # progress message need not end with a newline.
+        # Whether to refuse a file that ends with an incomplete line. Do not check that if stderr
+        # goes to the same file, because the line may be just a progress message.
         self._check_end = not os.path.sameopenfile(descriptor, 2)
         # Remember a failed sync and keep reporting it. Linux reports a write error only once, so a
         # later sync could succeed although data was lost.

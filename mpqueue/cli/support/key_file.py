@@ -150,7 +150,7 @@ def open_queue(
     """Open an existing queue, with the encryption keys in `key_file` if that is given.
 
     By default, item values are plaintext bytes. If `decoded` is true, the queue's codec decodes
-    them. If `inner` is given and the queue is encrypted, `inner` decodes them in either case.
+    them. For an encrypted queue, a given `inner` codec decodes them instead, whatever `decoded` is.
 
     Raises KeyMismatch as `check` does, and UsageError for an encrypted dead-letter queue.
     """
@@ -210,8 +210,8 @@ class Decryptor(NamedTuple):
 def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
     """Return a Decryptor for the queue that `view` inspects, or None if `key_file` is None.
 
-    Without a key file, an encrypted queue causes only a notice on stderr. With one, KeyMismatch is
-    raised if its keys do not match the queue or the queue is not encrypted.
+    If the queue is encrypted and `key_file` is None, print a notice on stderr. If a key file is
+    given, raise KeyMismatch unless the queue is encrypted and the keys match.
     """
     meta, path = view.meta, os.fspath(view.path)
     name = meta.options["codec"]

@@ -35,10 +35,16 @@ from mpqueue._util import linux
 from mpqueue.cli.support.exit_codes import UsageError
 
 AMBIGUOUS = "ambiguous"
-"""`get` announces this if a body contains the separator, so that `put` does not split the item."""
+"""`get` announces this if a body contains the separator, such as a newline with --lines.
+
+`put` then refuses the input instead of splitting that item in two.
+"""
 
 JOBS = "jobs"
-"""The format that `exec` and `work` announce. They adapt their separator to the pipe's reader."""
+"""The format that `exec` and `work` announce.
+
+It names no separator, because they end each job's output with the one that the reader expects.
+"""
 
 WITHOUT_HEADERS = "without headers"
 """`get` announces this if its output omits an item's headers, so that `put` refuses the item."""
@@ -98,10 +104,11 @@ def comes_from(descriptor: int, uuid: str) -> bool:
 
 
 def announce_job(descriptor: int, uuid: str, seqs: Iterable[int]) -> None:
-    """Announce the items of the queue `uuid` whose job has produced the output in the pipe.
+    """Announce that the pipe holds the output of the job for the items `seqs` of the queue `uuid`.
 
-    This replaces the previous announcement. It lets `put` refuse a delayed copy of one of these
-    items, which would be discarded as a duplicate.
+    This replaces the previous announcement. In `exec A | put A --key-from ... --delay ...`, a job
+    may try to retry its item by printing it again. The queue would silently discard the copy as a
+    duplicate. The announcement lets `put` recognize such a copy and report an error instead.
     """
     with contextlib.suppress(OSError):
         fcntl.lockf(descriptor, fcntl.LOCK_UN, _JOBS_LENGTH, _JOBS)
@@ -119,9 +126,10 @@ def _job_offset(uuid: str, seq: int) -> int:
 
 
 def request_single_jobs(descriptor: int, uuid: str) -> None:
-    """Ask a consumer of the queue `uuid` to have the output of only one job in the pipe at a time.
+    """Ask the pipe's writer to keep the output of only one job in the pipe at a time.
 
-    The reader can then tell from carries_job() which job has produced its input.
+    The request applies only to an `exec` or `work` that consumes the queue `uuid`. This process can
+    then tell from carries_job() which job has produced the input that it is reading.
     """
     if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
         _lock(descriptor, _SINGLE_JOBS + int(uuid[:12], 16), fcntl.LOCK_SH)
@@ -166,8 +174,9 @@ def refuse_decrypted(descriptor: int) -> None:
 
 def announce_codec(descriptor: int, codec: str) -> None:
     """Announce that `codec` encoded the bodies that this process writes to a pipe."""
-    # Encode the name as a series of locks, one for each byte. Then take the lock that says that a
-    # codec is announced. Readers look for that lock first, so they never see a partial name.
+    # Take one lock for each byte of the name, at an offset that encodes the byte's position and
+    # value. Then take a final lock, which says that a codec is announced. Readers look for the
+    # final lock first, so they never see a partial name.
     for index, byte in enumerate(codec.encode()[:_NAME_MAX]):
         _lock(descriptor, _name_offset(os.getpid(), index) + byte)
     _lock(descriptor, _codec_offset(codec) + os.getpid())
@@ -220,10 +229,11 @@ def reader_format(descriptor: int) -> str | None:
 
 
 def announce_incomplete(descriptor: int, kept: int | None) -> None:
-    """Announce that the input that this reader has seen ends inside an item.
+    """Announce that this process has received the start of an item from the pipe, but not its end.
 
-    `kept` is the number of bytes of that item that the reader leaves in the pipe. None withdraws
-    the announcement. Call this before removing bytes from the pipe; see `pipe_sharing`.
+    `kept` is the number of bytes of that item that this process has seen but leaves in the pipe.
+    None withdraws the announcement. Call this before removing bytes from the pipe, so that a writer
+    can always detect a truncated item (see `pipe_sharing`).
     """
     end = _INCOMPLETE + (1 << 32)
     unused = [(_INCOMPLETE, end)]
@@ -253,7 +263,10 @@ def carries_items(descriptor: int) -> bool:
 
 
 def may_ack_on_read(descriptor: int) -> bool:
-    """Return whether `get`, `exec` or `work` writes to the pipe, or True if that is unknown."""
+    """Return whether reading from the pipe may cause its writer to ack items.
+
+    This is true if the writer is `get`, `exec` or `work`, or if the pipe's locks cannot be queried.
+    """
     try:
         return linux.find_lock(descriptor, _FIRST, (_FORMATS.index(JOBS) + 1) * _PIDS) is not None
     except OSError:
@@ -271,8 +284,9 @@ def carries_decrypted_listing(descriptor: int) -> bool:
 def announce_rejection(descriptor: int) -> None:
     """Tell the `exec` or `work` that writes to the pipe that a job's output is invalid.
 
-    Exiting releases the lock that carries the announcement, so wait until the writer has seen it.
-    The wait is limited, because the writer may be suspended.
+    The announcement is a lock, which disappears when this process exits. Therefore wait until the
+    writer confirms that it has seen the lock. The wait is limited, because the writer may be
+    suspended.
     """
     deadline = time.monotonic() + _REJECTION_TIMEOUT_S
     while carries_jobs(descriptor) and time.monotonic() < deadline:
@@ -283,7 +297,10 @@ def announce_rejection(descriptor: int) -> None:
 
 
 def receive_rejection(descriptor: int) -> bool:
-    """Return whether the reader has called announce_rejection(). If so, let that call return."""
+    """Return whether the pipe's reader has reported invalid input with announce_rejection().
+
+    If so, confirm the report, because the reader waits for a confirmation before it exits.
+    """
     if rejected := _locked(descriptor, _REJECTED, 1):
         _lock(descriptor, _REJECTION_SEEN)
     return rejected
@@ -301,8 +318,9 @@ def check(descriptor: int, form: str) -> None:
 def _is_readable(written: str, form: str) -> bool:
     """Return whether a reader of the format `form` accepts the announced format `written`."""
     if written in (BINARY, EXPORT, *JOB_FORMATS.values()):
-        # Only --lines and --null need a matching format, because they would split any input without
-        # an error. A reader of JSON or frames detects a mismatch when it parses the input.
+        # Require a matching format only for a reader with --lines or --null, which would split any
+        # input without noticing a mismatch. A reader of JSON or frames fails when it parses input
+        # of the wrong format.
         return form not in ("lines", "null") or written == JOB_FORMATS[form]
     return written == form or (written == JOBS and form != "file")
 

@@ -7,15 +7,16 @@ A command can also be killed in the middle of an item, which releases the lock. 
 writer and the reader detect this, the pipe's sticky bit is set while an item is incomplete. The
 kernel ignores that bit on pipes.
 
-A named pipe keeps the bit after every process has closed it, although its data is then discarded.
-Its capacity, however, returns to the default. A writer therefore enlarges a named pipe before it
-sets the bit, and the bit is stale if the pipe has the default capacity.
+When every process has closed a named pipe, the kernel discards the data and resets the capacity to
+the default, but keeps the sticky bit. To make such a stale bit recognizable, a writer enlarges a
+named pipe before it sets the bit. The bit is ignored on a named pipe of the default capacity.
 
-Only the owner of a pipe can set the bit, so a writer also consults the reader. `put` and `import`
-announce an incomplete item before they remove any of its bytes from the pipe. If the pipe ends
-inside an item, it therefore has unread bytes, or the reader has made that announcement. A writer
-that finds either waits until the reader has examined the other writers' bytes. If the reader has
-seen them all and still lacks the end of an item, that item is truncated.
+Only the owner of a pipe can set the bit, so there is a second check, which works if the reader is
+`put` or `import`. Before such a reader removes part of an item from the pipe, it announces that the
+item is incomplete (see `pipe_format`). A truncated item thus always leaves a trace: either unread
+bytes or that announcement. If a writer finds either after taking the lock, it waits for the reader
+to examine the bytes that other writers left. If the reader has examined them all and still lacks
+the end of an item, that item is truncated, and the writer stops with an error.
 """
 
 from __future__ import annotations
@@ -54,7 +55,11 @@ def _is_flagged(descriptor: int) -> bool:
 
 
 def _may_be_reopened(pipe: int) -> bool:
-    """Return whether the pipe is named and has not been enlarged since it was opened."""
+    """Return whether the pipe is named and has not been enlarged since it was opened.
+
+    A writer enlarges a named pipe before it sets the sticky bit. On a pipe that was not enlarged,
+    the bit is therefore left over from an earlier use.
+    """
     return linux.pipe_size(pipe) <= _DEFAULT_CAPACITY and not _is_anonymous(pipe)
 
 
@@ -73,12 +78,13 @@ class WriteLock:
         self._held = self._incomplete = False
         # Whether the reader may be `put` or `import`.
         self._may_store = stat.S_ISFIFO(os.fstat(descriptor).st_mode)
-        # While acquire() waits for the reader, these are the number of bytes that must still leave
-        # the pipe, and the number that were in the pipe at the last check.
+        # The number of bytes that the reader must still remove from the pipe before acquire() can
+        # succeed, or None if acquire() is not waiting for the reader.
         self._awaited: int | None = None
-        self._unread = 0
+        self._unread = 0  # The number of bytes that were in the pipe at the last check.
         self._report_at = 0.0
-        # Clear a stale bit now, because it would look valid once the pipe is enlarged.
+        # Clear a sticky bit that is left over from an earlier use of a named pipe. Only the pipe's
+        # default capacity shows that the bit is stale, and this process may enlarge the pipe.
         if _is_flagged(descriptor) and _may_be_reopened(descriptor):
             self._set_flag(False)
 
@@ -114,8 +120,9 @@ class WriteLock:
         return True
 
     def _end_truncated_item(self, separator: bytes | None) -> None:
-        # The reader of a named pipe may start later, and `put` and `import` announce themselves
-        # only when they start. While data is unread, the reader may thus be one of them.
+        # Do not complete the item for `put` or `import`, which would store it. If a named pipe has
+        # unread data, its reader may not have started and announced itself yet, so assume that the
+        # reader is one of those commands.
         unknown = not _is_anonymous(self._descriptor) and linux.unread_bytes(self._descriptor)
         if separator is None or unknown or pipe_format.reader_format(self._descriptor):
             raise UsageError(_REFUSAL)
@@ -131,12 +138,14 @@ class WriteLock:
         """
         if self._awaited is None:
             return False
-        # The order of these two queries matters, because the reader announces before it removes.
+        # The reader announces an incomplete item first, and then removes its bytes. Query in the
+        # opposite order, so that the bytes and the announcement cannot both be missed.
         unread = linux.unread_bytes(self._descriptor)
         kept = pipe_format.announced_incomplete(self._descriptor)
         if kept == unread:
             raise UsageError(_REFUSAL)
-        # Count the bytes that leave the pipe. Another program may keep it from becoming empty.
+        # Count the bytes that leave the pipe instead of waiting for it to be empty. The pipe may
+        # never become empty if another program also writes to it.
         removed, self._unread = max(0, self._unread - unread), unread
         self._awaited -= removed
         if kept is None and self._awaited <= 0:
@@ -173,9 +182,9 @@ class WriteLock:
         try:
             fcntl.lockf(self._descriptor, operation, 1, pipe_format.WRITE_LOCK)
         except BlockingIOError:
-            # Proceed without the lock if another program has locked the whole pipe, which mpqueue
-            # never does. That program may be a parent that is waiting for this process, so waiting
-            # for its lock could deadlock.
+            # If the conflicting lock starts at offset 0, a program other than mpqueue has locked
+            # the whole pipe. Report success without the lock in that case. The program may be a
+            # parent that is waiting for this process, so waiting for its lock could deadlock.
             return linux.find_lock(self._descriptor, pipe_format.WRITE_LOCK, 1) == 0
         except OSError:  # Some sandboxes do not support locks on pipes.
             pass

@@ -48,8 +48,8 @@ def erased() -> contextlib.AbstractContextManager[None]:
 def stdout_is_hidden() -> bool:
     """Return whether stdout is neither a terminal, a pipe nor a socket.
 
-    If so, output on stdout cannot garble a progress bar. A pipe or a socket is not safe, because
-    its reader may print the output to the terminal.
+    If so, as with `> file`, output on stdout cannot garble a progress bar. Output to a pipe or a
+    socket can, because its reader may print it to the terminal.
     """
     return not sys.stdout.isatty() and not stdin_pipe.is_stream(sys.stdout.fileno())
 

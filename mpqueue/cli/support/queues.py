@@ -75,10 +75,10 @@ def create(path: str, options: Mapping[str, Any], raw: bool = True) -> mpqueue.Q
 
 @contextlib.contextmanager
 def report_unused(queue: mpqueue.Queue[Any]) -> Iterator[None]:
-    """On UsageError, explain how to replace the queue if this command created it and it is empty.
+    """If the block raises UsageError and leaves a new, empty queue behind, say how to remove it.
 
-    The user may rerun the command with arguments that need a different codec or key_window. This
-    function does not delete the queue, because another process may already be using it.
+    This command has already fixed the queue's codec and key_window, but the corrected command may
+    need different ones. The queue is not deleted here, because another process may be using it.
     """
     try:
         yield

@@ -73,7 +73,11 @@ class Interrupts:
 
     @classmethod
     def defer_with(cls, deferral: Deferral) -> None:
-        """Postpone Terminated while `deferral` is active, but by at most `_DEFERRAL_MAX_S`."""
+        """Let `deferral` postpone the Terminated exception that SIGTERM or SIGHUP raises.
+
+        If a signal arrives while `deferral.is_active` is true, the exception is raised when the
+        deferral ends, or after `_DEFERRAL_MAX_S` at the latest.
+        """
         if cls._current is not None:
             cls._current._deferral = deferral
 

@@ -36,11 +36,13 @@ def is_stream(descriptor: int) -> bool:
 
 
 def flush_before_ack(descriptor: int | None, queue: mpqueue.Queue[Any]) -> None:
-    """Flush `queue` if the next read may cause the writer to ack the items that were just put.
+    """Flush `queue` if the next read from `descriptor` may make its writer ack items.
 
-    A power cut could otherwise remove those items from both queues. The writer of a Unix socket
-    cannot be identified, so it is assumed to ack. The writer of a network socket does not wait for
-    this process to read, so a flush would not protect its items.
+    In `get A | put B`, the next read makes `get` ack in A the items that were just put into B.
+    Unless B is flushed first, a power cut could remove those items from both queues.
+
+    The writer of a Unix socket cannot be identified, so it is assumed to ack. The writer of a
+    network socket does not wait for this process to read, so a flush would not protect its items.
     """
     if descriptor is None:
         return
@@ -107,8 +109,8 @@ def chunks(
         def remove(data: bytes, left: int = 0) -> None:
             if stat.S_ISFIFO(mode):
                 pipe_format.announce_incomplete(descriptor, left if incomplete() else None)
-            # Check that the pipe still starts with the data. Otherwise this would discard input
-            # that was never stored.
+            # Check that the stream still starts with `data`. If another process has read from it in
+            # the meantime, take() would discard later input, which was never stored.
             if data and (stream.peek(len(data)) != data or stream.take(len(data)) != data):
                 raise UsageError(_SHARED)
 
@@ -145,11 +147,10 @@ def chunks(
             # Leave an incomplete item in a pipe, but remove everything from a socket. On a
             # message-based socket, reading part of a message would discard the rest of it.
             end = max(0, len(data) - incomplete()) if stat.S_ISFIFO(mode) else len(data)
-            # An incomplete item normally stays in the pipe until the writer exits. That would
-            # deadlock if the writer is a command such as `peek` that prints decrypted lines,
-            # because such a command exits only when the pipe is empty. If this process does not
-            # split its input at newlines, it never sees a complete item in such output, so remove
-            # everything.
+            # Avoid a deadlock in a pipeline such as `peek --key-file ... | put --null`. `peek`
+            # prints lines, which look like one incomplete item to this process. Such an item
+            # normally stays in the pipe until the writer exits, but a command that prints decrypted
+            # items exits only when the pipe is empty. Therefore remove everything.
             if ending != b"\n" and pipe_format.carries_decrypted_listing(descriptor):
                 end = len(data)
             remove(data[:end], len(data) - end)
@@ -165,7 +166,9 @@ def chunks(
                 "If the item is complete, end it with a separator or put it with --file"
             )
         if ending and incomplete() and not truncated:
-            # A writer that is killed in the middle of a long item stops at a multiple of PIPE_BUF.
+            # Input such as `printf hello` has no separator at all, and needs no warning. Warn if
+            # earlier items had a separator, or if the item's length is a multiple of PIPE_BUF,
+            # which is typical of a writer that was killed in the middle of a long item.
             if has_ending or incomplete() % select.PIPE_BUF == 0:
                 report(
                     "warning: the last item lacks its separator, so it may be truncated; "

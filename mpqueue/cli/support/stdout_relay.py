@@ -63,7 +63,7 @@ class StdoutRelay(OutputRelay):
         self._pending_bytes = 0
         self._offset = 0  # The number of bytes of the first pending output that were written.
         self._written = 0
-        self._acked = 0  # The number of written bytes whose items were returned by take().
+        self._acked = 0  # The total size of the outputs whose items take() has returned for acking.
         # Each entry is (n, items). The items are acked once the reader has read n bytes in total.
         self._sent: deque[tuple[int, Items]] = deque()
         self._blocked = False
@@ -92,7 +92,8 @@ class StdoutRelay(OutputRelay):
             yield self._reader.descriptor, select.POLLOUT, self._pump
 
     def separates_keyed_jobs(self) -> bool:
-        # Until the reader has read something, it may not have made its request yet.
+        # `put` calls request_single_jobs() before it removes any input from the pipe. Until the
+        # first output has been read, that request may still come, so assume that it will.
         descriptor = self._reader.descriptor
         return not self._acked or pipe_format.wants_single_jobs(descriptor, self.queue_uuid)
 
@@ -155,9 +156,11 @@ class StdoutRelay(OutputRelay):
         return awaiting
 
     def _announce_job(self) -> bool:
-        """Announce the job whose output is written next. Return False if it must wait its turn.
+        """Tell the reader which job's output comes next; see `pipe_format.announce_job`.
 
-        A job is announced only if it has keyed items and its output will be alone in the pipe.
+        Only items with a deduplication key are announced, and only if the pipe holds no output of
+        an earlier job. Return False if the output must not be written yet, because the reader wants
+        one job at a time and has not finished reading the previous one.
         """
         descriptor, uuid = self._reader.descriptor, self.queue_uuid
         items = next((items for _, items in self._pending if items), ())
@@ -205,15 +208,16 @@ class StdoutRelay(OutputRelay):
         if self._form is None:
             self._identify(output)
         if not self._reader.is_pipe and len(self._sent) >= _PENDING_OUTPUTS:
-            # stdout is a socket, so items are acked only when it is empty. Stop writing until it
-            # has drained.
+            # A socket does not reveal how much has been read, so items can be acked only when it is
+            # empty. Pause the writes, or a busy socket might never become empty.
             return False
         if self._sent and self._form != _ORDINARY:
             neighbors = (*self._sent[-1][1], *self._pending[0][1])
             # Two kinds of output must be alone in the pipe:
-            # - A retried job's output, so that a second rejection identifies the job.
-            # - The first job's output, so that at least one job can be acked. If `put` reads
-            #   several outputs at once, it consumes them only if they all fit in its queue.
+            # - A retried job's output. If the reader then reports invalid input, this job wrote it.
+            # - The first job's output. If `put` reads several outputs at once, it removes them from
+            #   the pipe only if they all fit in its queue. With a small queue, no job might ever be
+            #   acked.
             if not self._delivered() or any(item.attempts > 1 for item in neighbors):
                 return False
         if not self._offset and not self._announce_job():
@@ -248,10 +252,10 @@ class StdoutRelay(OutputRelay):
         self._form = pipe_format.reader_format(self._reader.descriptor)
         if self._form is not None or not has_read:
             return
-        # A reader that has exited, such as `head`, can no longer be identified. Treat it as an
-        # ordinary program, unless the output may have filled the pipe. In that case, the reader
-        # could have been `put`, which removes an incomplete item from a full pipe before storing
-        # it.
+        # If the reader has exited, as `head` does, any announcement has disappeared with it. It is
+        # usually still safe to treat it as an ordinary program and ack what it read. The exception
+        # is output that may have filled the pipe. `put` removes an incomplete item from a full pipe
+        # before storing it, so that output may have been read but never stored.
         if not (stdout_pipe.reader_gone() and self._reader.may_fill(self._written)):
             self._form = _ORDINARY
 

@@ -16,9 +16,9 @@ from mpqueue._util import readiness
 
 
 class _Buffered(io.BufferedWriter):
-    # This class itself waits for the descriptor to become writable. An ordinary BufferedWriter
-    # around _Unbuffered would be simpler, but is unsafe: if a signal raised an exception in
-    # _Unbuffered.write() after some data was written, the buffer would write that data again.
+    # This class has its own retry loops. An ordinary BufferedWriter around _Unbuffered would be
+    # simpler, but could duplicate output. If a signal handler raised in _Unbuffered.write() after a
+    # partial write, the buffer would not learn of that write, and would send the same data again.
 
     def write(self, data: Any, /) -> int:
         rest = whole = memoryview(data).cast("B")
@@ -59,7 +59,8 @@ def install() -> None:
     raw = _Unbuffered(2, "w", closefd=False)
     sys.stderr = io.TextIOWrapper(raw, err.encoding, errors, line_buffering=True)
 
-    # A forked worker needs the original streams, because it monitors them for write errors.
+    # Give a forked child the original streams back. A worker of a pool monitors those streams for
+    # write errors.
     if isinstance(out, io.TextIOWrapper):
         out.reconfigure(errors=errors)
     pid = os.getpid()

@@ -62,9 +62,9 @@ def add_options(parser: argparse.ArgumentParser, *, on_timeout: str, grace: str 
 def break_unwritable_stdout() -> None:
     """Replace stdout with a broken pipe if it was closed or is not open for writing.
 
-    A job that prints would otherwise fail, or lose its output. If stdout is a pipe, the supervisor
-    collects the job's output instead. It then fails to write that output to the broken pipe, and
-    stops without counting an attempt against the item.
+    A job that printed to such a stdout would fail, or lose its output. With a pipe on stdout, jobs
+    pass their output to the supervisor instead. The supervisor's own write to the broken pipe then
+    fails, and it stops without counting an attempt against the item.
     """
     if not output.stdout_is_writable():
         break_pipe(STDOUT)
@@ -91,7 +91,8 @@ class ServiceMonitor(Monitor):
             # output if they write to one that is full.
             if reader.is_pipe or (reader.exists and not os.get_blocking(reader.descriptor)):
                 return StdoutRelay(reader, self.report)
-            # Treat /dev/full as a file on a full disk, so that its errors do not fail the jobs.
+            # Treat /dev/full as a file on a full disk. The supervisor then gets the write errors,
+            # and they do not count as failures of the jobs.
             if output.stdout_is_file() or os.fstat(reader.descriptor).st_rdev == _DEV_FULL:
                 return FileRelay(reader.descriptor, self.report)
         return OutputRelay()

@@ -65,9 +65,9 @@ class OutputWatchdog:
             self._full_samples = {}
 
     def call_at(self, deadline: float, function: Callable[[], object]) -> None:
-        """Start the timer, and call `function` from its signal handler at a monotonic time.
+        """Call `function` from the SIGALRM handler once time.monotonic() reaches `deadline`.
 
-        The deadline replaces any earlier one.
+        This also starts checking the streams. The deadline replaces any that was set before.
         """
         self.start()
         self._deadline, self._at_deadline = math.inf, function

@@ -8,13 +8,13 @@ message and accept a later one, so batches shrink to a single message as the str
 
 Retention limits and readers also break the chain when they remove messages, although nothing is
 lost. To keep such breaks from being mistaken for gaps, the first and last messages of a batch carry
-the `Mpq-Whole` header, which states that every earlier message was stored. For that to be true,
-each of these two messages is sent only after all earlier ones are confirmed. The receipt also helps
-to tell removals from losses (see `nats.receipt`).
+the `Mpq-Whole` header, which states that every earlier message was stored. The sink sends each of
+these two messages only after the server has confirmed all earlier ones. The receipt also helps to
+tell removals from losses (see `nats.receipt`).
 
-The `Mpq-After` header also has a lower bound for the predecessor's stream sequence number. If the
-predecessor is removed while a NATS consumer's position is still below that bound, the consumer has
-missed the predecessor.
+The `Mpq-After` header also has a lower bound for the predecessor's stream sequence number. This
+shows where a removed message was stored. For example, if the bound is 20 and the predecessor is
+gone, a NATS consumer that has reached only message 15 will never receive the predecessor.
 """
 
 from __future__ import annotations
@@ -176,7 +176,7 @@ def end_of_chain(
     """
     # The oldest message in `links` names a predecessor that was not read. Assume that the
     # predecessor was stored only if the server confirmed it, or if it is too old to belong to the
-    # last batch.
+    # last batch. Only that batch can have been stored in part.
     if (linked := confirmed in links.values()) or intact:
         contiguous = max(contiguous, confirmed)
     if not linked and links and (min(links) < confirmed or len(links) >= GAP_SEARCH_LIMIT):

@@ -58,20 +58,24 @@ class Progress(NamedTuple):
     # The position minus `deliveries`. This is the number of messages that the consumer has skipped,
     # minus the number of redeliveries.
     skipped: int
-    ahead: int  # The number of removed messages that the consumer has not reached yet.
+    ahead: int  # The number of removed messages with sequence numbers above `position`.
     # The part of `ahead` that is assumed to have had the queue's subject. If the stream has only
     # that subject, it equals `ahead`. Otherwise, it counts only the removed messages between the
     # consumer's position and the stream's oldest message.
     own_ahead: int
-    may_skip: int  # At most this many upcoming messages are removed or excluded by the filter.
+    # An upper bound on the messages after `position` that the consumer will skip, because they were
+    # removed or do not match its subject filter.
+    may_skip: int
     in_memory: bool  # Whether a server restart can return the consumer to the oldest message.
     start: int  # The sequence number before the stream's oldest message.
-    # Whether the consumer has acked enough messages to explain every removal up to its position.
+    # Whether the consumer seems to have acked as many messages as were removed up to `position`. If
+    # not, a message may have been removed before the consumer acked it.
     settled: bool
     filtered: bool  # Whether the consumer receives only some of the stream's subjects.
     durable: bool
     from_start: bool  # Whether the consumer seems to have started at the oldest message or earlier.
-    excluded: int = 0  # The filter excludes at least this many stored messages after `position`.
+    # A lower bound on the stored messages after `position` that do not match the subject filter.
+    excluded: int = 0
     # The ack floor, or 0 if it proves nothing because the consumer may have started mid-stream.
     floor: int = 0
     above_floor: int = 0  # The number of messages after the ack floor that were already removed.
@@ -98,7 +102,7 @@ class Baseline(NamedTuple):
     leader: str = ""  # The stream's leader, and the time of its election if the server reports it.
     size: int = 0  # The stream's size in bytes.
     size_seq: int = 0  # The stream's last sequence number when `size` was read.
-    reason: str = ""  # If a check since this one has stopped the forwarder, the reason for that.
+    reason: str = ""  # Why a later check suspected a loss and stopped the forwarder, or "".
     first_seq: int = 0  # The stream's first sequence number.
     lost: int = 0  # A hash of the leader's id and its list of lost messages.
     # The stream's size limits, if lowering them would remove messages, as it does before NATS 2.15.
@@ -106,7 +110,8 @@ class Baseline(NamedTuple):
     replicas: Mapping[str, Any] = {}  # The state of `Servers.track_restarts()`, by replica name.
     # A lower bound for the number of messages in the subject. Each send increases it.
     stored: int = 0
-    last_item: int | None = None  # The queue's sequence number for the last item before the check.
+    # The queue's sequence number of the newest item that had been sent at the time of the check.
+    last_item: int | None = None
     removed_end: int = 0  # The subject's newest removed message has at least this sequence number.
     # The ranges of messages that could not be read back since this check. See `nats.readback`.
     unreadable: Sequence[Sequence[int]] = ()
@@ -243,8 +248,8 @@ def read_progress(listed: Any, stream: Snapshot, before: Baseline) -> Consumers:
         above_floor = stream.removed_above(floor)
         if removed != stream.removed_after:
             # A message was removed during this check, which may have raised the ack floor without
-            # an ack. Keep the previous floor and its count of removed messages, so that the next
-            # check examines that removal.
+            # an ack. Save the previous check's `floor` and `above_floor` instead, so that the next
+            # check does not take the raised floor as proof of an ack.
             old = before.consumers.get(key)
             kept = (old.floor, old.above_floor) if old and old.floor <= floor else (0, 0)
             floor, above_floor = kept
@@ -282,7 +287,8 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
 
     def rank(old: Progress | None, new: Progress) -> tuple[bool, bool, bool, bool]:
         # The application is assumed to rely on the consumers with the highest rank. A durable
-        # consumer without deliveries counts as unused only if another one receives the messages.
+        # consumer without deliveries ranks lowest, but only if another consumer is processing the
+        # messages (`served`).
         unused = served and new.durable and not new.deliveries
         # A new consumer without deliveries ranks lower, because its counters say nothing about the
         # removed messages. Make an exception if an earlier consumer has disappeared, because the
@@ -301,8 +307,8 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
             # skips messages even if nothing was lost.
             plausible = True
         missed = max(0, _count_missed(before, old, new, stream)) if durable else 0
-        # A consumer cannot miss more messages than were removed. If it seems to have done so,
-        # assume that it was reset.
+        # A consumer cannot miss more messages than were removed. If `missed` is higher than that,
+        # assume that the consumer was reset.
         excess = missed > max(0, stream.removed_after - before.removed)
         # Before NATS 2.15, however, purging the subject can make a consumer skip more messages than
         # were removed. If such a server has removed messages of the subject, assume a reset only if
@@ -342,8 +348,9 @@ def remember_skips(before: Baseline, now: Consumers, stream: Snapshot) -> Consum
 def locate_skips(before: Baseline, now: Consumers, stream: Snapshot) -> range:
     """Return the sequence numbers of messages that consumers may have skipped since the last check.
 
-    Only a durable consumer that has skipped more messages than were removed counts. The range spans
-    all messages that such consumers have passed since that check, and is empty if there are none.
+    A consumer is considered only if it is durable and has skipped more messages than were removed,
+    which means that it skipped stored messages. The range runs from the lowest previous position to
+    the highest current position of those consumers. It is empty if there are no such consumers.
     """
     bounds: list[int] = []
     for key, new in now.items():
@@ -439,9 +446,10 @@ def _adds_up(old: Progress | None, new: Progress, workqueue: bool) -> bool:
     ahead = new.ahead - (old.ahead if old else 0)
     total = ahead + new.skipped - (old.skipped if old else 0)
     # `total` is the number of newly missed messages minus the number of new redeliveries. A
-    # negative value is therefore ambiguous: the redeliveries may hide missed messages. Accept it
-    # anyway if acks remove messages. In such a stream, removals are routine and leader elections
-    # cause redeliveries, so a strict check would stop the forwarder after most elections.
+    # negative value is ambiguous: -2 can mean 2 redeliveries, or 3 redeliveries and 1 missed
+    # message. Accept a negative value anyway if acks remove messages. In such a stream, removals
+    # are routine and leader elections cause redeliveries, so requiring 0 would stop the forwarder
+    # after most elections.
     balanced = total <= 0 if workqueue else total == 0
     return ahead <= 0 and balanced and (new.settled or not new.deliveries)
 
@@ -478,12 +486,13 @@ def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream:
         if checked and not before.consumers and new.from_start:
             skipped = 0 if new.filtered else new.own_ahead + new.skipped - before.removed
             return max(skipped, stream.own_removed - new.deliveries)
-        # An earlier consumer may have received the messages that this one has skipped.
+        # This consumer is new, so an earlier one may have received the messages that it skipped.
+        # Count removed messages as missed only if it has no filter and has received nothing yet.
         return 0 if new.deliveries or new.filtered else new.start - new.skipped
     expected = old.may_skip
     if old.filtered or new.filtered:
-        # The consumer also skips the new messages of other publishers. Its position was read after
-        # the stream's state, and so can exceed `last_seq`.
+        # A filtered consumer is also expected to skip new messages that have other subjects. Its
+        # position was read after the stream's state, and so can exceed the stream's `last_seq`.
         last_seq = max(stream.state.last_seq, new.position)
         expected = max(0, expected + max(0, last_seq - before.last_seq) - new.excluded)
     skipped = new.skipped - old.skipped

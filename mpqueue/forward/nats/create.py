@@ -91,7 +91,8 @@ async def await_leader(js: Any, stream: str) -> None:
         nonlocal failure
         failure, info = SinkUnavailable(NO_LEADER), json.loads(reply.data or b"{}")
         pending = info.get("error", {}).get("err_code") == NO_STREAM
-        # Any other error also ends the wait. The caller's next request reports it.
+        # Keep waiting if the stream is not found. Any other error ends the wait, and the caller's
+        # next request reports that error.
         if is_from_leader(info) if "config" in info else not pending:
             ready.set()
 

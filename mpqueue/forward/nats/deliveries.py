@@ -121,9 +121,9 @@ class DeliveryCheck:
         if seen.removed and first_check:
             seen.unconfirmed_unread = await self._batch_was_missed(before, now, snapshot, seen)
         if skipping := [each for each in seen.consumers if each.missed and each.main]:
-            # If an earlier check could not classify a removal, it updated the count of removed
-            # messages in the receipt (`saved`), but not in the baseline (`before`). The two counts
-            # therefore differ if such a removal still has to be classified.
+            # Find out whether an earlier check left a removal unclassified. Such a check updates
+            # the count of removed messages in the receipt (`saved`) but not in the baseline
+            # (`before`), so the two counts differ.
             seen.postponed = bool((before.removed - saved.removed) % REMOVED_MODULUS)
         if skipping and not seen.removed:
             if snapshot.removed_after != stream.removed:
@@ -183,7 +183,8 @@ class DeliveryCheck:
         inherited = await self.messages.next_link(1) if self.source.inherited else None
         if inherited and before.last_item is not None:
             # The original queue may have sent more messages after this queue's backup was made. Add
-            # them to the expected count, or they would hide an equal number of removals.
+            # them to the number that the subject should have. Otherwise, 5 such messages and 5
+            # removals would cancel out, and the removals would go unnoticed.
             known = self.source.count_possible(inherited.offset[1] - 1, before.last_item)
             unknown = min(stored - known, state.last_seq - before.last_seq)
             before = before.after_send(max(0, unknown))

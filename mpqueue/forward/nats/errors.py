@@ -54,8 +54,9 @@ def is_from_leader(info: Any) -> bool:
     if info["config"]["num_replicas"] == 1 or not (cluster := info.get("cluster")):
         return True
     # In a new stream, a replica can respond although it names another leader or is still taking
-    # over. Only an established leader reports `leader_since`. Old servers report neither that field
-    # nor `traffic_account`, so accept any response from them that names a leader.
+    # over. Only an established leader reports `leader_since`. Old servers never report that field,
+    # and are recognized by the absence of `traffic_account`. From such a server, accept any
+    # response that names a leader.
     established = "leader_since" in cluster or "traffic_account" not in cluster
     return bool(cluster.get("leader")) and established
 

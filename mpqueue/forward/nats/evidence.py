@@ -101,15 +101,15 @@ class Evidence:
     # Whether messages have disappeared since the last check, other than through a size or age limit
     # that the operator accepted with --allow-weak.
     removed: bool = False
-    # Whether the leader has changed and messages have also disappeared since the previous check. It
-    # stays false if a loss is already suspected for another reason, or if the stream's settings
-    # explain the removals.
+    # Whether the leader has changed and messages have also disappeared since the previous check.
+    # The field is not set if a loss is already suspected for another reason, or if the stream has a
+    # setting that discards messages, such as `max_age`.
     elected: bool = False
-    # Whether the stream may have been restored or rebuilt while its servers kept running. It is set
-    # if a stream that other publishers also use has elected a leader, and the last confirmed
-    # message is gone. The election is the only reliable trace of such a restore. The consumers'
-    # counters do not rule out a loss, because other publishers may have reused the sequence
-    # numbers.
+    # Whether the stream may have been restored or rebuilt while its servers kept running. A leader
+    # election is the only reliable trace of that. The field is set after an election if the stream
+    # also accepts other subjects and the last confirmed message is gone. The consumers' counters
+    # cannot rule out a loss then, because messages with other subjects may have taken the sequence
+    # numbers of the lost ones.
     may_be_rebuilt: bool = False
     consumers: Sequence[Finding] = ()
     # The range of stream sequence numbers in which consumers have newly skipped stored messages.
@@ -137,9 +137,11 @@ class Evidence:
     def missed(self) -> int:
         """A lower bound on the messages that each main consumer has missed since the last check.
 
-        See `Finding.main`. Redeliveries lower a consumer's count, but this value never falls below
-        the count that an earlier error reported (`earlier_missed`). Otherwise, --acked skip would
-        not apply, because it requires the same count as in that error.
+        A main consumer is one on which the application is assumed to rely (`Finding.main`).
+
+        Redeliveries lower a consumer's count of missed messages, but this value never falls below
+        the count that an earlier error reported (`earlier_missed`). The value must not fall,
+        because --acked skip applies only while the count is the same as in that error.
         """
         counts = (0 if each.reset else each.missed for each in self.consumers if each.main)
         return max(self.earlier_missed, min(counts, default=0))
@@ -170,7 +172,8 @@ class Evidence:
     def unconfirmed_suspect(self) -> bool:
         """Whether a message that was sent but never confirmed may have been lost.
 
-        This is possible even if readers had removed every confirmed message (`drained`).
+        `suspect` ignores a restart if readers had already removed every confirmed message
+        (`drained`). The restart can still have lost messages that were sent after those.
         """
         if self.unconfirmed_unread and (self.uninterrupted or not self.weak):
             return True
@@ -202,8 +205,8 @@ class Evidence:
                 f"{repair}Then pass --acked skip; resending would not repair a replica"
             )
         if self.displaced and len(self.running) > 1:
-            # A resend would leave the leader's numbering wrong, and duplicate the messages on the
-            # replicas that still have them.
+            # Recommend a change of leader first. A resend would not correct the leader's sequence
+            # numbers, and would duplicate the messages on the replicas that still have them.
             repair += (
                 "The other replicas may still have the messages, so first run nats stream cluster "
                 f"step-down {stream}. If the new leader has the messages, wait three minutes and "

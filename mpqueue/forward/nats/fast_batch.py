@@ -12,9 +12,10 @@ The server's confirmation of a batch is not sufficient, for two reasons:
 
 `verify()` therefore confirms a record only if one of these observations proves that it was stored:
 
-- The stream's totals have grown by exactly the size of the batch. A late batch from an earlier
-  connection could make up for skipped messages, so the publisher first makes sure that the server
-  remembers none of the records that such a connection may have sent.
+- The stream's totals have grown by exactly the size of the batch. The totals could also match if
+  the server skipped some records while it stored a late batch from an earlier connection. To rule
+  that out, the publisher first checks that the server will not skip any record that may have been
+  sent before.
 - The record's message can be read back.
 - The message is gone, but the server remembers its id together with a sequence number that was
   assigned during this connection. A reader has then removed the message already.

@@ -52,13 +52,14 @@ def ask(source: Source, seen: Evidence, missing: Missing) -> str | None:
 
     The result is "skip", "resend", or None if the operator has made no choice that applies.
     """
-    # Corruption need not change the list of gaps, so describe it separately in the extent.
+    # An earlier --acked skip applies only while the description of the loss is unchanged. New
+    # corruption need not change the list of gaps, so mention it in that description.
     corruption = "the server cannot read or has lost some messages" * (seen.corrupt or seen.lost)
     choice = source.acked(Doubt.UNREAD, ", and ".join(filter(None, (missing.extent, corruption))))
-    # If the stream's leader has every message but other replicas may not, accept only "skip",
-    # because the leader could drop resent messages as duplicates. Report this as a separate kind of
-    # loss (`Doubt.REPLICAS`), so that a "skip" for the replicas cannot also dismiss a gap that
-    # appears on the leader.
+    # If the stream's leader has every message but other replicas may not, accept only "skip". A
+    # resend would not repair the replicas, because the leader could drop the messages as
+    # duplicates. Report this as a separate kind of loss (`Doubt.REPLICAS`), so that a "skip" for
+    # the replicas cannot also dismiss a gap that appears on the leader.
     if choice != "skip" and seen.leader_is_intact:
         return "skip" if source.acked(Doubt.REPLICAS) == "skip" else None
     return choice
@@ -144,9 +145,10 @@ class GapSearch:
     def _has_too_few(self) -> bool:
         """Whether messages seem to be missing before `last`, the subject's newest message.
 
-        Suppose that every confirmed item after `last` were appended to the stream. The stream
-        should then reach `saved.seq`, the sequence number in the receipt. The result is True if it
-        would not. It is always False without a receipt, or after a known loss.
+        For example, `last` is the stream's message 90, and at most 5 later items were confirmed. If
+        the receipt says that the confirmed messages reached number 100, then 5 numbers are
+        unaccounted for, and the result is True. It is always False without a receipt, or after a
+        known loss.
         """
         later = self.source.count_possible(
             self.messages.offset(self.last)[1], self.seen.confirmed[1]
@@ -292,7 +294,8 @@ class GapSearch:
         if readers_remove and not seen.suspect:
             return None  # Gaps are normal, because readers can ack in any order.
 
-        # If the server lists every missing message, a new gap requires new removals.
+        # Normally, the server lists every missing message as removed, so there can be a new gap
+        # only if there are new removals. If it may not list them (`unlisted`), search in any case.
         unlisted = self._is_unlisted
         in_doubt = seen.suspect or (elected and saved.created and not seen.drained)
         if not (unlisted or (in_doubt and (changed or seen.postponed))):

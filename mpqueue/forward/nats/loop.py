@@ -1,7 +1,7 @@
 """The event loop of a NATS connection, which has its own thread so that it answers pings.
 
-A termination signal raises an exception in the main thread at any point. The work that it abandons
-keeps running in the event loop until the connection has been closed.
+A termination signal can raise an exception in the main thread at any point. A coroutine for which
+that thread was waiting may then keep running in the event loop until the connection is closed.
 """
 
 from __future__ import annotations

@@ -5,8 +5,9 @@ until the server restarts.
 
 Neither list is exact. NATS 2.9 omits lost messages, and whole files, from the list of removed ones.
 The list of lost messages can include messages that readers had removed, and even messages that are
-still stored. A list that is too long hides a gap, as does one that is too short. The sink therefore
-uses a list only if its length agrees with the stream's counters.
+still stored. The search for gaps reads only the messages next to the listed ones, so an inexact
+list could make it miss a gap. The sink therefore uses the list of removed messages only if its
+length agrees with the stream's counters.
 """
 
 from __future__ import annotations

@@ -45,11 +45,13 @@ UNKNOWN_TIME = "unknown"  # The time of a message whose body was skipped. See `n
 
 # The assumed maximum time until a message is on disk. By default, NATS syncs every two minutes.
 _UNSYNCED = timedelta(minutes=5)
-_SALT_MAX = 1 << 32  # Two ids for the same record have hashes whose XOR is at most this value.
-# These values limit the size of a group of requests. Its responses must fit in _PIPELINE_BYTES if
-# the messages are as large as the previous ones, and in _PIPELINE_BYTES_MAX even if each has the
-# maximum size. The server disconnects a client that has 64 MiB of unread responses, or that
-# receives them too slowly.
+# The hash in a message id is XORed with a salt, which never exceeds this value. Two hashes whose
+# XOR is larger therefore belong to different items.
+_SALT_MAX = 1 << 32
+# These values limit how many messages are requested at once, because the server disconnects a
+# client that has 64 MiB of unread responses or receives them too slowly. The responses must fit in
+# _PIPELINE_BYTES if the messages are as large as the previous ones. They must fit in
+# _PIPELINE_BYTES_MAX even if every message has the maximum size.
 _PIPELINE_BYTES, _PIPELINE_BYTES_MAX = 1 << 18, 1 << 25
 
 
@@ -68,8 +70,9 @@ class _Reader:
         """Return the subject's first raw message at or after a sequence number, or None."""
         if seq not in self._responses:
             # Request several consecutive sequence numbers at once. Each response has the subject's
-            # next message, so if those messages are far apart, most responses are identical and go
-            # unused. Request fewer numbers if few of the previous responses were used.
+            # first message at or after the requested number. If the subject has only messages 10
+            # and 50, for example, the requests for 11 to 50 all return message 50, and only one is
+            # useful. Therefore request fewer numbers if few of the previous responses were used.
             count = min(4 * self._used, 2 * len(self._responses), self._count_max)
             client, numbers = self._client, range(seq, seq + max(1, count))
             quoted = json.dumps(self._subject).encode()
@@ -132,7 +135,8 @@ class Messages:
         """Return those of the stream sequence numbers `seqs` that the subject does not have."""
         next_link, following, absent = self.scan(), 0.0, []
         for seq in sorted(seqs):
-            if following < seq:  # Otherwise, an earlier response has already covered `seq`.
+            # `following` is the subject's next message, as of the last request.
+            if following < seq:
                 following = link.seq if (link := await next_link(seq)) else math.inf
             if following != seq:
                 absent.append(seq)

@@ -51,13 +51,14 @@ class OptionalChecks:
         Unless `allow_weak` is true, also raise it if the consumers cannot be listed. Return the
         phrases that describe what could not be verified.
 
-        The stream's end is read last, so concurrent messages cannot cause an error. In a cluster,
-        however, a new or deposed leader can report an end that the consumer's replica has already
-        passed. The error is therefore SinkUnavailable there, so that the check is repeated.
+        The stream's last sequence number is read after the consumers' positions. Messages that
+        arrive in between therefore cannot make a consumer seem to be beyond the end. In a cluster,
+        however, a new or deposed leader can report an outdated number. This method raises
+        SinkUnavailable instead for a cluster, so that the check is repeated.
         """
-        # An offline consumer must not stop forwarding while a cluster has a quorum, so skip the
-        # check if the list does not arrive promptly. That is safe only if the servers are new
-        # enough to rewind their consumers after a crash.
+        # An offline consumer delays the list of consumers, but should not stop forwarding to a
+        # working cluster. Therefore skip the check if the list does not arrive promptly. Do so only
+        # with NATS 2.15 or later, which itself moves such consumers back after a crash.
         wait = _CONSUMER_WAIT_S if clustered and version >= _REWINDS_CONSUMERS else None
         try:
             found = await asyncio.wait_for(self._unless_denied(_CONSUMERS, self._list_all), wait)
@@ -72,7 +73,7 @@ class OptionalChecks:
             )
         end = (await self._request("STREAM.INFO"))["state"]["last_seq"]
         for each in found.get("consumers") or ():
-            # An unused consumer may have been told to start at a future sequence number.
+            # A consumer without deliveries may be beyond the end on purpose (`opt_start_seq`).
             waits = not each["delivered"]["consumer_seq"] and each["config"].get("opt_start_seq")
             if each["delivered"]["stream_seq"] > end and not waits:
                 raise (SinkUnavailable if clustered else SinkRefused)(

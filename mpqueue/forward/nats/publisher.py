@@ -50,8 +50,10 @@ _SERIAL_SHARE = 0.1
 # The client writes to its socket only when the event loop runs. Yielding to the loop after this
 # many messages lets the server process them while the rest of the batch is encoded.
 _CHUNK = 128
-# The server rejects a message with this header, but first checks whether its id is a duplicate. An
-# impossible `Nats-Expected-Last-Sequence` would not do, because a single replica checks that first.
+# This invalid header lets `_recall()` ask about an id without storing a message. The server first
+# reports a known id as a duplicate, and otherwise rejects the message. An impossible
+# `Nats-Expected-Last-Sequence` would not work, because a stream with one replica rejects that
+# header before it looks up the id.
 _INVALID = {"Nats-Rollup": "invalid"}
 _OVERLOADED = "too many requests"  # The server's error if the stream's input buffer is full.
 _REPLICATION_POLL_S = 0.02
@@ -92,7 +94,8 @@ def limit_resend(batch: Sequence[Record], until: Offset, is_first: bool) -> Sequ
 class Publisher:
     """Publishes a queue's records through one connection.
 
-    `check` must call `configure()`, or raise if the stream is unavailable or lacks the subject.
+    `check` is a function that reads the stream's current description and passes it to
+    `configure()`. It must raise if the stream is unavailable or no longer accepts the subject.
     """
 
     def __init__(self, messages: Messages, check: Callable[[], Awaitable[object]]) -> None:
@@ -171,8 +174,9 @@ class Publisher:
         count, before, seqs = len(batch), self.totals, []
         self._first_batch_after = min(self._first_batch_after, before.last_seq)
         if may_repeat and before.removed:
-            # The server would skip a removed message that it remembers, and store the later ones
-            # first. To keep the order, end the batch before such a message.
+            # The server silently skips a record whose id it remembers, even if the original message
+            # was removed. It would then store the later records before the skipped one could be
+            # resent. To keep the order, end the batch before the first remembered record.
             remembered = await self._await(self._recall(batch), timeout_s)
             batch = batch[: len(list(takewhile(not_, remembered)))]
         if len(batch) > 1:
@@ -223,9 +227,10 @@ class Publisher:
     async def _await(self, work: Awaitable[T], timeout_s: float) -> T:
         """Await `work`. Turn its timeout into SinkRefused if only another stream has responded.
 
-        That stream has then taken the messages, and a retry would publish more messages into it.
-        However, a leaf node's stream can respond in addition to the expected stream, which may just
-        be down. The expected stream is therefore checked first.
+        If another stream responds instead of the expected one, it has stored the messages, and a
+        retry would only add more messages to it. However, a stream on a leaf node can respond in
+        addition to the expected stream. In that case, the expected stream may just be down, so this
+        method first calls `check`, which raises if it is.
         """
         try:
             return await unless_stalled(self._client, work, timeout_s)
@@ -289,7 +294,7 @@ class Publisher:
         while pending:
             acks |= await self._exchange(batch, pending, after, salt)
             pending = [number for number in pending if acks[number].get("duplicate")]
-            if pending:  # A fast batch would silently skip any further duplicates.
+            if pending:  # More duplicates may follow, and a fast batch would silently skip them.
                 self._resize(grow=False)
             for number in pending.copy():
                 if (seq := acks[number].get("seq", 0)) > self._first_batch_after:
@@ -297,8 +302,9 @@ class Publisher:
                     pending.remove(number)
             unnumbered = any(not acks[number].get("seq") for number in pending)
             if unnumbered and self._clustered and not self._may_be_rejected:
-                # A duplicate has no sequence number if its original was rejected or is still
-                # being replicated. This request waits for replication. Then try the same id again.
+                # The server reports a duplicate without a sequence number if the original was
+                # rejected or is still being replicated. To tell which, wait for replication by
+                # calling last_accepted(), and then send the record again under the same id.
                 await self._messages.last_accepted(timeout_s)
                 self._may_be_rejected = True
                 continue

@@ -2,8 +2,9 @@
 
 A NATS server discovers corrupt messages only when they are read, which can take minutes. The
 messages are therefore read in steps. A step is *verified* if the same server was the stream's
-leader before and after the step. A verified step is not repeated until that server restarts again,
-so an election or a lost connection wastes at most one step.
+leader before and after the step. Verified steps are remembered for each server until that server
+restarts. After an election or a lost connection, the same server therefore has to repeat at most
+one step.
 
 The numbers of the unreadable messages are kept in `Baseline.unreadable` until a check completes,
 even if their step was not verified. Those messages count as corrupt unless the current leader lists

@@ -2,16 +2,17 @@
 
 The receipt describes the stream and its servers at the last confirmation or check. A server gets a
 new id whenever it starts, so the saved ids reveal a restart, which can lose messages. A cluster
-counts as restarted unless two replicas have kept running. One running replica out of three is not
-enough, because the other two can confirm a message that it never received. Five replicas need three
-survivors (see `Servers.has_too_few_survivors()`).
+counts as restarted unless at least two replicas have kept running. One running replica out of three
+is not enough, because the other two can confirm a message that it never received. Of five replicas,
+three must have kept running (see `Servers.has_too_few_survivors()`).
 
 After a restart or another event that can lose messages (see `nats.evidence`), the operator must
 choose whether to resend, unless one of these facts shows that nothing was lost:
 
 - `undrained` is false, so readers had already removed all confirmed messages.
-- `removed` is unchanged, so no message has disappeared. This is not enough if the stream was
-  copied, renumbered or rolled back, because the server then lists no missing message as removed.
+- `removed` is unchanged, so no message has disappeared. This fact proves nothing if the stream was
+  copied, renumbered or rolled back, because the server does not count the messages that are lost in
+  those ways.
 - The subject has an unbroken chain from the queue's first message (see `nats.chain`).
 
 After a power cut on the queue's machine, the saved receipt can be older than the last confirmed
@@ -157,7 +158,7 @@ def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, e
         return f"the confirmed message {saved.seq} now belongs to another subject"
     current = saved.offset == hash_offset(confirmed)
     # If `reordered` is set, the confirmed message was an older item that was resent to fill a gap.
-    # The receipt does not identify that item, so only an upper bound for its offset is known.
+    # The receipt does not identify that item, so accept any offset up to `confirmed`.
     if saved.reordered:
         same = found <= confirmed or not current
     else:

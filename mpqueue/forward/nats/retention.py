@@ -91,7 +91,7 @@ def message_times(info: Mapping[str, Any]) -> tuple[float, float]:
 def without_unreached(
     config: Mapping[str, Any], age_s: float, messages: int, size: int
 ) -> dict[str, Any]:
-    """Return a copy of the settings in which each limit that was not reached is turned off.
+    """Return a copy of the settings in which each limit that was not reached is set to 0 (off).
 
     The other arguments are upper bounds on the age of the stream's oldest message in seconds, the
     number of messages, and the stream's size in bytes.
@@ -173,8 +173,8 @@ def find_weakness(
             "messages lost in a rollback would appear to be consumed; use limits retention or a "
             f"stream with only the subject {subject}"
         )
-    # The client may be connected to another server of the cluster, so it would not notice a restart
-    # of the only server that stores the stream.
+    # With one replica, the server that stores the stream need not be the one to which the sink is
+    # connected. A restart of that server could then go unnoticed.
     if clustered and config["num_replicas"] == 1:
         return (
             f"the stream {stream} has one replica in a cluster, so messages lost in a restart "

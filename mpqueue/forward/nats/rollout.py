@@ -99,6 +99,7 @@ class Rollout:
                 "new messages. Start the replica, move it to a spare server (nats stream cluster "
                 "peer-remove), or pass --allow-weak"
             )
-            # The replica must be checked even if the operator restores the earlier settings.
+            # Erase the settings hash from the saved receipt, so that the replica is checked again
+            # even if the operator restores the earlier settings.
             error._distrust = partial(without_settings, created)
             raise error

@@ -361,8 +361,9 @@ class Servers:
         `cluster` is the cluster field of the stream's description. If it is None, do nothing.
 
         If there are new replicas, as in the first call, wait for a majority to answer, and then
-        briefly for the others. Their answers matter because after a failover, the sink rules out a
-        loss only if it knows two ids that have not changed.
+        briefly for the others. The extra ids are needed after a failover. The former leader may
+        then be down, and the sink can rule out a loss only if two other replicas still have their
+        saved ids.
 
         Otherwise, repeat the request at most once a second, without waiting. This keeps the ids
         current while the replicas are restarted one by one.
@@ -405,8 +406,8 @@ class Servers:
                 "the stream's leader did not report its server id, so a restart of the cluster "
                 f"would go unnoticed; permit the user to publish to {_PING}, or pass --allow-weak"
             )
-        # Require answers from a majority. A replica that is only slow to report its id would
-        # otherwise appear to have restarted.
+        # Require answers from a majority. A replica without a known id counts as restarted, so slow
+        # answers would otherwise make the sink suspect a loss.
         silent = self._names - self._replies.keys()
         if silent and 2 * len(silent) >= len(self._names):
             raise SinkUnavailable(

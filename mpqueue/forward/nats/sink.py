@@ -3,9 +3,9 @@
 Records are published to the subject `mpq.NAME.UUID`. Each message names its predecessor, so that a
 gap can be found (`nats.chain`). The forwarder saves a description of the stream with each
 confirmation (`nats.receipt`). Each call of `last_offset()`, known as a *check*, compares the stream
-with that receipt, and classifies any messages that have disappeared (`nats.evidence`). To do so, it
-asks whether NATS consumers received them (`nats.deliveries`). If the messages may be lost, the
-check searches for the first missing one (`nats.gaps`).
+with that description, and classifies any messages that have disappeared (`nats.evidence`). To do
+so, the check asks whether NATS consumers received them (`nats.deliveries`). If the messages may be
+lost, the check searches for the first missing one (`nats.gaps`).
 
 Some stream settings make the server discard a message that it acknowledges. Settings can change at
 any time, so the sink checks them both before and after it sends messages (`nats.retention`).
@@ -77,7 +77,9 @@ class NatsSubject(BaseSink):
     unverified: tuple[str, ...] = evidence.UNVERIFIED
     _slow_link = False  # True after a disconnect in the middle of a response. See `nats.reads`.
     receipt = 0
-    _finishes_writes = True  # Readers can remove a batch's messages before the next run sees them.
+    # On SIGTERM, finish the current write. Readers may remove an interrupted write's messages, and
+    # the next run could then not tell whether those messages were stored.
+    _finishes_writes = True
     _notes: str | None = None
 
     def __init__(self, url: str, options: SinkOptions) -> None:
@@ -101,7 +103,7 @@ class NatsSubject(BaseSink):
         self._rollout = Rollout(options)
         self._removals = losses.Removals(self._describe)
         self._baselines: dict[str, Baseline] = {}  # The last check's observations, by subject.
-        self._repair_until: Offset = NO_OFFSET  # Messages before this offset may be missing.
+        self._repair_until: Offset = NO_OFFSET  # A resend that fills a gap ends at this offset.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = NO_OFFSET
         self._trusts_removals = False  # Whether every missing message is assumed to be consumed.
@@ -311,7 +313,7 @@ class NatsSubject(BaseSink):
     def _refusal(self, message: str, kind: type[SinkError] = SinkRefused) -> SinkError:
         """Return an error that makes later connections treat missing messages as possibly lost.
 
-        Without that effect, correcting an unsafe setting could hide a loss that it has caused.
+        Otherwise, once an unsafe setting is corrected, its losses would look like normal removals.
         """
         self._rollout.reset()
         refusal = kind(message)
@@ -329,7 +331,9 @@ class NatsSubject(BaseSink):
         """
         seqs = [ack["seq"] for ack in acks]
         first, count, seq = self._state.first_seq, self._publisher.totals.in_subject, min(seqs)
-        if any("from_batch" in ack for ack in acks):  # Readers may have removed it before `first`.
+        # If an earlier fast batch stored a message, readers may have removed it, so `seq` can be
+        # below `first` without any fault.
+        if any("from_batch" in ack for ack in acks):
             first = 0
         readable = self._has_written or await self._messages.get(seq=seq)
         self._has_written = True
@@ -350,8 +354,8 @@ class NatsSubject(BaseSink):
     async def _describe(self, **arguments: Any) -> Any:
         """Return the stream's raw description. Raise if the stream or its leader has changed.
 
-        A check must not combine observations of different streams or leader elections. The error
-        therefore makes the forwarder reconnect, and the sink then searches for gaps.
+        A check must not combine observations of different streams or leaders. The exception makes
+        the forwarder reconnect and start a new check, which searches for gaps.
         """
         check_leader(raw := await self._request("STREAM.INFO", **arguments))
         if self._leader and hash_created(raw["created"]) != self._created:
@@ -441,7 +445,8 @@ class NatsSubject(BaseSink):
     async def _examine_storage(self, saved: Receipt, seen: Evidence, ends: list[int]) -> Baseline:
         """Record corrupt and removed messages in `seen`. Return the baseline for the next check.
 
-        `ends` has the stream sequence numbers to pass to `_find_corruption()`.
+        `ends` has the sequence number that the stream had reached each time that its current leader
+        went down. The messages just before those numbers are checked for corruption.
         """
         if not saved.created or self.receipt == NO_EVIDENCE:
             self._amend(unreadable=(), corrupt=False)  # These findings describe another stream.
@@ -461,8 +466,8 @@ class NatsSubject(BaseSink):
         self, last: Any, saved: Receipt, seen: Evidence
     ) -> tuple[Offset | None, int]:
         """Return the offset and receipt to resume from, judging only by the newest messages."""
-        # Check that the confirmed message has kept its sequence number. Skip this on a single
-        # server if the subject ends before that message, because it is then resent anyway.
+        # Check that the confirmed message has kept its stream sequence number. On a single server,
+        # skip this if the subject ends before that message, which will then be resent anyway.
         end = seen.confirmed
         if last and saved.seq and (self._clustered or self._messages.offset(last) >= end):
             message = last if last.seq == saved.seq else await self._messages.get(seq=saved.seq)
@@ -474,8 +479,8 @@ class NatsSubject(BaseSink):
         newest = self._messages.offset(last) if last else None
         if newest and (self.receipt == NO_EVIDENCE or newest > (found or NO_OFFSET)):
             receipt = Receipt.unpack(receipt)._replace(repaired=True).pack()
-        # The offset is exact only if the stream cannot have had later items. Readers may have
-        # removed such items, and a removed message leaves no trace of its offset.
+        # `found` is exact only if the stream never stored a later item. That is unknown if readers
+        # may have removed later items, because a removed message leaves no trace of its offset.
         at_end = newest and found == newest and not self._readers_remove
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
         return found, receipt
@@ -721,7 +726,7 @@ class NatsSubject(BaseSink):
     async def _confirmed_is_intact(self, last: Any = None) -> bool:
         """Return whether the confirmed message still exists or was removed by normal retention.
 
-        The result is False if no message has been confirmed, or if it is already known to be lost.
+        The result is False if no message is confirmed, or if the confirmed one is known to be lost.
         `last` is the subject's newest message, if the caller has read it.
         """
         if self._confirmed is None or self.receipt < 0:
@@ -747,8 +752,8 @@ class NatsSubject(BaseSink):
         if not self._options.allow_weak:
             self._rollout.check(self._stream, self._created)
         if self._offset_read and self._limits != self._baselines[self._subject].limits:
-            # Force a check, which saves the raised limit. Otherwise, the limit could be lowered to
-            # its saved value, and the next check would not know that it had changed.
+            # Force a check, which saves the raised limit. Otherwise, a change from 100 to 200 and
+            # back to 100 would go unnoticed, although lowering a limit can remove messages.
             raise SinkChanged(f"a limit of the stream {self._stream} was raised")
         batch = retention.within_limit(self._publisher.limit(batch, self._offered), self._size_max)
         if batch[0].offset < self._resend_until:

@@ -2,7 +2,8 @@
 
 The sink reads messages back to verify them, which can take longer than the timeout on a slow link.
 `unless_stalled()` therefore keeps waiting as long as data arrives. A server that shuts down drops
-its requests without an error, so `unless_server_gone()` ends the wait early in that case.
+pending requests without an error. `unless_server_gone()` detects the shutdown, so that the sink
+need not wait for the timeout.
 """
 
 from __future__ import annotations

@@ -92,8 +92,9 @@ class Topology:
         if awaited:
             await asyncio.wait([self._probes[url] for url in awaited], timeout=self._wait_s)
         if self._conflict:
-            # Two URLs may lead to one server that has just restarted with a new id. In that case,
-            # this connection is dead, so flush() raises and the forwarder retries.
+            # The conflict can be false: two URLs may lead to one server that has just restarted
+            # with a new id. The restart would have broken this connection, so test the connection
+            # first. If flush() raises, the forwarder retries.
             await self._client.flush(self._timeout_s)
             raise SinkRefused(
                 f"the servers in the URL are not in one cluster ({self._conflict}), so the items "

@@ -93,8 +93,8 @@ def host_error(error: Exception, hidden: str) -> SinkError:
 
 def combine_hosts(errors: Mapping[str, Exception], hidden: str, logged_in: bool) -> SinkError:
     """Return the sink error for a failed search for the primary. See `listed.combine()`."""
-    # Leave out the read-only hosts. combine() would count them as unavailable, and could then retry
-    # a login that the primary has rejected.
+    # Leave out the read-only hosts. combine() would count them as temporarily unavailable, so the
+    # forwarder could keep retrying even though the primary has rejected the login.
     failures = {
         address: host_error(error, hidden)
         for address, error in errors.items()

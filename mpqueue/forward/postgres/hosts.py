@@ -303,8 +303,9 @@ class Hosts:
     def _examine(self, number: int, session: Any, expires: float) -> Server:
         """Identify the server `_hosts[number]` through `session`, and then keep or close `session`.
 
-        The session is kept if the server is a standby, or if it accepts writes and `connect()` is
-        waiting for it. Later probes reuse a kept session until the monotonic time `expires`.
+        A session to a standby is kept for later probes. A session to a writable server is kept only
+        while `connect()` is probing, so that `connect()` can return it. Probes reuse a kept session
+        until the monotonic time `expires`.
         """
         with ExitStack() as cleanup:
             cleanup.callback(session.close)

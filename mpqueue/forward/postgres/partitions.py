@@ -16,17 +16,17 @@ therefore also counts as a replacement:
   it, so another program must have copied those rows there.
 - The default partitions have gained more rows of the queue than the sink can have written there.
 - A new partition has the bounds of the last dropped one, or its range starts before that of an
-  older partition. This detects a restore that has not loaded its rows yet. For a range, only the
-  lower bound is compared.
+  older partition. This detects a restore that has not loaded its rows yet. Two ranges count as
+  having the same bounds if their lower bounds are equal.
 
 A partition is identified by its filenode (see pg_relation_filenode()), an OID that changes if the
 partition is truncated or rewritten. An unpartitioned table counts as its own only partition.
 
-The receipt has no room for a list of partitions, so it holds a summary: the highest OID and three
-sums over all partitions. Each partition adds its OID to the first sum, a hash of its bounds to the
-second, and a checksum of those two values to the third. If exactly one partition is dropped, the
-first two sums decrease by its OID and its hash, and the third by their checksum. If several are
-dropped, the three decreases almost never fit together in this way.
+The receipt has no room for a list of partitions, so it holds a summary: the highest filenode and
+three sums over all partitions. Each partition adds its filenode to the first sum, a hash of its
+bounds to the second, and a checksum of those two values to the third. If exactly one partition is
+dropped, the decrease in the third sum is therefore the checksum of the decreases in the other two.
+If several are dropped, that is almost never the case.
 
 The summary also keeps the hash of the dropped bounds until the next drop, because a check can take
 place after a restore has dropped a partition and before it has recreated that partition.
@@ -42,8 +42,8 @@ from typing import Any
 from mpqueue import _native
 from mpqueue.forward.sink import SinkRefused
 
-# The fields are the highest OID, the hash of the last dropped partition's bounds (or 0), and the
-# three sums.
+# The fields are the highest filenode, the hash of the last dropped partition's bounds (or 0), and
+# the three sums.
 _SUMMARY = struct.Struct(">I4H")
 _MODULUS = 1 << 16
 # This query finds the hash-partitioned tables that lack a partition. Each partition accepts
@@ -133,8 +133,9 @@ def compare_partitions(
         )
     if replaced or (drained and not dropped):
         highest = dropped = 0
-    # A partition counts as new if its OID is above `highest`. Do not lower that value just because
-    # the newest partition was dropped, or an older table that is attached later could count as new.
+    # A partition counts as new if its filenode is above `highest`. Do not lower that value just
+    # because the newest partition was dropped, or an older table that is attached later could count
+    # as new.
     packed = _SUMMARY.pack(max([highest, *hashes]), dropped, *_sums(hashes))
     return int.from_bytes(packed), replaced
 

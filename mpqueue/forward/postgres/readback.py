@@ -23,8 +23,8 @@ _PAGE_BYTES = 16 << 20
 _COUNT_MAX = 100_000  # Counting more rows could exceed the timeout.
 _OFFSETS = (
     # Appending '' forces the server to read each whole value, which proves that it is readable.
-    # Otherwise, the server could take the keys from a stale index, and the lengths from the row
-    # without opening the possibly corrupt TOAST file that stores large values.
+    # Without it, the server could answer from the index and from the lengths stored in each row. It
+    # would then never open the TOAST file, which stores large values and may be corrupt.
     "SELECT epoch, seq, octet_length(payload || ''), octet_length(headers::text || '') FROM "
     "(SELECT epoch, seq, payload, headers, sum(octet_length(payload)) OVER "
     "(ORDER BY epoch, seq ROWS UNBOUNDED PRECEDING) AS total FROM mpq_message "

@@ -99,11 +99,11 @@ def renew(
     advance, rows = (seq - saved.checked) % _SEQ_MODULUS, count_rows(None, seq)
 
     def has_copies(added: list[int], just_dropped: bool) -> bool:
-        # Look for rows that another program has copied into a default partition. The items that
-        # were sent since the last check are normally ignored, because the sink itself may have
-        # written them there. The exception is if a partition was just dropped, and the default
-        # partitions had none of the queue's rows before. Any rows that they have now may be copies
-        # from the dropped partition.
+        # Look for rows that another program has copied into a default partition or a new one. In
+        # the default partitions, ignore the items that were sent since the last check, because the
+        # sink itself may have written them there. However, count those items too if a partition was
+        # just dropped and the default partitions had none of the queue's rows before. The rows may
+        # then be copies from the dropped partition.
         until = seq if just_dropped and not saved.default_rows else seq - advance
         grown = rows > saved.default_rows and count_rows(None, until) > saved.default_rows
         return grown or bool(added and count_rows(added, seq))

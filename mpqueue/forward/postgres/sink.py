@@ -9,7 +9,8 @@ Both are updated in one transaction. Readers can delete records without affectin
 The offset is updated only if it has the expected value. If an abandoned connection commits late,
 the next write fails and the forwarder reads the offset again.
 
-Every transaction checks that no trigger or table setting can lose rows (`postgres.requirements`).
+Unless --allow-weak is passed, every write checks that no trigger or table setting can lose rows
+(`postgres.requirements`).
 
 Creating mpq_message resets every offset in the same transaction, because the offsets describe the
 rows of a table that was dropped.
@@ -25,11 +26,13 @@ had already deleted all of the queue's rows. See `postgres.receipt` and `postgre
 
 OIDs repeat across clusters and databases. The table's identity is therefore a hash of its OID, the
 database's OID, the cluster's system identifier and the transaction that created the table. The
-transaction distinguishes clusters that were cloned from one image. A standby has the same values.
+transaction ID distinguishes clusters that were cloned from one image. A standby has the same values
+as its primary.
 
-Once the sink has accepted a changed table, it must detect a standby or backup from before that
-decision. It therefore stores a random value in an extra row of mpq_source, and includes the value
-in the table's identity. An older copy lacks the value, so the operator is asked again. For a
+After the operator has passed --acked for a changed table, a failover or restore can bring back a
+copy of the database from before that decision, which lacks the resent rows. To detect such a copy,
+the sink stores a new random value in an extra row of mpq_source at each decision, and includes the
+value in the table's identity. An older copy lacks the value, so the operator is asked again. For a
 resend, the transaction that stores the value also rewinds the queue's offset.
 
 Both tables are keyed by UUID. The first `--name` under which a queue sends records uses the queue's
@@ -180,8 +183,9 @@ _IDENTITY = (
     "AND refobjid = 'mpq_message'::regclass AND classid = 'pg_type'::regclass AND deptype = 'i'))"
 )
 # Identifies the table, its files and the running server. Every write checks that this value is
-# unchanged. Otherwise, a write to a truncated table would add new rows and could hide the loss. The
-# server is included because a connection pooler can switch servers between transactions.
+# unchanged since the last check. Otherwise, the sink would keep writing to a truncated table, and
+# the new rows could hide the loss. The server's start time is included because a connection pooler
+# can switch servers between transactions.
 _LOCATION = (
     "concat_ws(' ', 'mpq_message'::text::regclass::oid, %s, "
     "extract(epoch FROM pg_postmaster_start_time()))"
@@ -535,8 +539,8 @@ class PostgresTables(BaseSink):
         self.receipt = after_write(self.receipt)
         stored: set[Offset] | None = None
         with self._errors():
-            # Look for rows that already exist, because the table may have no primary key to reject
-            # duplicates. That is the case after `pg_restore -t`.
+            # Look for rows that already exist, instead of relying on the primary key to reject
+            # duplicates. A table that was restored with `pg_restore -t` has no primary key.
             if batch[0].offset <= self._newest_row:
                 stored = self._stored_offsets(batch) or None
             while True:
@@ -591,10 +595,11 @@ class PostgresTables(BaseSink):
     def _commit(self, statement: str, values: Sequence[object]) -> None:
         """Run and commit a statement, so that it cannot overwrite a later connection's changes.
 
-        An empty COPY follows the statement, and the server commits only when the client ends that
-        COPY. A statement that arrives after the client has given up is therefore never committed.
-        If only the end of the COPY is late, row locks make the later connection wait. BEGIN and
-        COMMIT would have the same effect, but a pooler in statement mode refuses them.
+        The request consists of the statement and an empty COPY. The server commits only after it
+        has asked for the COPY data and the client has replied. If the network delays the request
+        until the client has given up, the statement is therefore never committed. If only the
+        client's reply is delayed, the statement already holds its row locks, so a later connection
+        waits. A pooler in statement mode would refuse the simpler BEGIN and COMMIT.
         """
         text = psycopg.ClientCursor(self._session).mogrify(statement, values)
         # Prefer mpq_source for the empty COPY, because a trigger on mpq_message may expect rows.
@@ -656,7 +661,8 @@ class PostgresTables(BaseSink):
                 requirements.check_tables(self._session, self._options.allow_weak)
                 raise WriteConflict(_MOVED) from error
             if error.sqlstate in (requirements.ROWS_CHANGED, requirements.ROWS_DISCARDED):
-                # The check also fails if a new mpq_message now shadows the old one in search_path.
+                # These errors normally mean that a trigger interfered. They also occur if a new
+                # mpq_message now precedes the old one in search_path, so rule that out first.
                 (location,) = self._session.execute(f"SELECT {self._location_query()}").fetchone()
                 if as_text(location) != self._location.decode():
                     raise WriteConflict(_MOVED) from error
@@ -732,8 +738,8 @@ class PostgresTables(BaseSink):
             raise SinkRefused(one_line(error)) from error
         except psycopg.Error as error:
             if is_corruption(error):
-                # This call makes the forwarder remember that rows may be lost, so that it still
-                # requires --acked after the database has been repaired.
+                # The call to _acked() makes the forwarder remember that rows may be lost, so that
+                # it still requires --acked after the database has been repaired.
                 self._acked(Doubt.STORAGE)
                 raise SinkRefused(f"{one_line(error)}; {CORRUPT}") from error
             raise to_sink_error(error, hidden) from error

@@ -5,8 +5,8 @@ would get. That item would then appear to be stored, although it was never sent.
 entries apart, the sink records the last id of each write in a second key.
 
 If that key is missing or does not match the stream, the writer of the newest entry is unknown. The
-sink then refuses to ack the queued item that has this entry's id. If the item is already acked, the
-sink compares its body with the entry.
+sink then refuses to confirm the item that has this entry's id, so the item stays in the queue. If
+the item was confirmed earlier, the sink only checks that the entry has the item's body.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ have started at 0.
 
 An entry is *acked* once a check finds that a group has read it and that it is not pending. The sink
 remembers the ack even if the group is moved, destroyed or rolled back. However, commands such as
-XGROUP DELCONSUMER also clear pending entries, and so look like acks. If an entry becomes pending
-again in the same group, that group's ack therefore no longer counts.
+XGROUP DELCONSUMER also clear pending entries, which the sink mistakes for acks. If an entry becomes
+pending again in the same group, the sink therefore forgets that group's ack.
 
 An entry is *uncertain* if it may have been acked at a time when no check could observe the ack. A
 removed entry is lost if some group has missed it and it is neither acked nor uncertain.
@@ -159,9 +159,9 @@ class History(NamedTuple):
         if self.term == _ROLLED_BACK:  # The rollback explains why any groups are gone.
             return history
         # A group that was destroyed may have acked more entries after the last check, and another
-        # group may have continued from there. Mark the entries in between as possibly acked. They
-        # extend from where the destroyed group began to read, up to the latest point at which a
-        # remaining group began to read.
+        # group may have continued from there. For example, a group that started at 0 is gone, and
+        # the remaining groups started at 30 and 50. The entries 1 to 50 are then marked as possibly
+        # acked.
         handover = max((each.start for each in now.values()), default=0)
         uncertain = merge([*self.uncertain, *((each.start, handover) for each in gone)])
         return history._replace(uncertain=uncertain)

@@ -1,4 +1,4 @@
-"""Store the list of a queue's lost and dead-lettered items in Redis.
+"""Store a queue's omissions in Redis: the list of items that were lost or were never sent.
 
 The list is stored as the only entry of a second stream. Any other data type would require the Redis
 user to have permission for additional commands.

@@ -260,9 +260,9 @@ class Primary:
     def check_not_migrating(self, key: str) -> None:
         """Raise if an unfinished migration has moved the missing `key` to another cluster node.
 
-        The primary normally reports the migration itself, but a promoted replica does not know of
-        the migration. A node that does not answer is ignored, so that a dead node cannot prevent a
-        resend.
+        The key's former node normally redirects clients to the new node. After a failover, however,
+        the promoted replica does not know of the migration, and simply reports the key as missing.
+        A node that does not answer is ignored, so that a dead node cannot prevent a resend.
         """
         answers = self._importers.ask([(each, key.encode()) for each in self._shard.nodes])
         for ((host, port), _), found in answers.items():
@@ -350,9 +350,9 @@ class Primary:
             host, port = sentinel.execute_command("SENTINEL GET-MASTER-ADDR-BY-NAME", name)
         state, primary = masters[name], (os.fsdecode(host), int(port))
         is_up = group.check_master_state(state, name)
-        # Decide whether a failover is under way. The state wait_start does not count while the
-        # primary appears to be down. A sentinel that is cut off from the others also enters that
-        # state, but is never elected to lead the failover.
+        # Decide whether a failover is under way. Ignore the failover state wait_start if the
+        # primary appears to be down. A sentinel that is cut off from the others also sees the
+        # primary as down and enters that state, but is never elected to carry out a failover.
         elected = state.get("failover-state", "wait_start") != "wait_start"
         planned = is_up and "failover_in_progress" in state["flags"]
         is_leaving = (elected or planned) and primary == (state["ip"], state["port"])
@@ -448,7 +448,8 @@ class Primary:
         connected = [(each.primary, each) for each in accepted]
         for (one, first), (other, second) in combinations(connected + listed, 2):
             if not first.is_related(second):
-                # Retry if node IDs are unknown, because a report may then just be outdated.
+                # Without node IDs, the reports were compared by address. One of them may just have
+                # outdated addresses, so make the forwarder retry in that case.
                 raise (SinkRefused if first.ids and second.ids else SinkUnavailable)(
                     f"the nodes {_show(one)} and {_show(other)} are not in one Redis cluster, so "
                     "the items could be split between them; list only the nodes of one cluster"
@@ -472,7 +473,9 @@ class Primary:
         while chosen or others:
             chosen, others = chosen + others[:_OTHERS_ASKED], others[_OTHERS_ASKED:]
             answers = self._nodes.ask(chosen, lambda result: isinstance(result, _Shard))
-            # Another cluster may have taken over the address of a node that is not in the URL.
+            # Use a report only if it describes the same cluster as the URL's nodes or, if none of
+            # those answered, as the previous report. Another cluster may have taken over the
+            # address of a node that is not in the URL.
             trusted = self._check_one_cluster(answers) or [self._shard]
             chosen, results = [], answers.values()
             if shards := [r for r in results if isinstance(r, _Shard) and r.is_related(trusted[0])]:

@@ -23,9 +23,10 @@ MODULUS = 1 << 16
 OUTGROWN = MODULUS - 1
 """The value of `Receipt.server` once a replacement stream has grown past the stream it replaced.
 
-A stream that lacks entries is replaced by renaming it and resending the items. If a failover brings
-the old stream back after the new one has grown past it, the old stream's lower last ID reveals the
-failover. The hash of the server's run ID is therefore no longer needed.
+If a stream has lost entries, the operator renames it, and the forwarder resends the items to a new
+stream. A failover can bring the old stream back. At first, only a change of the server's run ID
+shows that this may have happened. Once the new stream has a higher last ID than the old one, the
+old stream can be recognized by its last ID, so the run ID is no longer saved.
 """
 
 _SIZE = 24
@@ -115,9 +116,9 @@ class Receipt(NamedTuple):
         """Return this receipt, or an empty one if it cannot describe the stream that reports `now`.
 
         After a change of the sink's address, the receipt can describe another stream, which began
-        at a later item and so counted fewer entries. This method assumes so if `now.added` exceeds
-        `self.added` by more than the number of items that may have been sent since the receipt was
-        saved.
+        at a later item and so counted fewer entries. This method assumes so if the count of added
+        entries has grown too much, for example by 500 although at most 20 items were sent since the
+        receipt.
         """
         most = max(0, now.seq - self.seq) - count_certain(sent(now.seq, self.seq))
         return Receipt() if self.added and now.added > self.added + most else self

@@ -12,10 +12,10 @@ sink can tell its own entries from those of other clients. That key also gets th
 the last record, which distinguishes two items with the same offset even after the entry has been
 trimmed.
 
-The script updates the second key last, because Redis can reject a batch that has passed the check.
-For example, another client may have added an entry and deleted it again. The check can overlook
-that entry, but Redis does not let the batch reuse its id. If the script had already recorded the
-batch's last id, the sink could mistake the other client's entry for its own.
+The script updates the second key last, because XADD can still fail after the stream's end has been
+checked. For example, another client may have added an entry and deleted it again. The check can
+overlook that entry, but Redis does not let the batch reuse its id. If the second key already had
+the batch's last id, the sink could conclude that the rejected batch was stored.
 """
 
 ADD = """

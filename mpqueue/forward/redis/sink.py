@@ -102,8 +102,8 @@ class RedisStream(BaseSink):
         self._server = 0  # A hash of the server's run ID, which changes at every restart.
         self._hides_skips = False  # Whether the server counts trimmed entries as read by a group.
         self._term = 0  # A hash that changes at every restart and every promotion.
-        # Maps each stream to two results of its last check: the value of `_term`, and an upper
-        # bound on the entries that each consumer group had missed. See _deficit().
+        # For each stream, the last check's `_term` and a map from each consumer group to an upper
+        # bound on the number of entries that the group had missed. See _deficit().
         self._deficits: dict[str, tuple[int, dict[str, int]]] = {}
         self._histories: dict[str, History] = {}
         self._stored_until: dict[bytes, int] = {}  # The cached results of _count_until().
@@ -344,8 +344,8 @@ class RedisStream(BaseSink):
         # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
         if self._acked(Doubt.INCOMPLETE, describe_extent(absent)) != "skip":
             raise SinkRefused(f"{problem}. {_RECOVERY}")
-        # The operator has accepted the incomplete copy. _check_removals() must now ask for --acked
-        # only if the consumer groups show that unprocessed entries may have been removed.
+        # The operator has accepted the incomplete copy. Clear the flag, or _check_removals() would
+        # require --acked again even if the consumer groups show no sign of a loss.
         self._in_doubt = False
 
     def _check_removals(
@@ -438,7 +438,7 @@ class RedisStream(BaseSink):
 
         if now.seq <= end or not is_short(now.seq - end):
             return False
-        # is_short() was told that every sequence number after `end` has an entry, but the original
+        # The test above assumed one entry for every sequence number after `end`, but the original
         # queue may have skipped some numbers. Count the actual entries and test again.
         start = max(end, *removed_until(stream))
         return is_short(start - end + self._count_after(start, last_id_of(stream)))
@@ -501,10 +501,10 @@ class RedisStream(BaseSink):
                     continue
                 pending = [(seq - 1, seq) for seq in found]
                 listed = found[-1] if len(found) == _OBSERVED_MAX else last
-            # Whenever Redis recomputes a group's count of read entries, it includes the trimmed
-            # entries. It does so at the group's first read, sometimes after a restart or failover,
-            # and always in Redis 8 and Valkey 9. In those cases, the group may never have read the
-            # trimmed entries, so record them as only possibly acked.
+            # Redis sometimes recomputes a group's count of read entries, and then counts trimmed
+            # entries as read. This happens at the group's first read, sometimes after a restart or
+            # failover, and always in Redis 8 and Valkey 9. The group may never have read those
+            # entries, so record them as only possibly acked (`uncertain`).
             earlier = before.groups.get(name, Progress())
             shows_skips = before.term == self._term and not self._hides_skips
             trusted = trimmed if shows_skips else earlier.position
@@ -619,8 +619,8 @@ class RedisStream(BaseSink):
         ahead = self._sent(max(delivered, trimmed, deleted), last)
         least = stream["length"] if delivered <= trimmed else count_certain(ahead)
         # If the ledger does not show exactly how many entries the group has left to read, count
-        # them using the stream. That is slow, so do it only if a trim has passed the group's last
-        # known position, or if a restart or failover has invalidated the saved deficit.
+        # them in the stream. That is slow, so do it only if entries were trimmed beyond the group's
+        # position at the last check, or if a restart or failover has invalidated the saved deficit.
         overtaken = self._checked_position(group) < trimmed
         outdated = self._deficits[self._key][0] != self._term
         due = overtaken or (outdated and delivered - trimmed <= _RECOUNT_MAX)
@@ -662,10 +662,10 @@ class RedisStream(BaseSink):
     def _skipped(self, stream: dict[str, Any], group: dict[str, Any]) -> Missed:
         """Return the range and number of entries that a group has missed since the last check.
 
-        The number is the growth of the group's total of missed entries (`_deficit()`). This finds
-        removed entries even if the group has since read later ones, unless the server counts
-        removed entries as read, as Redis 8 does. The result is empty after a restart or failover,
-        because either can lower the group's count of read entries.
+        The number is the growth of the group's `_deficit()`. It includes missed entries even if the
+        group has since read later ones, except on servers such as Redis 8, which count removed
+        entries as read. The result is empty after a restart or failover, because those events can
+        lower the group's count of read entries, which would look like missed entries.
         """
         term, deficits = self._deficits[self._key]
         growth = self._deficit(stream, group)[0] - deficits.get(group["name"].hex(), 0)
@@ -727,8 +727,8 @@ class RedisStream(BaseSink):
             if self._primary.topology not in ("sentinel", "cluster"):
                 text += "; forward to the primary, or use redis+sentinel:// to follow failovers"
             error = SinkChanged(text)
-            # Report the replica's last ID as the new primary's offset, but only if the replica is
-            # connected to that primary and accepts no writes of its own.
+            # Tell the forwarder which items the new primary has, by reporting this replica's last
+            # ID. That ID is reliable only if the replica is read-only and connected to the primary.
             if info.get("master_link_status") == "up" and info.get("slave_read_only"):
                 with suppress(errors.ResponseError):
                     error._kept = _offset(last_id_of(self._client.xinfo_stream(self._key)))

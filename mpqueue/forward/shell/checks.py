@@ -188,8 +188,8 @@ def find_problem(command: str) -> str | None:
     Return None if the checks find no such mistake.
     """
     tree = parse(command)
-    # If the script calls `wait`, allow background commands after `set +e`. The script may detect
-    # their failures in another way, for example through a file.
+    # Accept a background command that starts after `set +e` if the script calls `wait` anywhere.
+    # Such a script may detect the command's failure in another way, for example through a file.
     checked = _with_errexit(tree) if _mentions(tree, r"^wait\b") else tree
     if _ignores_background_command(tree) and _ignores_background_command(checked):
         return _BACKGROUND

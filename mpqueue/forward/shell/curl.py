@@ -26,10 +26,11 @@ _RESPONSE_TEST = re.compile(
     rf"\[|{ASSIGNED}(?:\S*/)?(?:test|cmp|[ef]?grep|jq\b.* (?:-[a-z]*e\w*|--exit-status))\b"
 )
 _EXITS = re.compile(r"(?:exit|return|false)\b")
-# One word can combine short options, as in `-fsSL`. A letter from this list takes a value, so the
-# rest of the word is not an option. The source is `curl --help all`.
+# Matches the option letters in a word such as `-fsSL`. The letters in the brackets take a value
+# (see `curl --help all`), so the match ends at the first of them. In `-sXPOST`, it finds s and X.
 _SHORT_OPTIONS = re.compile(r"-([^-ACDEFHKPQTUXYbcdemortuwxyz]*.?)")
-# Maps each role that matters to a pattern for the short and long names of its options.
+# A role is a group of curl options that the checks treat alike. Each value is a pattern for the
+# short and long names of the options in the group.
 _ROLES = {
     "data": "[dF]|json|data.*|form.*",
     "upload": "T|upload-file",

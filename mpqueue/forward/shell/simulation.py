@@ -99,8 +99,9 @@ class _Shell:
         return replace(self, errexit=False).run(node, states)
 
     def _subshell(self, node: Node, state: _State) -> set[_State]:
-        # The simulation stops at `set +e`, and then returns no state. That option applies only
-        # inside the subshell, so continue as if the subshell had succeeded.
+        # If the subshell runs `set +e`, its simulation stops and yields no final state. `set +e`
+        # does not affect the parent shell, so keep simulating the parent as if the subshell had
+        # succeeded.
         start = state._replace(traps=frozenset())
         ends = self.run_to_exit(node, start) or {start._replace(ok=True)}
         return {state._replace(ok=each.ok, lost=each.lost) for each in ends}
@@ -205,8 +206,9 @@ class _Shell:
         name, _, argument = self._expand(node.text).partition(" ")
         succeeded, failed = state._replace(ok=True), state._replace(ok=False)
         if node is self.failing or (state.lost and node.source == self.failing.source):
-            # Once the script has saved the failure in a variable, also simulate a success. The
-            # script may be running the same command for its next item.
+            # If the script has saved the failure in a variable, also simulate a success. A loop may
+            # run this command again for the next item, and `status=$?` could then erase the
+            # failure.
             return {failed._replace(lost=True), *([succeeded] if state.saved else [])}
         if name in ("exit", "return"):
             if argument not in ("", "$?"):
@@ -354,10 +356,12 @@ def _only_prepares(writer: Node, reader: Node) -> bool:
 def find_hidden_failure(script: Node) -> Node | None:
     """Return a command whose failure can leave the script with the exit status 0, if any.
 
-    An optional program is not returned. The program A is optional if it stands alone in a construct
-    such as `A || true` (see `ignored_conditions()`), and a program outside that construct confirms
-    the batch. A list or pipeline is never optional, because it can contain both the send and the
-    step that `|| true` was meant for.
+    An optional program is not returned. In `SEND; A || true`, the program A is optional for two
+    reasons. It stands alone before `|| true` or a similar construct (see `ignored_conditions()`).
+    In addition, another program, SEND, may send the batch and makes the script fail if it fails.
+
+    A list or pipeline is never optional. In `SEND && A || true`, the `|| true` was meant for A, but
+    it also hides a failure of SEND.
     """
     ends = {
         each: _start(each, script, "sh -e -o pipefail").run_to_exit(script, _State())
@@ -378,8 +382,8 @@ def find_hidden_failure(script: Node) -> Node | None:
         optional = any(not _only_prepares(each, command) for each in others)
         if not optional and any(each.ok and each.lost for each in states):
             return command
-    # Also report a script that exits with 0 whichever program fails, even if the simulation never
-    # reaches those programs. Its exit status cannot show that the batch was sent.
+    # Also report a script that exits with 0 whichever program is assumed to fail. This covers a
+    # script such as `exit 0; SEND`, in which no program fails because none is reached.
     always_succeeds = all({state.ok for state in states} == {True} for states in ends.values())
     if not always_succeeds or any(DISABLES_ERREXIT.match(each.text) for each in script.walk()):
         return None

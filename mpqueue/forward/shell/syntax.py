@@ -48,10 +48,10 @@ _CLOSERS = {"{": "}", "(": ")", "if": "fi", "for": "done", "while": "done", "unt
 class Node:
     """A command. `kind` is its operator or keyword, ";" for a list, or "" for a simple command.
 
-    The `parts` of a simple command are its substitutions. Its `text` omits their contents and the
-    contents of single quotes, whereas its `source` is complete. `only_assigns` is true if it sets
-    variables without running a program. `hides_script` is true if it starts a shell that gets its
-    commands from its input or from a variable.
+    The `parts` of a simple command are its substitutions, such as `$(date)`. `source` is the
+    command as written. `text` is the same without the contents of substitutions and single quotes.
+    `only_assigns` is true if the command sets variables without running a program. `hides_script`
+    is true if the command starts a shell that gets its script from stdin or from a variable.
 
     Some kinds use these fields in a special way:
 
@@ -62,6 +62,8 @@ class Node:
     - "case" and "for" have a first part that runs the substitutions in the words before the body.
       The `text` of a "case" is its last pattern.
     - "call" is a function call. Its `text` is the first argument, and its only part is the body.
+    - "redirected" is a compound command whose redirections contain substitutions, as in `{ A; }
+      >$(B)`. Its first part is the compound command, and the others are the substitutions.
     """
 
     kind: str
@@ -239,8 +241,8 @@ def _unquote(word: str) -> str:
 def _replace_here_document(document: re.Match[str]) -> str:
     """Return the text that replaces a here-document before the command is parsed.
 
-    That text consists of the substitutions that the document's body runs, followed by the
-    rest of the line on which the `<<` operator appears.
+    That text consists of the substitutions, such as `$(date)`, in the document's body, followed by
+    the rest of the line on which the `<<` operator appears.
     """
     quote, _, rest, body = document.groups()
     found = [] if quote else re.findall(rf"\\.|(\${_PARENTHESES}|`[^`]*`)", body)

@@ -78,9 +78,10 @@ def _disk(flush: float) -> str:
 
 def _bottleneck(result: dict[str, Any]) -> str:
     waits = result["durability"] in ("sync", "group")
-    # The disk is the bottleneck if the median put takes more than half as long as a flush. However,
-    # the measured flush time can be too high. So also blame the disk if the median put takes more
-    # than twice as long as it would to copy its items in memory (`copying_us`).
+    # The disk is the bottleneck if the median put takes more than half as long as a flush. That
+    # test can miss a slow disk if the measured flush time is too high. The disk therefore also
+    # counts as the bottleneck if the median put takes more than twice `copying_us`, the estimated
+    # time for a put that only copies its items in memory.
     copying_us = _INSTANT_US + result["batch"] * (1 + result["size"] / 500)
     if waits and result["put_p50_us"] > min(result["flush_us"] / 2, 2 * copying_us):
         if result["durability"] == "sync":

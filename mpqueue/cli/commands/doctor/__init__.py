@@ -77,8 +77,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Print the findings, and return the exit code.
 
-    The code is 5 for corruption or a failed internal check. Otherwise it is 6 if puts, deliveries
-    or dead-lettering are blocked, or else 3 if the queue is sealed. Other warnings leave it at 0.
+    The first of these codes that applies is returned:
+
+    - 5: The queue is corrupt, or an internal check has failed.
+    - 6: Puts, deliveries or dead-lettering are blocked.
+    - 3: The queue is sealed.
+    - 0: There are no problems, or only other warnings.
     """
     with queues.lost_meta_as_corruption(args.path):
         advice = list(examine(args.path))
@@ -133,7 +137,7 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
         yield Advice("error", "blocked", f"{cannot_store}: not a directory; move it elsewhere")
         return
     waiting = _awaiting_dead_letter(view)
-    if not (path / "meta").exists():  # If the file was lost, _files() reports that.
+    if not (path / "meta").exists():  # If `meta` existed but was lost, _files() reports the loss.
         if waiting is not None:
             yield _stuck_item(view, waiting, free_bytes=0, backlog=0)
         return
@@ -384,8 +388,8 @@ def _fitting_limits(view: Inspection, report: Report, available: int) -> list[st
     """Return NAME=VALUE limits for `mpqueue set` that fit the segment files in `available` bytes.
 
     Both `max_bytes` and `max_segments` are set. `max_bytes` alone does not limit the size of the
-    files, because segments can be partly unused. The list is empty if the queue would have no room
-    for more items under the new limits.
+    files, because segments can be partly unused. The list is empty if the new limits would leave
+    too little room for more items, or if `mpqueue set` would not accept them.
     """
     options, counts = view.options, report.counts
     # Compute how many segments fit. Set aside a tenth of the space for dead letters and other
@@ -426,14 +430,16 @@ def _disk_space(view: Inspection, report: Report) -> Iterator[Advice]:
     )
     if free < growth:
         text += ". Puts fail when the disk is full, so free some space"
-        # Do not suggest lower limits if old segments are kept for a few unacked items, because
-        # lowering the limits would not free those segments.
+        # If old segments are kept for a few slow, delayed or retried items, mention those segments
+        # instead of suggesting lower limits, which would not free them.
         if detached := blockage.describe_detached(view):
             text += f"; {detached}"
         elif changes:
             text += f" or run {blockage.command(view, 'set', *changes)}"
     yield Advice("warning" if free < growth else "ok", "disk", text)
-    # With less free space than this, blockage.find() reports the shared blocks as an error.
+    # Blocks that are shared with a snapshot need free space when they are overwritten. Warn if
+    # there is not enough for all of them. If less than LARGEST_FOLIO bytes are free,
+    # blockage.find() reports the problem as an error instead.
     if space.LARGEST_FOLIO <= free < (shared := space.shared_bytes(view)):
         yield Advice("warning", "disk", blockage.describe_shared(view, shared))
     if disk.f_files and disk.f_favail < 2:

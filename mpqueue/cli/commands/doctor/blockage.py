@@ -90,7 +90,8 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
         text = f"puts are refused because the queue has reached {' and '.join(reached)}"
     elif refused:
         # The size of the refused put is unknown, so it may exceed more than one limit. Suggest
-        # raising the tightest limit, and any other that leaves at most four times as much space.
+        # raising the limit that leaves the least space. If that space is 1 MiB, for example, also
+        # suggest raising any other limit that leaves at most 4 MiB.
         reached = [name for name, left in free.items() if left <= 4 * min(free.values())]
         left = output.human_bytes(min(free.values()))
         if free.get("capacity") == min(free.values()):
@@ -183,8 +184,9 @@ def _free_after_recovery(view: Inspection, depth: int, backlog: int) -> dict[str
 def valid_assignments(changes: dict[str, int], options: Mapping[str, Any]) -> list[str]:
     """Format `changes` as NAME=VALUE arguments that `mpqueue set` would accept.
 
-    `options` are the queue's current options. `max_segments` is capped at _SEGMENTS_MAX, and is
-    raised to that value if the other changes need more segments.
+    `options` are the queue's current options. `max_segments` is capped at _SEGMENTS_MAX. If
+    `mpqueue set` would reject the changes, they are tried again with `max_segments` set to
+    _SEGMENTS_MAX.
 
     Return an empty list if no valid combination is found, or if `changes` includes `max_segments`
     and the current value is already _SEGMENTS_MAX.
@@ -234,10 +236,10 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
         else:
             yield f"{text}, but {lack}"
     else:
-        # The disk seems to have room, so try a real allocation. It is normally enough to test the
-        # smallest segment size, because a put falls back to that size if a full-size segment does
-        # not fit on the disk. A put does not fall back if `ulimit -f` is too low, so test the full
-        # segment_size in that case.
+        # The disk seems to have room, but a quota or another limit may apply, so try a real
+        # allocation. Normally, test only the smallest segment size, because a put uses that size if
+        # a full-size segment does not fit on the disk. If `ulimit -f` is below segment_size, a put
+        # fails without trying a smaller size, so test the full size instead.
         limited = 0 <= resource.getrlimit(resource.RLIMIT_FSIZE)[0] < segment_size
         size = max(segment_size, segment.size) if limited else segment.size
         if opening.size >= 0 and (failure := try_allocation(view.path, size + opening.size)):
@@ -265,7 +267,10 @@ def _files_need_space(view: Inspection) -> str | None:
 
 
 def describe_shared(view: Inspection, shared: int) -> str:
-    """Return a message about `shared` bytes that the disk has no space to overwrite."""
+    """Return a message that the disk may be too full to overwrite the queue's files.
+
+    `shared` is the number of bytes that those files share with a snapshot or a reflink copy.
+    """
     lack = space.shortage(view.path, space.for_holes(view).plus(space.Need(shared)))
     return (
         f"opening the queue, deliveries and acks can fail, because {output.human_bytes(shared)} of "
@@ -333,7 +338,7 @@ def permissions(view: Inspection) -> Iterator[str]:
 
 
 def _file_size_limits(view: Inspection) -> Iterator[str]:
-    """Report the other attached processes whose RLIMIT_FSIZE is too low for a segment."""
+    """Report each attached process, except this one, whose RLIMIT_FSIZE is below segment_size."""
     needed = view.options["segment_size"]
     for pid, start_time in sorted({(m.pid, m.start_time) for m in view.members if m.alive}):
         if pid == os.getpid() or _state(pid, start_time) == "unknown":
@@ -435,7 +440,8 @@ def _holders(view: Inspection) -> set[tuple[str, int, int]]:
 def _state(pid: int, start_time: int) -> str:
     """Return the state letter of a process from /proc, or "unknown".
 
-    `pid` may come from another PID namespace, so `start_time` confirms that it is the same process.
+    `pid` may come from another PID namespace, and then names an unrelated process here. The result
+    is therefore also "unknown" if the process that is found did not start at `start_time`.
     """
     found = linux.process(pid)
     return found.state if found and found.start_time == start_time else "unknown"

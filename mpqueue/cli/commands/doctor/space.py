@@ -18,7 +18,9 @@ from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments, 
 
 # Filesystems need some blocks for directories and for their own metadata.
 _OVERHEAD = 32 << 10
-# One store to a shared block can need this much space. native/shm/sigbus.c uses the same value.
+# The size of the largest folio, a multi-page unit of the page cache. If a mapped file shares its
+# blocks with a snapshot, writing one byte can need this much free disk space. native/shm/sigbus.c
+# uses the same value.
 LARGEST_FOLIO = 2 << 20
 
 
@@ -75,8 +77,8 @@ def for_opening(view: Inspection) -> Need:
     """
     key_window = view.options["key_window"] or 0
     need = _for_files(view, view.path, key_window)
-    # Recovery deletes unused segments, which frees space. Finding them requires a full scan, so
-    # count them only if the disk would otherwise be too full.
+    # Recovery deletes unused segments, so subtract their size from the space needed. Finding them
+    # requires a full scan, so do this only if the disk would otherwise be too full.
     if shortage(view.path, need) and not any(member.alive for member in view.members):
         for generation in _unused_segments(view):
             file = (view.path / layout.segment_name(generation)).stat()
@@ -102,7 +104,7 @@ def for_lower_layer(view: Inspection) -> Need:
 
 
 def for_holes(view: Inspection) -> Need:
-    """Return the space that recovery needs to allocate the holes that `cp` can leave in files."""
+    """Return the space that recovery needs to fully allocate sparse files, as `cp` can create."""
     if view.source.control is not None:
         return Need()
     if not (holes := sum(hole_bytes(view, generation) for generation in list_segments(view.path))):
@@ -118,8 +120,8 @@ def for_holes(view: Inspection) -> Need:
 def hole_bytes(view: Inspection, generation: int) -> int:
     """Return how many bytes of a segment file a put could write although they have no disk blocks.
 
-    `generation` is the number in the file's name. A file whose blocks the consumer freed on purpose
-    does not count, because it receives no more puts.
+    `generation` is the number in the file's name. Return 0 for a trimmed file, in which the
+    consumer has freed the blocks of finished items on purpose. Such a file receives no more puts.
     """
     try:
         file = (view.path / layout.segment_name(generation)).stat()

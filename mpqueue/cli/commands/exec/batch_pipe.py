@@ -2,8 +2,10 @@
 
 An empty pipe does not prove that every item was processed: `head -n 1` reads many lines into its
 buffer and discards all but one. The last item is therefore written only after all other items have
-been read, so a program that stops early leaves it unread. This check misses a program that waits
-for a full buffer before it processes anything, as mawk does.
+been read, so a program that stops early leaves the last item unread.
+
+A program such as mawk defeats this check. It keeps reading until its buffer is full before it
+processes anything, so it can read the last item and still stop early.
 """
 
 from __future__ import annotations

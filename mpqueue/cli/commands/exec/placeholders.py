@@ -23,7 +23,7 @@ _ARGUMENT_LIST = re.compile(
     r"\bsys\.argv\[1]|\bin sys\.argv\[1|\bARGV\[0]|\bprocess\.argv\[2]|\$argv\[1]"
 )
 _AWK_PROGRAM = re.compile(r"awk\s[^{$|]*\{[^}]*\}")
-# In these parts of a script, $1 is not a required argument of the script.
+# The parts of a shell script in which $1 does not mean that the script requires an argument.
 _OTHER_USES = re.compile(
     r"""
       ^[ \t]*\#.*                                                # a comment
@@ -41,7 +41,8 @@ def expects_argument(command: list[str]) -> bool:
     is $1, $@ or $* in a shell script, and sys.argv[1] or its equivalent in another script.
 
     For any other command, only the command line is searched. The placeholder is {} in any word, or
-    $1, $@ or $* in the last word. In `sh -c SCRIPT NAME`, SCRIPT is searched for the latter too.
+    $1, $@ or $* in the last word. In `sh -c SCRIPT NAME`, the last two words are searched for $1,
+    $@ and $*.
 
     Return False if the searched text mentions the variable for the item's ID, key or headers,
     because the command may then be ignoring the body on purpose.
@@ -76,7 +77,9 @@ def _read_script(command: list[str]) -> str:
             is_script = True
         case _:
             return ""
-    if os.path.isfile(path):  # Reading a pipe would take the script away from the interpreter.
+    # Read only a regular file. If the script is a pipe, as in `bash <(...)`, reading it here would
+    # leave nothing for the interpreter.
+    if os.path.isfile(path):
         with suppress(OSError), open(path, encoding="latin-1") as file:
             source = file.read(_SCRIPT_BYTES)
             return source if is_script or source.startswith("#!") else ""

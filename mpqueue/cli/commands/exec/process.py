@@ -89,10 +89,12 @@ class Command(Child):
     ) -> None:
         """Start the process, or raise OSError.
 
-        `data` is the input for a single item, or a list with the input for each item of a batch.
-        If `watch_input` is true, `finish` checks whether the process left a single item unread, and
-        stores the result in `ignored_input`. That check keeps an extra file descriptor open.
-        If `secret` is true, the command's output is never buffered on disk.
+        `data` is the input for a single item, or a list with the input for each item of a batch. If
+        `secret` is true, the command's output is never buffered on disk.
+
+        `watch_input` applies only to a single item, not to a batch. If it is true, `finish` checks
+        whether the process read any of its stdin, and sets `ignored_input` if it did not. That
+        check keeps an extra file descriptor open.
         """
         self.items = items
         self._reaper = reaper
@@ -126,8 +128,9 @@ class Command(Child):
                 on_failure.callback(self._batch.close)
                 stdin = self._batch.reading
             else:
-                # Pass a single item in an in-memory file. BatchPipe is needed only to check that a
-                # command has read all its input, and a command may ignore a single item.
+                # Pass a single item in an in-memory file. A batch needs BatchPipe to check that the
+                # command reads every item, but a command does not have to read all of a single
+                # item.
                 file = opened.enter_context(open(linux.anonymous_file("mpqueue-item"), "wb"))
                 file.write(data)
                 file.seek(0)
@@ -144,10 +147,11 @@ class Command(Child):
                 stderr=self.pipe.writing,
                 env={**environ, **reaper.environment()},
                 start_new_session=True,
-                # The ProcessReaper kills leftover commands once its pipe closes, and finds them by
-                # an ID in their environment. The child has that ID only after exec(), so the child
-                # must keep its copy of the reaper's pipe open until then. Otherwise, the reaper
-                # would miss the child if the supervisor died between fork() and exec().
+                # The reaper is a helper process that kills leftover commands when this process
+                # dies. It waits until every copy of its pipe is closed, and then finds the commands
+                # by an ID in their environment. A child has that ID only after exec(). With
+                # close_fds=False, the child keeps its copy of the pipe until exec(), so the reaper
+                # cannot search too early and miss the child.
                 close_fds=False,
             )
             on_failure.pop_all()

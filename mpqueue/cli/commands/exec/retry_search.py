@@ -1,10 +1,13 @@
 """Find the items that make a batch exit with status 75, so that the other items can proceed.
 
 A batch is "refused" if its command exits with status 75 (try again later). The cause may be one
-item, or an outage that affects all items. Bisecting the whole batch during an outage would run two
-commands per item, so the number of splits is limited by a budget. The budget is enough to isolate
-one refused item (10 splits for 1,000 items), and each successful command restores two splits. When
-the search ends, the refused parts are delayed together, so that they form one batch again.
+item, or an outage that affects all items. To find out, a "search" splits the batch in half, runs
+the command on each half, and splits each refused half again.
+
+During an outage, a complete search would run two commands per item, so the number of splits is
+limited by a budget. The budget is enough to single out one refused item (10 splits for 1,000
+items), and each successful command restores two splits. When the search ends, the refused parts are
+delayed together, so that they form one batch again.
 """
 
 from __future__ import annotations
@@ -34,14 +37,15 @@ class RetrySearch:
     def record(self, items: Items, succeeded: bool) -> int:
         """Record that a command on `items` has ended, and return their number of earlier refusals.
 
-        The stored number is reset, and `begin` stores it again after another refusal. If the
-        command succeeded, two splits are restored to the budget, up to its initial size.
+        This method forgets that number. If the items were refused again, the caller must pass the
+        number plus one to `begin`. If the command succeeded, two splits are restored to the budget,
+        up to its initial size.
         """
         self._budget = min(self._depth, self._budget + 2 * succeeded)
         return max(self._refusals.pop(item.id, 0) for item in items) if self._refusals else 0
 
     def begin(self, items: Items, refusals: int) -> bool:
-        """Start bisecting a refused batch if it qualifies, and return whether it does.
+        """Start bisecting a refused batch if it qualifies, and return whether a search started.
 
         `refusals` is the number of its refusals, including this one. A batch of several items
         qualifies after _SEARCH_AFTER refusals, if the budget has a split left and no other search

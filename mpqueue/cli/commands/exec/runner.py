@@ -122,18 +122,19 @@ class Runner(Supervisor):
         self._search = RetrySearch(args.batch or 1)
         # The command that is running one part of the batch that `_search` is bisecting.
         self._probe: Command | None = None
-        # The runner warns if this command exits with status 0 without reading stdin. Only one
-        # command is watched, so that the warning is not repeated. It is the first command to start.
-        # If it fails, the next one to start takes its place.
+        # The one command for which the runner prints a warning if it succeeds without reading
+        # stdin. Choosing only one keeps the warning from being repeated. The first command that
+        # starts with a nonempty input is chosen. If that command fails, the next one is chosen.
         self._watched: Command | None = None
-        # Whether any command has succeeded. Until then, the runner checks whether each command
-        # reads stdin, because the command line may be broken. Afterward it stops checking, because
-        # each check needs a file descriptor.
+        # Whether any command has succeeded. Until one has, the command line may be wrong, so the
+        # runner checks whether each command reads stdin. Each check uses a file descriptor, so the
+        # checks stop after the first success, unless `_expects_argument` is true or `_watched` is
+        # still None.
         self._has_succeeded = False
-        # Whether the command has a placeholder such as {} or $1. While this flag is true, the
-        # runner checks whether each command reads stdin, and succeeding without reading it is an
-        # error instead of a warning. The flag is cleared once a command has read its item and
-        # succeeded.
+        # Whether the command seems to expect its item as an argument, as `rm -f {}` does. While
+        # this flag is true, a command that succeeds without reading stdin stops the runner with a
+        # usage error, and its item is not acked. The flag is cleared once a command has read its
+        # item and succeeded.
         self._expects_argument = expects_argument(args.command)
 
     def busy(self) -> Collection[Command]:
@@ -211,7 +212,7 @@ class Runner(Supervisor):
         return False
 
     def _group(self, items: Items) -> None:
-        """Queue reserved items for a command to run on, normally as a single batch.
+        """Add reserved items to `_batches`, where they wait for a command, normally as one batch.
 
         An item on its final retry gets its own batch, so that no other item can make it fail.
         """
@@ -305,9 +306,10 @@ class Runner(Supervisor):
         fields = key_file.codec_field(codec)
         if self._args.key_file:
             # The JSON field "codec" makes `mpqueue import` refuse to store the decrypted items in
-            # an unencrypted queue. That field alone would make a line look like an export, so also
-            # add "body_codec", which exports lack. `import` then knows that the input may be the
-            # only remaining copy of the items.
+            # an unencrypted queue. However, `import` assumes that a line with only "codec" comes
+            # from `mpqueue export`, which leaves the items in their queue. `exec` removes the
+            # items, so also add "body_codec". That field tells `import` that the line may be the
+            # only remaining copy of the item.
             fields = {"codec": codec, "body_codec": codec.removesuffix("+aes")}
         encode = framing.encoder(self._format, self._locate, **fields)
         return [encode(item, bytes(body)) for item, body in bodies.items()]
@@ -351,8 +353,9 @@ class Runner(Supervisor):
     def _settle(self, command: Command, code: int) -> None:
         items, cause = command.items, self.describe_exit(command, code)
         outputs = command.stdout.finish() if command.stdout else []
-        # Fail the job if its put was refused, even if it exited with status 0. By default, a shell
-        # script continues after a command fails.
+        # If the command tried to put into this queue while it was full, the runner may have made
+        # that put fail to end a deadlock. Count the job as failed even if its exit status is 0,
+        # because a shell script continues by default after `mpqueue put` fails.
         if code == 0 and command.put_refused:
             code, cause = 1, "its put into the full queue was refused"
         # Status 0 does not prove success if SIGTERM may have reached the command. A script with
@@ -416,7 +419,10 @@ class Runner(Supervisor):
             self._handle_failure(items, cause, command.pipe.tail)
 
     def _output_format(self, item: mpqueue.Item, result: JobOutput) -> str:
-        """Return the format to announce for a job's output, which is normally that of its input."""
+        """Return the format of a job's output, which is normally the format of its input.
+
+        The format is announced to a reader of stdout, such as `mpqueue put`. See `pipe_format`.
+        """
         form = self._args.output or self._format
         if form == "text" and _format_of(item.value) == "lines":
             return pipe_format.JOBS
@@ -462,8 +468,9 @@ class Runner(Supervisor):
 def _is_unrunnable(program: str, command: Command) -> bool:
     """Return whether a command that exited with status 126 or 127 would do so for every item.
 
-    The status alone does not prove that, because an item can name the program to run. Return True
-    in these cases:
+    These statuses mean that a program could not be executed or found. That can be the fault of one
+    item, for example if the item contains the name of the program to run. Return True only in these
+    cases, in which the item cannot be the cause:
 
     - The command read no part of its batch.
     - The command did not read its single item, and the item has no headers or deduplication key,

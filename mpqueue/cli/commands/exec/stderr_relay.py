@@ -1,4 +1,6 @@
-"""Copy each command's stderr to that of this process, and keep its end for the failure reason.
+"""Copy the stderr of each command to the stderr of this process.
+
+The last bytes from each command are also kept, to be included in the reason if the command fails.
 
 The relay never blocks. If the reader of stderr stalls, the commands eventually block on their
 pipes, but the supervisor continues to handle timeouts and signals.
