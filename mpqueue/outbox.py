@@ -46,6 +46,7 @@ from mpqueue._util.deadlines import monotonic
 from mpqueue._util.durations import polling_interval
 from mpqueue._util.plural import count
 from mpqueue.codecs import registry
+from mpqueue.codecs.encrypted import is_encrypted
 from mpqueue.codecs.plain import check_json_keys
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
 from mpqueue.pipeline import _with_identity
@@ -322,7 +323,7 @@ class Relay:
                 f"{queue.path}: outbox rows are already encoded; use an unencrypted queue, and "
                 "open it with raw=True"
             )
-        if queue.options.codec.endswith("+aes"):
+        if is_encrypted(queue.options.codec):
             raise ValueError(
                 f"{queue.path}: cannot relay plaintext rows into an encrypted queue; use an "
                 "unencrypted queue"
@@ -402,6 +403,7 @@ class Relay:
             "ORDER BY id LIMIT ?",
             [limit := self._batch + min(self._locked_rows, _LOCKED_ROWS_MAX)],
         )
+        self._warned_full &= bool(rows)  # Warn again if the queue fills after the table was empty.
         if rows:
             require_safe_writes(self._database)
             # The rows may come from a commit that is not durable yet. Sync it first, so that a

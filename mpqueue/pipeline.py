@@ -26,7 +26,7 @@ from mpqueue._checks import uncommitted
 from mpqueue._core.consumer import Item
 from mpqueue._core.queue import Queue, require_queue
 from mpqueue._util import log
-from mpqueue.codecs.encrypted import _Bound
+from mpqueue.codecs.encrypted import _Bound, is_encrypted
 from mpqueue.exceptions import StaleItem
 
 __all__ = ["ONCE_ID", "forward", "identity", "put"]
@@ -104,14 +104,14 @@ def _versions(key: str) -> set[tuple[int, int]]:
 def _check_codecs(item: Item[Any], queue: Queue[Any], body: Any) -> None:
     """Raise ValueError if no consumer of `queue` would be able to read the output correctly."""
     source, target = item._codec_name, queue.options.codec
-    if queue._encode is None and target.endswith("+aes"):
+    if queue._encode is None and is_encrypted(target):
         raise ValueError(
             f"{queue.path}: the destination is encrypted, but raw=True would bypass the "
             "encryption; open it with its Aes codec"
         )
     if source == "bytes" or not isinstance(body, bytes | bytearray | memoryview):
         return
-    if source.endswith("+aes") and body == item.body:
+    if is_encrypted(source) and body == item.body:
         raise ValueError(
             f"{queue.path}: the body of item {item.id} is ciphertext that only its own queue can "
             "decrypt; open the source with its Aes codec and pass item.value"

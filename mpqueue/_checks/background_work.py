@@ -14,7 +14,6 @@ from __future__ import annotations
 import ast
 import dis
 import inspect
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -25,6 +24,7 @@ from types import CodeType, FrameType, FunctionType, MethodType
 from mpqueue._checks import source
 from mpqueue._checks.code_cache import code_cache
 from mpqueue._checks.source import called_name
+from mpqueue._util.loaded import loaded_classes
 from mpqueue.exceptions import UnsettledItem
 
 # A "starter" is a function or class that starts work without waiting for it. These are their names.
@@ -406,7 +406,7 @@ def _is_starter(look_up: Callable[[str], object], name: str) -> bool:
     owner, value = prefix and look_up(prefix), look_up(name)
     if last not in _STARTERS | _MAPS:
         return type(value) is FunctionType and bool(value.__code__.co_flags & _LAZY)
-    if issubclass(type(owner), getattr(sys.modules.get("asyncio"), "AbstractEventLoop", ())):
+    if issubclass(type(owner), loaded_classes("asyncio.AbstractEventLoop")):
         return True
     # Unwrap a function that OpenTelemetry has instrumented with a wrapper from the `wrapt` package.
     # Compare class names, because some tools bundle their own copy of that package.

@@ -29,6 +29,7 @@ from typing import Any
 
 from mpqueue._checks import postgres_state, source, sqlite_state
 from mpqueue._checks.call_stack import frame_of, running_loop
+from mpqueue._util.loaded import loaded, loaded_classes
 from mpqueue.exceptions import UnsettledItem
 
 RunTasks = Callable[[float], bool]
@@ -100,7 +101,7 @@ def _runs_tasks() -> bool:
     if running_loop():
         return True
     # Importing gevent is not enough. It creates a hub for a thread when that thread first uses it.
-    find_hub = getattr(sys.modules.get("gevent._hub_local"), "get_hub_if_exists", None)
+    find_hub = loaded("gevent._hub_local.get_hub_if_exists")
     if "gevent" in sys.modules and (find_hub is None or find_hub() is not None):
         return True
     if lowlevel := sys.modules.get("trio.lowlevel"):
@@ -242,10 +243,7 @@ def _is_instance(value: object, classes: tuple[str, ...]) -> bool:
 
 @lru_cache(maxsize=256)
 def _is_subclass(kind: type, classes: tuple[str, ...]) -> bool:
-    parts = (name.rpartition(".") for name in classes)
-    loaded = (getattr(sys.modules.get(module), name, None) for module, _, name in parts)
-    # A test may have replaced a class with a mock.
-    return any(isinstance(each, type) and issubclass(kind, each) for each in loaded)
+    return issubclass(kind, loaded_classes(*classes))
 
 
 def _weak_reference(database: Any) -> Callable[[], object]:

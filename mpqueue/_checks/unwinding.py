@@ -20,6 +20,7 @@ from mpqueue._checks.control_flow import ControlFlow
 from mpqueue._checks.interrupts import was_signaled
 from mpqueue._native import is_shutdown
 from mpqueue._util import threads
+from mpqueue._util.loaded import loaded_classes
 
 F = TypeVar("F", bound=Callable[..., Any])
 _CLOSERS = {"ExitStack.close", "AsyncExitStack.aclose"}
@@ -46,7 +47,7 @@ class Unwinding(NamedTuple):
     @property
     def is_timeout(self) -> bool:
         """Whether the exception is `gevent.Timeout`, which never indicates a shutdown."""
-        return issubclass(self.kind, getattr(sys.modules.get("gevent"), "Timeout", ()))
+        return issubclass(self.kind, loaded_classes("gevent.Timeout"))
 
     def count(self, step: int) -> bool:
         """Count a get() (`step` is 1) or task_done() (-1) made while this exception propagates.
@@ -191,7 +192,7 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
     cancellation, Ctrl-C or a broken executor, its `is_failure` is False.
     """
     # gevent runs a callback as the outermost function of a new greenlet.
-    if greenlet := getattr(sys.modules.get("gevent"), "Greenlet", None):
+    if greenlet := loaded_classes("gevent.Greenlet"):
         for source in _arguments(stack.frames[-1:]):
             if isinstance(source, greenlet) and source.ready():
                 killed = isinstance(source.value, sys.modules["gevent"].GreenletExit)
@@ -252,11 +253,10 @@ def job_cancellation() -> str:
     `q.task_done`.
     """
     error = sys.exception()
-    kinds = [("trio", "Cancelled"), ("gevent", "Timeout")]
+    kinds = ["trio.Cancelled", "gevent.Timeout"]
     if running_loop():
-        kinds.append(("asyncio", "CancelledError"))
-    classes = tuple(getattr(sys.modules.get(module), name, ()) for module, name in kinds)
-    if isinstance(error, classes):
+        kinds.append("asyncio.CancelledError")
+    if isinstance(error, loaded_classes(*kinds)):
         return "" if is_shutdown(error) else type(error).__name__
     return forwarded.canceled_by if (forwarded := _forwarded.get()) else ""
 

@@ -47,7 +47,7 @@ from mpqueue._native import xxh64
 from mpqueue._util import descriptors, linux, log, progress
 from mpqueue._util.paths import absolute, lexists
 from mpqueue._util.queue_files import SEGMENT_NAME, is_dead_letter_queue, open_file, read_file
-from mpqueue.codecs.encrypted import SUFFIX as _AES
+from mpqueue.codecs.encrypted import is_encrypted
 from mpqueue.exceptions import FormatError, InternalError, MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, is_kept, read_control, read_tail
@@ -82,7 +82,7 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
             text = "the destination is inside the queue; choose a path outside it"
             raise FileExistsError(errno.EEXIST, text, str(target))
         source = os.path.realpath(queue.path)
-        if is_dead_letter_queue(source) and queue.options.codec.endswith(_AES):
+        if is_dead_letter_queue(source) and is_encrypted(queue.options.codec):
             log.warn(
                 "%s: this backup cannot be decrypted until it is restored to %s. It contains only "
                 "dead letters, and decrypting them requires their main queue. For a "

@@ -6,12 +6,12 @@ cannot close it in an `atexit` function, because Python first waits for all such
 
 from __future__ import annotations
 
-import sys
 import threading
 from contextlib import suppress
 from typing import Any
 
 from mpqueue._pool.heap import find_instances
+from mpqueue._util.loaded import loaded_classes
 
 
 def close_after_other_threads() -> list[str]:
@@ -21,7 +21,7 @@ def close_after_other_threads() -> list[str]:
     the caller has waited for all non-daemon threads.
     """
     failures: list[str] = []
-    if isinstance(kind := getattr(sys.modules.get("aiosqlite"), "Connection", None), type):
+    if kind := loaded_classes("aiosqlite.Connection"):
         found = find_instances(lambda each: issubclass(each, kind))
         # Before aiosqlite 0.22, a connection is its own thread.
         by_thread = {getattr(each, "_thread", each): each for each in found}

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any
 from mpqueue._checks import uncommitted
 from mpqueue._pool import job, stray_errors
 from mpqueue._util import child_status
+from mpqueue._util.loaded import loaded_classes
 from mpqueue.exceptions import Reject, Retry
 
 if TYPE_CHECKING:
@@ -171,7 +172,7 @@ def _find_work(result: object) -> list[object]:
                 work.append(value)
         elif _is_work(value, kind):
             work.append(value)
-        elif _is_subclass(kind, "gevent.Greenlet", "gevent.event.AsyncResult"):
+        elif issubclass(kind, loaded_classes("gevent.Greenlet", "gevent.event.AsyncResult")):
             if value.exception is not None:
                 work.append(value.exception)
         elif status := _exit_status(value, kind):
@@ -186,20 +187,11 @@ def _find_work(result: object) -> list[object]:
 def _exit_status(value: Any, kind: type) -> int | None:
     """Return the exit status if `value` is a process that has ended, and None otherwise."""
     status: int | None = None
-    if issubclass(kind, Popen | CompletedProcess) or _is_subclass(kind, *_OTHER_PROCESSES):
+    if issubclass(kind, (Popen, CompletedProcess, *loaded_classes(*_OTHER_PROCESSES))):
         status = value.returncode
     elif issubclass(kind, BaseProcess) and not value._closed:
         status = value.exitcode
     return status
-
-
-def _is_subclass(kind: type, *names: str) -> bool:
-    """Return whether `kind` derives from one of the named classes, without importing them."""
-    for qualified in names:
-        module, _, name = qualified.rpartition(".")
-        if module in sys.modules and issubclass(kind, getattr(sys.modules[module], name, ())):
-            return True
-    return False
 
 
 def _is_work(value: Any, kind: type) -> bool:
@@ -215,22 +207,22 @@ def _is_work(value: Any, kind: type) -> bool:
         with suppress(ChildProcessError):
             return child_status.poll(value) is None
         return False
-    if _is_subclass(kind, *_OTHER_PROCESSES):
+    if issubclass(kind, loaded_classes(*_OTHER_PROCESSES)):
         return value.returncode is None
     if issubclass(kind, Thread | BaseProcess):
         closed = issubclass(kind, BaseProcess) and value._closed
         return not closed and bool(value.is_alive())
-    if _is_subclass(kind, "greenlet.greenlet"):
+    if issubclass(kind, loaded_classes("greenlet.greenlet")):
         return not value.dead
-    if _is_subclass(kind, "gevent.pool.Group"):
+    if issubclass(kind, loaded_classes("gevent.pool.Group")):
         return not all(each.dead for each in value)
-    if _is_subclass(kind, "gevent.event.AsyncResult"):
+    if issubclass(kind, loaded_classes("gevent.event.AsyncResult")):
         return not value.ready()
     if issubclass(kind, Warning):
         return False
     # Werkzeug's proxy class defines __await__() whatever object it stands for, so ask the instance
     # whether it is awaitable.
-    if _is_subclass(kind, "werkzeug.local.LocalProxy"):
+    if issubclass(kind, loaded_classes("werkzeug.local.LocalProxy")):
         with suppress(RuntimeError):  # The proxy currently stands for no object.
             return hasattr(value, "__await__")
         return False

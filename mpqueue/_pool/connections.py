@@ -25,6 +25,7 @@ from contextlib import suppress
 from typing import Any
 
 from mpqueue._checks import late_commit, resources
+from mpqueue._util.loaded import loaded, loaded_classes
 
 _ERRORS = "psycopg.Error", "psycopg2.Error", "sqlalchemy.exc.SQLAlchemyError"
 _IN_FAILED_TRANSACTION = "25P02"  # An SQLSTATE of PostgreSQL.
@@ -44,7 +45,7 @@ def was_unusable(error: BaseException) -> bool:
     """Return whether a job failed because its connection or session was already unusable."""
     first = _first_database_error(error, set())
     return (
-        isinstance(first, _loaded("sqlalchemy.exc.PendingRollbackError"))
+        isinstance(first, loaded_classes("sqlalchemy.exc.PendingRollbackError"))
         or getattr(first, "sqlstate", getattr(first, "pgcode", None)) == _IN_FAILED_TRANSACTION
         or str(first) in _CLOSED
     )
@@ -58,9 +59,9 @@ def _first_database_error(error: BaseException | None, seen: set[int]) -> object
     Django's connections. `seen` collects the id() of each visited exception, because a chain can
     have a cycle.
     """
-    first, kinds = None, tuple(map(_loaded, _ERRORS))
+    first, kinds = None, loaded_classes(*_ERRORS)
     while error is not None and id(error) not in seen:
-        if issubclass(type(error), _loaded("django.db.Error")):
+        if issubclass(type(error), loaded_classes("django.db.Error")):
             return None
         if issubclass(type(error), kinds):
             first = getattr(error, "orig", error)  # SQLAlchemy wraps the driver's exception.
@@ -150,13 +151,7 @@ def free_discarded_sessions() -> None:
 def _open_sessions() -> list[Any]:
     """Return the SQLAlchemy sessions that are in a transaction."""
     # SQLAlchemy has no public list of its sessions. Before version 1.4, it lacks in_transaction().
-    registry = _loaded("sqlalchemy.orm.session._sessions")
+    registry = loaded("sqlalchemy.orm.session._sessions")
     # valuerefs() makes a copy, so other threads can create sessions in the meantime.
     sessions = [reference() for reference in registry.valuerefs()] if registry else []
     return [each for each in sessions if hasattr(each, "in_transaction") and each.in_transaction()]
-
-
-def _loaded(name: str) -> Any:
-    """Return the object with this qualified name, or () if its module has not been imported."""
-    module, _, attribute = name.rpartition(".")
-    return getattr(sys.modules.get(module), attribute, ())

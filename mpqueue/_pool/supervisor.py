@@ -152,6 +152,8 @@ class Supervisor(ABC):
         self.summary.signal = self.shutdown.signal
 
     def _run_steps(self) -> None:
+        # Keep this loop out of the `try` statement in run(). On Python 3.13 and 3.14, a signal
+        # handler that raises at the end of an iteration could otherwise skip its `finally` clause.
         while self._step():
             pass
 

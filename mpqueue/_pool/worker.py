@@ -24,7 +24,7 @@ from mpqueue._pool.channel import END, JOB, QUIT, Channel, ViaFile
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import linux
 from mpqueue._util.paths import working_directory
-from mpqueue.codecs.encrypted import SUFFIX
+from mpqueue.codecs.encrypted import is_encrypted
 
 _processes: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -106,7 +106,7 @@ class Worker(Child):
         try:
             if capture:
                 end.delimiter = os.urandom(16)
-                secret = str(application.queue.options.codec).endswith(SUFFIX)
+                secret = is_encrypted(application.queue.options.codec)
                 self.stdout = Capture(secret, end.delimiter)
                 end.stdout = Connection(self.stdout.writing, readable=False)
             method = context.get_start_method()

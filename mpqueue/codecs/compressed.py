@@ -8,6 +8,7 @@ from typing import Any, Generic, Literal, TypeVar, overload
 from mpqueue._native import body_of
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base, Codec
+from mpqueue.codecs.encrypted import is_encrypted
 
 T = TypeVar("T")
 
@@ -49,7 +50,7 @@ class Zstd(Base, Generic[T]):
             from mpqueue.codecs.registry import lookup
 
             inner = lookup(inner)
-        if inner.name.endswith("+aes"):
+        if is_encrypted(inner.name):
             raise ValueError(
                 "encrypted data does not compress; use Aes(Zstd(...)) instead of Zstd(Aes(...))"
             )

@@ -39,6 +39,16 @@ from mpqueue.codecs.base import Base, Codec
 from mpqueue.codecs.keys import KEY_BYTES, KeyRing, ProducerKey, read_keys
 
 
+def is_encrypted(name: str) -> bool:
+    """Return whether the named codec encrypts items."""
+    return name.endswith(_SUFFIX)
+
+
+def without_encryption(name: str) -> str:
+    """Return a codec's name without its encryption layer, such as "json" for "json+aes"."""
+    return name.removesuffix(_SUFFIX)
+
+
 class _Keys(TypedDict, total=False):
     keys: Mapping[int, bytes] | None
     current: int | None
@@ -47,7 +57,7 @@ class _Keys(TypedDict, total=False):
 
 T = TypeVar("T")
 
-SUFFIX = "+aes"
+_SUFFIX = "+aes"
 FORMAT_VERSION = 1
 SALT_BYTES = 16
 NONCE_BYTES = 12
@@ -113,7 +123,7 @@ class Aes(Base, Generic[T]):
                 "Aes requires either keys= or key_file=, but not both; current= is allowed only "
                 "with keys=, because the last key in a key file is the current one"
             )
-        self.name = f"{inner.name}{SUFFIX}"
+        self.name = f"{inner.name}{_SUFFIX}"
         self._init_call = None  # Discard the arguments that Base saved, which can include the keys.
         self.inner = inner
         self.key_file = None if key_file is None else absolute(key_file)
@@ -201,7 +211,7 @@ def _unpickle(kind: type[Aes[T]], inner: Codec[T], key_file: str) -> Aes[T]:
         return kind(inner, key_file=key_file)
     except (ImportError, OSError, ValueError):
         codec = object.__new__(kind)
-        codec.name, codec.inner, codec.key_file = f"{inner.name}{SUFFIX}", inner, key_file
+        codec.name, codec.inner, codec.key_file = f"{inner.name}{_SUFFIX}", inner, key_file
         return codec
 
 

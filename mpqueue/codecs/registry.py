@@ -18,8 +18,7 @@ from mpqueue._util.extras import load_plugin
 from mpqueue.codecs.arrays import Numpy
 from mpqueue.codecs.base import Codec
 from mpqueue.codecs.compressed import Zstd
-from mpqueue.codecs.encrypted import HEAD, Aes
-from mpqueue.codecs.encrypted import SUFFIX as _AES
+from mpqueue.codecs.encrypted import HEAD, Aes, is_encrypted, without_encryption
 from mpqueue.codecs.fields import FieldCipher
 from mpqueue.codecs.keys import KeyState, register_keys
 from mpqueue.codecs.packed import Msgpack
@@ -79,9 +78,9 @@ def lookup(name: str) -> Codec[Any]:
         ImportError: The codec needs a library that is not installed.
         KeyMismatch: The name ends in "+aes". Create an `Aes` object with the keys instead.
     """
-    if name.endswith(_AES):
+    if is_encrypted(name):
         raise KeyMismatch(
-            f"codec {name!r} needs encryption keys; use codecs.Aes({name.removesuffix(_AES)!r}, "
+            f"codec {name!r} needs encryption keys; use codecs.Aes({without_encryption(name)!r}, "
             "key_file=...)"
         )
     if name.endswith(_ZSTD):
@@ -119,10 +118,10 @@ def recorded(name: str, path: str) -> Codec[Any]:
         KeyMismatch: The queue is encrypted.
         ImportError: The codec needs a library that is not installed.
     """
-    if name.endswith(_AES):
+    if is_encrypted(name):
         raise KeyMismatch(
             f"{path}: the queue has codec = {name!r}, so its items are encrypted; pass "
-            f"codec=codecs.Aes({name.removesuffix(_AES)!r}, key_file=...), or raw=True to read "
+            f"codec=codecs.Aes({without_encryption(name)!r}, key_file=...), or raw=True to read "
             "the stored bytes"
         )
     if not is_safe(name):
@@ -139,7 +138,7 @@ def validator(name: str, finite: bool = False) -> Callable[[bytes], object] | No
     Return None if the codec accepts every body, or is unsafe, unknown or not installed. If
     `finite` is true, the function also rejects a JSON number that would be decoded as infinity.
     """
-    name = name.removesuffix(_AES)
+    name = without_encryption(name)
     try:
         if finite and name.removesuffix(_ZSTD) == "json":
             return (FiniteJson() if name == "json" else Zstd(FiniteJson())).decode
@@ -150,7 +149,7 @@ def validator(name: str, finite: bool = False) -> Callable[[bytes], object] | No
 
 def warn_if_key_is_unused(name: str, path: str) -> None:
     """Warn if a new queue with the codec `name` is unencrypted although a key file is set."""
-    if "MPQUEUE_KEY_FILE" in os.environ and not name.endswith(_AES):
+    if "MPQUEUE_KEY_FILE" in os.environ and not is_encrypted(name):
         log.warn_caller(
             f"{path}: the new queue is not encrypted, because MPQUEUE_KEY_FILE applies only to the "
             "command line; pass codec=codecs.Aes(key_file=...) to encrypt it, or unset the variable"

@@ -48,6 +48,7 @@ from mpqueue._util.deferral import Deferral
 from mpqueue._util.durations import polling_interval
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import is_dead_letter_queue
+from mpqueue.codecs.encrypted import is_encrypted
 from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.choice import Choice
 from mpqueue.forward.feed import Batch, Feed
@@ -198,7 +199,7 @@ class Forwarder:
             shown = "that looks like a URL" if re.search("[:=@]", name) else repr(name)
             raise ValueError(f"invalid name {shown}; use up to 64 letters, digits, _ and -")
         self._choice = Choice(acked, lambda text: self._warn(f"{self._sink.name}: {text}"))
-        decodes = queue._encode is not None and not queue.options.codec.endswith("+aes")
+        decodes = queue._encode is not None and not is_encrypted(queue.options.codec)
         if decodes and self._needs_bytes:
             raise ValueError(
                 f"{queue.path}: only bytes can be forwarded; open the queue with raw=True"
@@ -229,6 +230,7 @@ class Forwarder:
         self._check_progress = 0  # The sink's `_check_progress` at the last failure.
         self._failing_since: float | None = None
         self._last_error = ""
+        self._rejection = ""  # Why the sink last rejected an item permanently.
         self._writes_failing = False  # The sink accepts connections, but writes fail.
 
     def run(
@@ -632,7 +634,7 @@ class Forwarder:
                 f"sink accept the item, or remove it with `mpqueue dead drop {arguments}` or "
                 f"`mpqueue dead retry {arguments}`"
             )
-        if feed.sequencer.reject(item, self._refusal):
+        if feed.sequencer.reject(item, self._rejection):
             self.dead += 1
         else:
             feed.consumer.checkpoint()
@@ -667,7 +669,7 @@ class Forwarder:
             if accepted < 1:
                 raise SinkUnavailable("the sink accepted no items")
         except RecordRefused as error:
-            self._refusal = str(error)
+            self._rejection = str(error)
             self._warn(f"{self._sink.name}: item {records[0].offset[1]}: {error}")
             return 0
         except SinkUnavailable as error:

@@ -68,6 +68,7 @@ from mpqueue._model.forwarding.reconciliation import Facts, Probe, Range
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util import descriptors
+from mpqueue.codecs.encrypted import is_encrypted
 from mpqueue.forward import history
 from mpqueue.forward.omissions import OmissionList
 from mpqueue.forward.record import Record, Source
@@ -233,7 +234,7 @@ class Prober:
         """
         # Do not compare a confirmed item of an encrypted queue. An earlier run may have sent the
         # decrypted body, whereas this run may have no key, so the same item would appear to differ.
-        encrypted = "+aes" in self._queue.options.codec
+        encrypted = is_encrypted(self._queue.options.codec)
         if not position or (encrypted and position <= self._ledger.confirmed):
             return False
         expected = self._records_between(position - 1, position)

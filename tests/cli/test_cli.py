@@ -438,7 +438,7 @@ def test_demo_loses_no_items_when_it_kills_workers(
     assert (result["lost"], result["altered"]) == (0, 0)
     assert (result["killed_producers"], result["killed_consumers"]) == (1, 1)
     assert result["accepted"] == 16000
-    assert result["delivered"] - result["checked_again"] == 16000 + result["accepted_unheard"]
+    assert result["delivered"] - result["checked_again"] == 16000 + result["put_twice"]
     table = run("demo", files[0], "--durability", durability).stdout
     assert b"nothing lost" in table
 

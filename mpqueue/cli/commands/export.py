@@ -22,6 +22,7 @@ from mpqueue.cli.support import (
     progress_bar,
     stdout_pipe,
 )
+from mpqueue.codecs.encrypted import without_encryption
 from mpqueue.exceptions import CodecError
 from mpqueue.reader import inspect
 
@@ -113,7 +114,7 @@ def run(args: argparse.Namespace) -> int:
         encode = export_format.encoder(args.format, framing.locator(view.meta), codec)
         # u32 frames have no field for the codec. If stdout is a pipe, use `pipe_format` to announce
         # the codec's name to a `put` or `import` at the other end.
-        name, pipe = codec.removesuffix("+aes"), stdout_pipe.Reader()
+        name, pipe = without_encryption(codec), stdout_pipe.Reader()
         if pipe.is_pipe:
             pipe_format.announce(pipe.descriptor, pipe_format.EXPORT)
             if args.format == "u32" and name != "bytes":

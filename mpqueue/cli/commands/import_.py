@@ -32,6 +32,7 @@ from mpqueue.cli.support import (
     queues,
     stdin_pipe,
 )
+from mpqueue.codecs.encrypted import without_encryption
 from mpqueue.codecs.registry import decode_body, lookup
 from mpqueue.exceptions import CodecError, Full, LockTimeout, MpqueueError, NoSpace, TooLarge
 from mpqueue.reader import QueueRecord, inspect
@@ -716,7 +717,7 @@ def _entries(
 
 def _encode_foreign(item: other_queues.ForeignItem, codec: str, number: int) -> bytes:
     """Encode an item from another library with the queue's codec, without encrypting it."""
-    name, value = codec.removesuffix("+aes"), item.value
+    name, value = without_encryption(codec), item.value
     needs_bytes = name.removesuffix("+zstd") in ("bytes", "json")
     if isinstance(value, str) and needs_bytes and not item.is_object:
         value = value.encode()

@@ -25,6 +25,7 @@ from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.signals import Interrupts
 from mpqueue.codecs import Bytes, registry
+from mpqueue.codecs.encrypted import without_encryption
 from mpqueue.forward import Record, SinkRefused
 from mpqueue.forward.log_writer import LogFile, LogWriter
 from mpqueue.logging import record as records
@@ -175,7 +176,7 @@ def _open(path: str, keys: str | None) -> mpqueue.Queue:
     Item values are bytes if the codec is uncompressed "bytes" or "json". With any other codec, they
     are decoded.
     """
-    codec = key_file.stored_codec(path).removesuffix("+aes")
+    codec = without_encryption(key_file.stored_codec(path))
     base = codec.partition(":")[0]  # A schema or dtype does not change the format.
     if codec.endswith("+zstd") or base not in ("bytes", "json"):
         custom = not (registry.is_safe(base) or base == "unsafe-pickle" or codec.endswith("+zstd"))

@@ -18,6 +18,7 @@ from mpqueue._util import linux
 from mpqueue._util.paths import working_directory
 from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar, supervision
 from mpqueue.codecs import Aes, registry
+from mpqueue.codecs.encrypted import without_encryption
 
 EXAMPLES = """
 # Call handle(value) from myapp/jobs.py in eight processes.
@@ -140,7 +141,7 @@ def _open(args: argparse.Namespace) -> mpqueue.Queue[Any]:
         if codec is None:
             stored = key_file.stored_codec(args.path)
             key_file.check(args.path, stored, args.key_file)
-            codec = stored.removesuffix("+aes")
+            codec = without_encryption(stored)
             if not registry.is_safe(codec):
                 raise mpqueue.OptionsMismatch(
                     f"{args.path}: the queue has codec {codec}, which must be requested "
@@ -149,7 +150,7 @@ def _open(args: argparse.Namespace) -> mpqueue.Queue[Any]:
                 )
         if args.key_file is not None:
             key_file.refuse_dead_letters(args.path)
-            codec = Aes(codec.removesuffix("+aes"), key_file=args.key_file)
+            codec = Aes(without_encryption(codec), key_file=args.key_file)
         return mpqueue.Queue(args.path, create=args.codec is not None, codec=codec)
 
 

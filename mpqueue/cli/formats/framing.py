@@ -22,6 +22,7 @@ from mpqueue.cli.support import pipe_format, queues, stdin_pipe
 from mpqueue.cli.support.arguments import DURATION_MAX
 from mpqueue.cli.support.exit_codes import InvalidInput, UsageError
 from mpqueue.codecs import registry
+from mpqueue.codecs.encrypted import is_encrypted, without_encryption
 
 if TYPE_CHECKING:
     from mpqueue.reader.files import Meta
@@ -456,7 +457,7 @@ def options_for(
     first = next(filter(None, batches), [])
     options = {}
     if first and (name := first[0].codec or first[0].body_codec):
-        options["codec"] = name.removesuffix("+aes")
+        options["codec"] = without_encryption(name)
         check_codec(name, options["codec"], allow_plaintext)
     return options, itertools.chain([first], batches)
 
@@ -478,7 +479,7 @@ def decodable(
     5. If `codec` is unsafe, unknown or not installed, the entry is valid.
     6. The entry is valid if `codec` can decode its body.
     """
-    name, decode = codec.removesuffix("+aes"), registry.validator(codec, finite=True)
+    name, decode = without_encryption(codec), registry.validator(codec, finite=True)
     if name == "bytes":
         yield from batches
         return
@@ -520,13 +521,13 @@ def check_codec(source: str | None, target: str, allow_plaintext: bool = False) 
     """
     if source is None or source == target:
         return
-    inner = source.removesuffix("+aes")
-    if inner not in ("bytes", target.removesuffix("+aes")):
+    inner = without_encryption(source)
+    if inner not in ("bytes", without_encryption(target)):
         raise InvalidInput(
             f"the input has codec {source!r}, but the queue has {target!r}; use `mpqueue import` "
             "with a new queue or with one that has the same codec"
         )
-    if source != inner and not target.endswith("+aes") and not allow_plaintext:
+    if source != inner and not is_encrypted(target) and not allow_plaintext:
         raise UsageError(
             "the input comes from an encrypted queue and would be stored as plaintext; use an "
             "encrypted queue and --key-file, or `mpqueue import --allow-plaintext`"

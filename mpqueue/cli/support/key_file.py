@@ -18,8 +18,7 @@ from mpqueue._model import extension, layout
 from mpqueue._util.paths import absolute
 from mpqueue.cli.support import arguments, exit_codes, output, queues
 from mpqueue.codecs import Aes, Bytes, Codec, registry
-from mpqueue.codecs.encrypted import DEAD_LETTER_ADVICE
-from mpqueue.codecs.encrypted import SUFFIX as _AES
+from mpqueue.codecs.encrypted import DEAD_LETTER_ADVICE, is_encrypted, without_encryption
 from mpqueue.codecs.fields import FieldCipher
 from mpqueue.exceptions import CodecError, KeyMismatch
 
@@ -104,11 +103,6 @@ def check(path: str, name: str, key_file: str | None) -> None:
         )
 
 
-def is_encrypted(name: str) -> bool:
-    """Return whether the named codec encrypts items."""
-    return name.endswith(_AES)
-
-
 def codec(name: str, key_file: str, inner: Codec[Any] | None = None) -> Aes[Any]:
     """Return a codec that encrypts and decrypts with the keys in `key_file`.
 
@@ -119,7 +113,7 @@ def codec(name: str, key_file: str, inner: Codec[Any] | None = None) -> Aes[Any]
     """
     if inner is None:
         inner = Bytes()
-        inner.name = name.removesuffix(_AES)
+        inner.name = without_encryption(name)
     with exit_codes.as_usage_error(ImportError, TypeError, ValueError):
         return Aes(inner, key_file=key_file)
 
@@ -160,7 +154,7 @@ def open_queue(
         return mpqueue.Queue(path, create=False) if decoded else queues.open_raw(path)
     refuse_dead_letters(path)
     if decoded and inner is None:
-        inner = registry.recorded(name.removesuffix(_AES), path)
+        inner = registry.recorded(without_encryption(name), path)
     return mpqueue.Queue(path, create=False, codec=codec(name, key_file, inner))
 
 
@@ -240,7 +234,7 @@ def codec_field(codec: str) -> dict[str, str]:
     field only if the destination queue has the same codec or the codec "bytes". The field `codec`,
     which exports have, is stricter: a queue of plain bytes refuses a line with `"codec": "json"`.
     """
-    name = codec.removesuffix(_AES)
+    name = without_encryption(codec)
     return {} if name == "bytes" else {"body_codec": name}
 
 
@@ -255,7 +249,7 @@ def encoding_fields(view: Inspection, decryptor: Decryptor | None) -> dict[str, 
         return {**codec_field(name)}
     if decryptor is None:
         return {"ciphertext": True}
-    return {"codec": name, "body_codec": name.removesuffix(_AES)}
+    return {"codec": name, "body_codec": without_encryption(name)}
 
 
 def decrypted_body(record: QueueRecord, decryptor: Decryptor | None) -> bytes:

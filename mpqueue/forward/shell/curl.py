@@ -131,8 +131,8 @@ def _decisive_tests(node: Node) -> set[Node]:
         return {node}
     parts = {"!": [], "|": node.parts[-1:], "while": node.parts[1:]}.get(node.kind, node.parts)
     if node.kind in ("if", "||"):
-        ends_with_test = node.kind == "||" and _decisive_tests(node.parts[1])
-        if ends_with_test or any(_EXITS.match(each.text) for each in node.walk()):
+        falls_back_to_test = node.kind == "||" and _decisive_tests(node.parts[1])
+        if falls_back_to_test or any(_EXITS.match(each.text) for each in node.walk()):
             return set(filter(_is_test, node.walk()))
         parts = node.parts[1:]
     return {test for part in parts for test in _decisive_tests(part)}

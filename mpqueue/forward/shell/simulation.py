@@ -114,8 +114,8 @@ class _Shell:
                     states = self.run(part, states)
                 return states
             case "&&" | "||":
-                done, failed = _split(self._test(parts[0], states), node.kind == "&&")
-                return done | self.run(parts[1], failed)
+                skipping, entering = _split(self._test(parts[0], states), node.kind == "&&")
+                return skipping | self.run(parts[1], entering)
             case "!":
                 tested = self._test(parts[0], states)
                 return {each._replace(ok=each.ok == bool(each.jump)) for each in tested}

@@ -256,6 +256,21 @@ def test_relay_resumes_when_a_full_queue_has_capacity(
     assert "rows stay in the table" in warning.message and "capacity" in warning.message
 
 
+def test_relay_warns_again_if_the_queue_fills_after_it_has_caught_up(
+    sqlite: Backend, open_queue: OpenQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    q, writer = open_queue(capacity=1), sqlite.connect()
+    box = Outbox(writer)
+    with Relay(sqlite.connect(), q) as relay, q.consumer() as c:
+        for _ in range(2):
+            box.add(b"fits")
+            box.add(b"waits")
+            writer.commit()
+            while relay.step(timeout=0):
+                c.reserve().ack()
+    assert len(caplog.records) == 2
+
+
 def test_sealed_queue_stops_the_relay_without_losing_rows(
     sqlite: Backend, q: mpqueue.Queue
 ) -> None:

@@ -185,9 +185,9 @@ class Demo:
             stats = queue.stats()
         return {
             "lines": self._total,
-            "pushed": attempted,
+            "attempted": attempted,
             "accepted": accepted,
-            "accepted_unheard": twice,
+            "put_twice": twice,
             "delivered": delivered,
             "redelivered": stats.items_redelivered,
             "checked_again": delivered - len(seqs),
@@ -208,8 +208,8 @@ def _show(result: dict[str, Any], intact: bool) -> None:
     rows = {
         "input": "{lines:,} lines",
         "killed": "{killed_producers} producer and {killed_consumers} consumer, with SIGKILL",
-        "accepted": "{accepted:,} of {pushed:,} attempted",
-        "put twice": "{accepted_unheard:,} (the producer died before it recorded their put)",
+        "accepted": "{accepted:,} of {attempted:,} attempted",
+        "put twice": "{put_twice:,} (the producer died before it recorded their put)",
         "gaps": "{gaps:,} (puts that the killed producer did not finish)",
         "delivered": "{delivered:,}",
         "redelivered": "{redelivered:,} (reserved by the killed consumer, but not acked)",

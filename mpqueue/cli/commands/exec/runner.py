@@ -38,6 +38,7 @@ from mpqueue.cli.formats import framing
 from mpqueue.cli.support import exit_codes, key_file, output, pipe_format, queues
 from mpqueue.cli.support.stdout_relay import StdoutRelay
 from mpqueue.cli.support.supervision import ServiceMonitor
+from mpqueue.codecs.encrypted import without_encryption
 from mpqueue.codecs.registry import require_key
 from mpqueue.exceptions import CodecError, KeyMismatch
 
@@ -310,7 +311,7 @@ class Runner(Supervisor):
             # from `mpqueue export`, which leaves the items in their queue. `exec` removes the
             # items, so also add "body_codec". That field tells `import` that the line may be the
             # only remaining copy of the item.
-            fields = {"codec": codec, "body_codec": codec.removesuffix("+aes")}
+            fields = {"codec": codec, "body_codec": without_encryption(codec)}
         encode = framing.encoder(self._format, self._locate, **fields)
         return [encode(item, bytes(body)) for item, body in bodies.items()]
 
