@@ -518,7 +518,9 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         }
         const bool failed = repeated || !is_shutdown_since(value, self->signals);
         PyObject *text = failed ? failure_text(self->role, PyTuple_GetItem(args, 0), value) : NULL;
-        for (size_t i = 0; text && !self->settled && i < self->count; i++)
+        /* failure_text() runs Python code, during which the consumer can begin to close. */
+        const bool records = text && !self->settled && role_check(self->role, NULL) == MPQ_OK;
+        for (size_t i = 0; records && i < self->count; i++)
             if (!self->done || !self->done[i])
                 (void)!mpq_record_failure(self->role->consumer, seq_of(self, i), token_of(self, i),
                                           PyBytes_AsString(text), (size_t)PyBytes_Size(text), NULL);

@@ -677,7 +677,8 @@ PyObject *queue_put_rows(PyObject *object, PyObject *args)
     struct put_batch batch = {.bytes = (uint64_t)data.len};
     if (size <= 0 || size > UINT32_MAX || count > UINT32_MAX)
         PyErr_Format(PyExc_ValueError,
-                     "cannot put %zu rows of %zd bytes; both numbers must be from 1 to 2**32 - 1",
+                     "cannot put %zu rows of %zd bytes; a row must have at least 1 byte, and both "
+                     "numbers must be less than 2**32",
                      count, size);
     else if (!(batch.in = PyMem_Calloc(count, sizeof *batch.in)))
         PyErr_NoMemory();

@@ -100,8 +100,7 @@ mpq_status dedup_claim(struct queue_object *self, const struct mpq_item_in *in, 
     if (may_wait && (status == MPQ_FULL || status == MPQ_AGAIN))
         status = put_wait(self, NULL, 0, &keyed, deadline_after(timeout), NULL, ticket, error);
     *seq = keyed.keys[0].seq;
-    if (duplicate)
-        *duplicate = keyed.keys[0].duplicate;
+    *duplicate = keyed.keys[0].duplicate;
     mpq_dedup_batch_free(queue, &keyed);
     return status;
 }
@@ -255,7 +254,7 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
             break;
         }
     }
-    if (needs_flush) {
+    if (needs_flush && !PyErr_Occurred()) {
         struct mpq_error failure;
         const mpq_status flushed = flush_wait(self, newest, &failure);
         if (flushed != MPQ_OK) {
@@ -273,10 +272,9 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
     PyMem_Free(duplicates);
     if (status == MPQ_OK)
         return seqs || done == 0 ? seqs : raise_with_accepted(done);
-    const bool failed = seqs != NULL;
-    Py_XDECREF(seqs);
-    if (!failed)
+    if (!seqs)
         return NULL;
+    Py_DECREF(seqs);
     error.accepted = done;
     error_raise(self->state, status, &error);
     return atomic && done == 0 ? NULL : raise_partial_put(done, batch->count);
