@@ -331,8 +331,12 @@ static mpq_status prepare(struct mpq_queue *queue, uint64_t generation, uint64_t
     for (;;) {
         if (mpq_ring_ready(queue, generation) && (spare || !mpq_ring_is_spare(queue, generation)))
             return MPQ_OK;
+        /* The space check also fails for a segment that was filled and reclaimed in the meantime,
+         * because the count of segments wraps around. The queue is not full in that case. */
         if (!(spare ? spare_available : mpq_ring_has_space)(queue, generation))
-            return mpq_fail_ring_full(queue, generation, bytes, error);
+            return generation < atomic_load(&control->oldest_generation)
+                       ? MPQ_OK
+                       : mpq_fail_ring_full(queue, generation, bytes, error);
         uint64_t now = queue->io->monotonic_ns(queue->io);
         if (deadline == 0)
             deadline = mpq_min64(now + PREPARER_TIMEOUT_NS,

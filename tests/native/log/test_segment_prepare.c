@@ -6,6 +6,7 @@
 #include "shm/handle.h"
 #include "shm/wait.h"
 #include "log/segment.h"
+#include "log/segment_prepare.h"
 #include "ack/cursor.h"
 #include "ack/reclaim.h"
 
@@ -119,6 +120,25 @@ static void a_reused_generation_is_not_linked_again(void)
     stall_before_link(2, 6);
 }
 
+/* A producer can also stall after it has learned which segment it needs, but before preparing it.
+ */
+static void a_reclaimed_generation_does_not_make_the_queue_full(void)
+{
+    const struct mpq_call call = {.deadline_ns = 0};
+    struct mpq_error error;
+    fixture_make(&fixture);
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
+    others = open_queue(&args);
+    consumer = open_consumer(others);
+    advance_to(8);
+    CHECK_STATUS(mpq_segment_prepare(others, 2, others->segment_size, &call, &error), MPQ_OK,
+                 error);
+    CHECK(!mpq_ring_ready(others, 2));
+    close_consumer(consumer);
+    close_queue(others);
+    fixture_remove(&fixture);
+}
+
 /* ---- a preparer that is alive but never finishes, and a clock that advances only in sleeps */
 
 static uint64_t clock_ns = 1000 * MPQ_MS;
@@ -168,6 +188,7 @@ int main(void)
 {
     RUN(a_stalled_preparer_does_not_delay_a_put_past_its_timeout);
     RUN(the_freed_generation_has_no_file);
+    RUN(a_reclaimed_generation_does_not_make_the_queue_full);
     RUN(a_kept_file_is_left_to_reuse);
     RUN(a_reused_generation_is_not_linked_again);
     return 0;
