@@ -1,9 +1,10 @@
 """Copy a consistent snapshot of a queue while its producers and consumer keep running.
 
-A snapshot locks the existing segments, which are the files that hold the items. From the shared
-state file `control`, it reads the acks and then the position of the last item. Finally, it locks
-the segments that were added meanwhile. A lock keeps the consumer from reusing the segment's file.
-The consumer can still delete the file, but the backup can then read it through its open descriptor.
+A snapshot locks the existing segments, which are the files that hold the items. It then reads the
+acks, followed by the position of the last item, from the shared state file `control`. Finally, it
+locks the segments that were added meanwhile. A lock keeps the consumer from reusing the segment's
+file. The consumer can still delete a locked file, but the backup has the file open and can go on
+reading.
 
 The consumer records the ack of a slow, delayed or failing item inside its segment, and may do so
 while the segment is being copied. Each such ack has a serial number. The snapshot records the
@@ -92,9 +93,9 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
                 os.path.dirname(source),
             )
         stack.enter_context(_explaining_file_limit())
-        # Read the count of dead letters before taking the snapshot. In the opposite order, the
-        # queue's first dead letter could be added in between, and the warning below would wrongly
-        # report that the dead letters are missing.
+        # Read the count of dead letters before taking the snapshot. If the count were read
+        # afterward, it could include a first dead letter that arrived after the snapshot. The
+        # warning below would then wrongly report that the directory `dead/` is missing.
         had_dead_letters = queue._counter_stats().dead_items > 0
         snapshot, letters = _take_snapshots(queue, stack)
         if had_dead_letters and letters is None:
@@ -138,10 +139,10 @@ def _take_snapshots(
 ) -> tuple[_Snapshot, _Snapshot | None]:
     """Take snapshots of the queue and of its dead-letter queue, if it has one.
 
-    An item can move from one queue to the other meanwhile. It is put in the destination before it
-    is acked in the source. This function therefore reads the acks of both queues first, and only
-    then reads where each queue ends. If one snapshot shows a moved item as acked, the other
-    snapshot therefore contains the item.
+    An item that is dead-lettered or redriven during the backup must not be missing from both
+    copies. Such an item is put in its new queue before it is acked in its old one. This function
+    therefore reads the acks of both queues first, and only then reads where each queue ends. If the
+    old queue's snapshot shows the item as acked, the new queue's snapshot contains the item.
     """
     snapshot = stack.enter_context(contextlib.closing(_Snapshot(Path(queue.path))))
     _advance_watermark(queue)
@@ -156,8 +157,8 @@ def _take_snapshots(
         if snapshot.lock_segments() and (letters is None or letters.lock_segments()):
             return snapshot, letters
     raise InternalError(
-        f"{queue.path}: the backup failed because segments were reclaimed too fast to be copied; "
-        "try again, or stop the consumer first"
+        f"{queue.path}: the backup failed because the consumer kept removing segment files before "
+        "they could be copied; try again, or stop the consumer first"
     )
 
 
@@ -206,8 +207,8 @@ class _Snapshot:
             )
         self._control = control
         # Each `inbox-*` file counts the database transactions that an Inbox has committed. Read
-        # these files after the acks. An inbox updates its file before it acks, so the copied count
-        # then includes the transaction of every acked item.
+        # these files after the acks. An inbox updates its file before it acks an item. With this
+        # order, the copied count includes the transaction of every item that is acked in the copy.
         for name in filter(INBOX_NAME.fullmatch, os.listdir(self._directory)):
             with contextlib.suppress(FileNotFoundError, FormatError):  # Copy only regular files.
                 self._contents[name] = read_file(self._directory / name)
@@ -218,9 +219,9 @@ class _Snapshot:
         Items that are put after this call are not copied. This method also reads the deduplication
         keys, and unlocks the segments that the copy does not need.
 
-        Return False if the consumer deleted, reused or freed part of a segment before it was
-        locked. In that case, no segment is unlocked, and the caller must start again with
-        read_acks().
+        Return False if a segment could not be locked in time, because the consumer had already
+        deleted the file, reused it or freed some of its disk blocks. In that case, no segment is
+        unlocked, and the caller must start again with read_acks().
         """
         self._end, self._claimed, _ = read_tail(self._directory)
         last, offset = layout.position_parts(self._end)
@@ -240,9 +241,9 @@ class _Snapshot:
         self._segments_missing = bool(missing)
         for generation in [number for number in self._files if not self._is_needed(number, window)]:
             os.close(self._files.pop(generation))
-        # Read the file `keys` now, and not when the copy is written. The copy needs this file for
-        # the deduplication keys of the items whose segments were reclaimed. The queue could
-        # overwrite those keys with newer ones while the segments are being copied.
+        # Read the file `keys` now, and not when the copy is written. Once an item's segment is
+        # reclaimed, only this file has the item's deduplication key. The running queue could
+        # overwrite that key with a newer one while the segments are being copied.
         if self._meta.options["key_window"]:
             self._contents["keys"] = read_file(self._directory / "keys")
         return True
@@ -266,8 +267,8 @@ class _Snapshot:
         if control.consumer["held_items"]:
             return not is_kept(control, generation)
         # This segment is before the ack window and no item is held, so all of its items are acked.
-        # It is needed only if the queue uses deduplication, because the items' deduplication keys
-        # may not have been saved in the file `keys` yet.
+        # The copy needs the segment only for the deduplication keys of those items, which may not
+        # have been saved in the file `keys` yet.
         in_ring = generation >= control.values["oldest_generation"]
         return bool(in_ring and self._meta.options["key_window"])
 
@@ -333,8 +334,8 @@ class _Snapshot:
         """Give the copied files an earlier modification time that differs from the originals'.
 
         rsync skips a file if the source and the destination have the same size and were modified in
-        the same second. A restore with rsync could otherwise skip a file that changed just after
-        the backup.
+        the same second. If an original file changed in the second in which it was copied, a later
+        restore with rsync would therefore leave the changed file in place.
         """
         second = int(time.time()) - 2  # The clock for file times can lag behind time.time().
         copies = [path for path in target.iterdir() if path.is_file()]
@@ -449,8 +450,9 @@ class _Snapshot:
 
         When the copy is first opened, recovery compares this number with the items that are stored
         or resolved, and reports any shortfall as lost items. The number normally omits unflushed
-        items, because their puts may have been unfinished when they were copied. It includes them
-        if the original has lost a segment or its last items, so that the copy reports the loss too.
+        items, because their puts may have been unfinished when they were copied. However, if the
+        original has lost a segment file or the items at its end, the number includes the unflushed
+        items, so that the copy reports that loss too.
         """
         flushed: int = self._control.values["durable_items"]
         if flushed >= self._claimed or self._segments_missing or self._end_is_lost():
@@ -531,8 +533,9 @@ def _open_locked(path: Path) -> int | None:
     except BaseException:
         os.close(descriptor)
         raise
-    # Disable read-ahead. It creates large page cache entries, which would make each flush of the
-    # original queue write more data.
+    # Disable read-ahead, which would cache the file in large groups of pages (folios). The kernel
+    # writes a modified folio as a whole, so each later flush of the original queue would write more
+    # data.
     os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
     return descriptor
 
@@ -627,7 +630,8 @@ def _staging_directory(target: Path) -> Iterator[Path]:
 def _publish(directory: Path, target: Path, owner: os.stat_result) -> None:
     """Rename a finished backup and give its directories to the queue's owner.
 
-    The owner changes last, so that root never writes into a directory of another user.
+    The owner changes last. A backup that runs as root would otherwise write into a directory that
+    another user controls, and that user could redirect the writes with symbolic links.
     """
     with contextlib.ExitStack() as stack:
         paths = filter(Path.exists, (directory / DIRECTORY, directory))

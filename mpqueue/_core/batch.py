@@ -19,6 +19,7 @@ from mpqueue._checks.call_stack import running_loop
 from mpqueue._checks.uncommitted import puts_started, record_append
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._native import process_key
+from mpqueue._util import plural
 from mpqueue._util.deadlines import monotonic
 from mpqueue.exceptions import Closed, LockTimeout, MpqueueError, Poisoned, TooLarge
 
@@ -65,13 +66,14 @@ class Batch(Generic[T]):
         self._queue = queue
         self._timeout = timeout
         self._entries: list[_Entry] = []
-        # The process-wide count of started puts when the last successful commit began. It is in a
-        # list so that record_append(), which keeps the list, sees later changes.
+        # The value of puts_started() when the last successful commit began. The check before an ack
+        # compares it with the value at each append, to tell which appends are committed. It is in a
+        # list because record_append() keeps a reference and must see later changes.
         self._committed = [0]
         self._process = process_key()
         self._committing = threading.RLock()
         self._removing = threading.RLock()  # Held briefly, unlike `_committing`.
-        self._moving = [False, False]  # Whether a commit, and whether a discard, is in progress.
+        self._moving = [False, False]  # [a commit is in progress, a discard is in progress]
         self._thread = threading.local()
         # The thread ID, the asyncio task and the thread's `_Loss` list for each open `with` block.
         self._blocks: list[tuple[int, object, _Loss]] = []
@@ -111,10 +113,10 @@ class Batch(Generic[T]):
         """
         self._check_process()
         # If another thread has discarded items that this thread appended, this call normally
-        # raises. Postpone that error while another thread is in a `with` block for the batch. That
-        # thread may be waiting for this call's result, so the error could end its block and discard
-        # the batch again. The second discard would cause the same error in the next block, and so
-        # on.
+        # raises. Postpone that error while another thread is in a `with` block for the batch, as
+        # when the block submits appends to a thread pool. The error could reach that block through
+        # a future, and end it. That would discard the batch again and cause the same error in the
+        # next block, without end.
         earlier = loss[0] if (loss := self._own_loss()) else None
         if earlier and all(block[2] is loss for block in self._blocks[:1]):
             raise MpqueueError(loss.pop())
@@ -288,16 +290,16 @@ class Batch(Generic[T]):
         # `_entries` is missing if a signal interrupted __init__().
         if lost := len(getattr(self, "_entries", ())):
             # Free the bodies, but leave a placeholder in the list. An enclosing `with item:` block
-            # must not ack after these items were lost, and it refuses to ack only if this list is
-            # not empty.
+            # has a reference to this list, and refuses to ack its item if the list is not empty.
+            # Emptying the list would let the block ack although the appended items were never put.
             self._entries[:] = [(b"", None, None, [])]
         self._warn_discarded(lost, "use `with q.batch()` or call commit()")
 
     def _warn_discarded(self, lost: int, remedy: str) -> None:
         if lost and self._process == process_key():
             warnings.warn(
-                f"{self._queue.path}: a batch was dropped without commit(): {lost} "
-                f"appended items were not put; {remedy}",
+                f"{self._queue.path}: a batch was dropped without commit(): "
+                f"{plural.count(lost, 'appended item', 'were')} not put; {remedy}",
                 RuntimeWarning,
                 stacklevel=3,
             )

@@ -187,8 +187,8 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
-            "a Consumer cannot be pickled: the role belongs to this process. Pickle the Queue and "
-            "call its consumer() in the consuming process"
+            "a Consumer cannot be pickled, because it works only in the process that opened it. "
+            "Pickle the Queue instead, and call its consumer() in the consuming process"
         )
 
     def __repr__(self) -> str:

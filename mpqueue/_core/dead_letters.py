@@ -94,9 +94,9 @@ class DeadLetter:
 
 
 Select = Callable[[DeadLetter], bool] | Iterable[DeadLetter | str]
-# The keys of the selected dead letters. An item ID selects every dead letter of that item. A pair
-# (seq, item ID) selects one dead letter. The pair includes the ID because a dead letter from
-# another queue could have the same seq.
+# The selected dead letters. An item ID selects every dead letter of that item, and a pair (seq,
+# item ID) selects one dead letter. The pair includes the ID because the caller could pass a dead
+# letter of another queue that has the same seq.
 _Keys = set[str | tuple[int, str]]
 # A function that is given all dead letters, and returns the seqs to process in ascending order.
 _Choose = Callable[[Iterator[DeadLetter]], Iterable[int]]
@@ -169,7 +169,7 @@ class DeadLetters(Generic[T]):
                 except NoSpace:
                     if self._count_in_files():
                         raise
-                    return None  # A full disk interrupted the creation of the dead-letter queue.
+                    return None  # `dead/` has no items, so a full disk interrupted its creation.
                 opened._cipher = owner._cipher
                 owner._dead = opened
         return owner._dead
@@ -385,7 +385,7 @@ class DeadLetters(Generic[T]):
             if (retain := self._retain() or 0) and len(self):
                 self._process(oldest, None, None, wait=False)
         except Exception as error:
-            log.warn("%s: old dead letters could not be dropped: %s", self.path, error)
+            log.warn("%s: expired dead letters could not be dropped: %s", self.path, error)
 
     def _process(
         self,
@@ -533,9 +533,9 @@ class _RedriveTarget:
             _check(timeout=timeout)
             self.deadline = deadline_after(timeout)
             self.role_timeout = min(time_left(self.deadline), _ROLE_TIMEOUT_S)
-        # The items seen so far. To save memory, IDs that differ only in their last two characters
-        # share one entry, whose key is the common prefix. The value concatenates, for each item,
-        # those two characters and a checksum of the body and headers.
+        # The items seen so far, grouped to save memory. The key is an ID without its last two
+        # characters. For each item in the group, the value has those two characters followed by a
+        # checksum of the item's body and headers.
         self._seen: dict[str, bytes] = {}
 
     def is_first(self, item: Item[Any]) -> bool:
@@ -767,7 +767,7 @@ def records_of(
         yield from view._items(from_seq, puts=puts)
     finally:  # The caller may stop early.
         if view.unreadable:
-            text = "%s: %s corrupt and left out; run `mpqueue verify --deep`"
+            text = "%s: %s corrupt and left out; run `mpqueue verify --deep` for details"
             log.warn(text, view.path, count(view.unreadable, "dead letter", "are"))
 
 

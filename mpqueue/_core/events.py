@@ -32,7 +32,7 @@ def report_events(
         holder: The PID of the process that holds the header lock.
         producer: The PID of the producer whose put has stalled, or 0 if it is unknown.
         torn_items: The number of incomplete items that recovery found.
-        at_most: An upper bound on the items that the crash may have lost.
+        at_most: An estimate of the most items that the crash can have lost, including `torn_items`.
         dead_letter_error: The reason why the dead-letter queue could not be written.
     """
     path = queue.path
@@ -50,14 +50,14 @@ def report_events(
             "%s: recovered after a crash: %s incomplete, and %s may be missing%s",
             path,
             count(torn_items, "item", "were"),
-            f"at most {at_most}" if bounded else "other unflushed items",
+            f"at most {at_most} in total" if bounded else "other unflushed items",
             "; the discarded bytes were saved in corrupt/ if space allowed" if torn_items else "",
         )
     if events & _native.EVENT_END_UNKNOWN:
         log.warn(
             "%s: the newest segment file is missing or corrupt. If the machine crashed, the "
-            "last items put before the crash may be lost, and lost_items does not count them; "
-            "check whether your producers must put them again",
+            "last items put before the crash may be lost without being counted in the statistic "
+            "lost_items; check whether your producers must put them again",
             path,
         )
     if events & _native.EVENT_KEYS_LOST:
@@ -102,8 +102,8 @@ def report_events(
         )
     if events & _native.EVENT_LOCK_WAIT:
         log.warn(
-            "%s: waited more than 10 s for the header lock, held by process %d; "
-            "check whether that process is stopped",
+            "%s: waited more than 10 s for the header lock, held by process %d; no process can put "
+            "items until that lock is released, so check whether the holder is stopped",
             path,
             holder,
         )

@@ -1,7 +1,8 @@
 """Flush queues with the "interval" policy when a process exits without closing them.
 
-The timer thread that would flush such a queue ends with the process. Children of `multiprocessing`
-leave through `os._exit()`, which skips `atexit`, so they need that package's own exit hook.
+The timer thread that would flush such a queue ends with the process. An `atexit` hook flushes the
+queue instead. Children of `multiprocessing` leave through `os._exit()`, which skips `atexit`, so
+the flush is also registered with that package's own exit hook.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def _flush_all() -> None:
         except QueueRemoved:
             pass  # A temporary directory is often deleted before the process exits.
         except (MpqueueError, OSError) as error:
-            log.warn("the flush at exit failed: %s", error)
+            log.warn("the flush at exit failed, so recent puts may not be on disk: %s", error)
     tasks.warn_at_exit()
 
 

@@ -13,20 +13,21 @@ Invariants:
     I2. `State.size` is the valid length of the journal. One write of the first sector therefore
         commits both the state and the new journal entries, and a process crash leaves the two
         consistent.
-    I3. Before a record beyond the offset `State.offered` is sent, that bound is increased and made
-        durable. Other changes are synced every SYNC_S seconds. After a power cut, it may be unknown
-        which records up to that bound were sent. The bound is reset after a loss, a rejection or a
-        write conflict. The ledger is synced at the same time.
+    I3. `State.offered` is a durable upper bound on the records that were sent. It is increased and
+        synced before a later record is sent. Other changes are synced only every SYNC_S seconds, so
+        after a power cut it may be unknown which records below the bound were sent. When a loss, a
+        rejection or a write conflict resets the bound, the ledger is synced with it.
     I4. `StateFile.incomplete` is true whenever the ledger may lack records that were sent.
     I5. The file `progress` receives a copy of each `State` of `forward`. If `forward` is replaced
-        by an older copy, the newer `State` from `progress` is used, and the ledger is incomplete
-        as in I4. This applies only if `progress` was written by this queue, or by a queue of which
-        this one is a backup. Otherwise, only its count of unreported losses is used. If `forward`
-        is missing or corrupt, only the totals are taken from `progress`.
+        by an older copy, the newer `State` from `progress` is used, and the ledger is incomplete as
+        in I4. However, if `progress` was written neither by this queue nor by a queue of which this
+        one is a backup, only the count of unreported losses is taken from `progress`. If `forward`
+        is missing or corrupt, only the totals are taken.
     I6. Missing ledger entries are normally reconstructed by assuming that the sink confirmed every
-        removed item. A purge breaks that assumption. If a full disk keeps the ledger from being
-        saved after a purge, only `State` can show which items the sink confirmed. `State` is then
-        synced after each confirmation, before the confirmed items are acked.
+        removed item. A purge breaks that assumption. So if a full disk keeps the ledger from being
+        saved after a purge, the header (`State`) is the only record of which items the sink
+        confirmed. The header is then synced after each confirmation, before the confirmed items are
+        acked.
     I7. Before a batch is sent, `State.passed` durably covers every item that the batch passes over.
         For example, a batch of items 5 and 7 passes over item 6, so `passed` must be at least 6.
         The field is in the header, so that a full disk cannot keep it from being saved.
@@ -132,10 +133,10 @@ class StateFile:
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
-        synced: Normally None. After a power cut, `progress` can count more confirmed records than
-            `forward`. If the two files agree on the `_SYNCED_FIELDS`, `state` then comes from
-            `progress`, and `synced` is the older state from `forward`, which matches the loaded
-            ledger. `ledger_recovery` reconstructs the entries after `synced`.
+        synced: The older state from `forward` if a power cut left that file behind `progress`, and
+            otherwise None. It is set only if `progress` counts more confirmed records and the two
+            files agree on the `_SYNCED_FIELDS`. `state` then comes from `progress`, but the loaded
+            ledger matches `synced`, so `ledger_recovery` reconstructs the entries after `synced`.
     """
 
     def __init__(self, queue: Queue[Any], name: str = NAME) -> None:
@@ -159,9 +160,10 @@ class StateFile:
             state = newest(found, read_progress(self._directory), lineage)
         elif name == NAME:
             state = salvage(queue._files_uuid, read_progress(self._directory))
-        # `state.events` counts the losses to corruption that were already reported. Limit it to the
-        # queue's own count of losses, which can be lower after a power cut or in a backup. A new
-        # file starts at 0, so losing the old file cannot hide a loss.
+        # `state.events` counts the losses to corruption that were already reported. The queue's own
+        # count of losses can be lower after a power cut or in a backup. Lower `events` to match, or
+        # the next losses would seem to have been reported. In a new file `events` is 0, so all
+        # losses are reported again.
         state = state._replace(events=min(state.events, queue._counter_stats().loss_events))
         self.ledger = Ledger(position_of(state.offset))
         self.bases: Bases = ()
@@ -196,13 +198,13 @@ class StateFile:
         self.bases_lost = state.bases not in accepted
         outdated = self._size != state.size or state.running in (UNSAVED, PURGED)
         if self.bases_lost or (outdated and not state.bases):
-            # The journal is incomplete, so its list of the ranges that were sent under earlier
-            # UUIDs or names may be out of date. Discard the list, because an outdated one could
-            # make the forwarder skip items that the sink lacks.
+            # `self.bases` lists the items that were sent under earlier UUIDs or names. It was
+            # loaded from an incomplete journal and may be out of date. Discard it, because an
+            # outdated list could make the forwarder skip items that the sink lacks.
             self.rebase(())
-        # Compute the threshold for rewriting the journal from only the ranges that a rewrite would
-        # keep. If all ranges counted, the threshold would grow with the journal at each restart, so
-        # a series of short runs would never cause a rewrite.
+        # Base the size at which the journal is rewritten on what a rewrite would keep, which is the
+        # newest MAX_SPANS ranges. If older ranges counted too, each restart would raise the
+        # threshold above the journal's size, so a series of short runs would never rewrite it.
         kept = Change(0, self.ledger.end, self.ledger.spans[-MAX_SPANS:])
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_entry(kept))
         self._unsaved = False  # Whether the file lacks a change because the disk was full.
@@ -506,9 +508,10 @@ class StateFile:
     def _clear_losses(self, state: State) -> None:
         """Record that the losses in `state` have been reported.
 
-        The exit status reports the losses, so they go unreported if the process is killed between
-        this call and its exit. To keep that interval short, the header is written last and is not
-        flushed. At worst, a power cut makes the next run report the same losses again.
+        The user learns of the losses from the exit status. If the process is killed between this
+        call and its exit, they are therefore never reported. To keep that interval short, this is
+        the last write to the file, and it is not flushed. At worst, a power cut undoes the write,
+        and the next run reports the same losses again.
         """
         cleared = state._replace(unreported=0)
         with contextlib.suppress(MpqueueError):

@@ -58,8 +58,8 @@ class LoopState(Generic[T]):
         self._queue = queue
         self._path = queue.path
         # The state of _check_livelock(). `_retried` has the seqs of the items that were redelivered
-        # since the last ack. `_acked` and `_expired` are the queue's totals of acks and of expired
-        # leases at the time of the first of those redeliveries.
+        # since the last ack. `_acked` is the queue's total of acks, and `_expired` its total of
+        # expired leases. Both were read when the first of those items was redelivered.
         self._retried: set[int] = set()
         self._acked = self._expired = -1
         self._previous: Item[T] | None = None
@@ -74,9 +74,10 @@ class LoopState(Generic[T]):
     def _begin_step(self) -> None:
         """Raise UnsettledItem if the caller has dropped an item without acking or nacking it.
 
-        If the previous item is unsettled and at most the loop variable refers to it, the item
-        counts as dropped and is released. If the caller has another reference to it, the item
-        counts as dropped only if it is later freed while unsettled. A later step then raises.
+        The previous item counts as dropped if it is unsettled and the caller has no reference to it
+        except the loop variable. It is then released. If the caller has kept the item elsewhere, as
+        in a list, it counts as dropped only if it is later garbage-collected while still unsettled.
+        A later step of the loop raises the error in that case.
 
         __next__ or __anext__ must call this method directly, because it finds the frame of the
         caller's loop at a fixed depth in the stack.
@@ -104,8 +105,8 @@ class LoopState(Generic[T]):
         """Remember the item that was just reserved, so that the next step can check it.
 
         If the caller dropped an earlier item during the reserve, return the new item to the queue
-        and raise UnsettledItem instead. The same happens if _check_livelock() rejects a redelivered
-        item.
+        and raise UnsettledItem instead. The same happens if `item` is a redelivery and
+        _check_livelock() finds that leases keep expiring without any ack.
         """
         if self._dropped:
             if item is not None:
@@ -150,9 +151,9 @@ class LoopState(Generic[T]):
         An application that catches UnsettledItem and restarts its loop would otherwise spin on the
         same items. The items are released instead of nacked, because a nack could dead-letter them.
 
-        Each delay equals the time since the first delay began, so successive delays double. They
-        stay between the shortest and the longest nonzero delay in the `backoff` option. If that
-        option has no nonzero delay, the items are not delayed.
+        Each delay equals the time since the first delay began, which gives a series such as 1, 1,
+        2, 4 and 8 seconds. The delays stay between the shortest and the longest nonzero delay in
+        the `backoff` option. If that option has no nonzero delay, the items are not delayed.
         """
         now = time.monotonic()
         delays = [each for each in getattr(self._queue, "options", self._queue).backoff if each]
@@ -189,7 +190,7 @@ class LoopState(Generic[T]):
 class _DropRecorder:
     """A callback that tells a loop that one of its items was garbage-collected while unsettled.
 
-    The call returns True if the loop is still active and will therefore raise UnsettledItem.
+    The callback returns True if the loop is still active and will therefore raise UnsettledItem.
     """
 
     __slots__ = ("_loop",)
@@ -272,9 +273,9 @@ class _Drain(_Follow[T]):
                             self._path,
                             _DRAIN_FLUSH_S,
                         )
-                    # Under "sync" and "group", an item is delivered only after it is flushed. Flush
-                    # here, because an interrupted put can leave an item that its producer never
-                    # flushes.
+                    # Under the durability policies "sync" and "group", an item is delivered only
+                    # after it is flushed. Flush here, because an interrupted put can leave an item
+                    # that its producer never flushes.
                     self._consumer.queue.flush()
                     deadline, warned = None, True
             time.sleep(_DRAIN_POLL_S)

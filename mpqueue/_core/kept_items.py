@@ -34,7 +34,7 @@ _INTERRUPTED_ADVICE = (
 
 
 def release_all(items: list[Any]) -> None:
-    """Return the unsettled ones of `items` to the queue, after task_done() has failed.
+    """Return each unsettled item in `items` to the queue, after task_done() has failed.
 
     task_done() has already stopped tracking these items, so no later call could ack them.
     """
@@ -85,7 +85,7 @@ class KeptItems:
             )
 
     def keep(self, items: list[Any]) -> None:
-        """Keep the unsettled ones of `items` in flight, and restart their leases."""
+        """Keep each unsettled item in `items` in flight, and restart its lease."""
         self.by_seq.update((item.seq, item) for item in items if not item.settled)
         # The leases may have been suspended because a task_done() call did not say which item was
         # finished. Restart them, so that they can expire again.
@@ -94,12 +94,14 @@ class KeptItems:
     def interrupt(self, item: Any) -> None:
         """Handle an item whose work was interrupted before task_done().
 
-        If only its job was canceled, as by a timeout, nack the item. However, if SIGINT or SIGTERM
-        has been handled since the delivery, count no attempt. Release the item if the canceled task
-        called task_done() itself, and keep it in flight if a helper thread did.
+        The outcome depends on the interruption:
 
-        After any other interruption, keep the item in flight. Examples are Ctrl-C, sys.exit() and a
-        cancellation that is part of an orderly shutdown.
+        - If one job was canceled, as by a timeout, and the program keeps running, nack the item.
+        - If the job was canceled but SIGINT or SIGTERM has been handled since the delivery, count
+          no attempt. Release the item if the canceled task called task_done() itself. Keep it in
+          flight if the call ran in another thread, as in `to_thread(q.task_done)`.
+        - Otherwise, keep the item in flight. Examples are Ctrl-C, sys.exit() and a cancellation
+          that is part of an orderly shutdown.
         """
         if reason := unwinding.job_cancellation():
             with suppress(MpqueueError, OSError):  # Do not mask the cancellation.

@@ -62,9 +62,8 @@ def purging(queue: Queue[Any]) -> Iterator[None]:
     """Keep the items that are purged inside this `with` block from counting as forwarded.
 
     If a forwarder has crashed, `reconstruct()` assumes that every item that has left the queue
-    reached the sink. That is false for purged items, so this function reconstructs the ledger
-    before the purge. It also syncs the ledger before the purge, in case the process is killed while
-    purging.
+    reached the sink. That is false for purged items. This function therefore reconstructs the
+    ledger before the purge, and syncs it in case the process is killed while purging.
 
     Errors are ignored. At worst, a purged item then counts as sent, which cannot hide the loss of
     another item. The caller must hold the consumer role.
@@ -95,8 +94,9 @@ def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[S
     everything = Span(after + 1, until, offset_of(until)[1], Kind.SUMMARY)
     for roll in read_rolls(Path(queue.path)):
         if 0 < roll.previous_seq < roll.base_seq and offset_of(after)[1] < roll.base_seq:
-            # Do not exclude sequence numbers that were skipped in a later epoch than that of
-            # `until`. The queue may have used them before its disk was rolled back.
+            # Stop at a range of skipped numbers that lies beyond `until`. Also stop if the numbers
+            # were skipped in a later epoch than that of `until`. The queue's disk may have been
+            # rolled back, and items with those numbers may have been sent before the rollback.
             if offset_of(until)[1] < roll.previous_seq or offset_of(until)[0] < roll.epoch:
                 break
             if offset_of(after)[1] < roll.previous_seq - 1:
@@ -110,7 +110,8 @@ def resolved_in_place(queue: Queue[Any], first_seq: int, until: Position) -> set
 
     The forwarder normally copies a delayed item to the end of the queue, and sends only the copy.
     If there is no space for a copy, the original is sent instead, and a full disk may keep the
-    ledger from recording that. An item without a later copy must therefore count as possibly sent.
+    ledger from recording that. A delayed item that has left the queue and has no copy must
+    therefore count as possibly sent.
 
     The result covers the items from the sequence number `first_seq` to the position `until`.
     """
@@ -134,9 +135,9 @@ def _confirmed_spans(
     Every position in the range is first marked as possibly sent. The items that the queue still
     stores then give a more exact answer in two cases:
 
-    - An unacked item is changed to presumed sent (`Kind.PRESUMED`). The exceptions are a delayed
-      item, an item that the sink may have rejected, and an item from an earlier epoch. A power cut
-      at the end of that epoch could have undone the item's ack.
+    - An unacked item is changed to presumed sent (`Kind.PRESUMED`). This is not done for a delayed
+      item or an item that the sink may have rejected. Nor is it done for an item from an earlier
+      epoch, which may be unacked only because a power cut undid its ack.
     - A delayed item is left out as never sent if it was copied to the end of the queue, or if it is
       still queued although a later item is acked.
     """
@@ -188,10 +189,10 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     limit = position_of(state.offered)
     start = max(ledger.end, position_of((epoch, max(state.seq, state.since))))
     # Find `unresolved`, the position of the first unacked item that is neither delayed nor
-    # rejected. The sent items before that position were acked, so the sink had confirmed them. If a
-    # later epoch has begun, the first loop below keeps `unresolved` from going beyond the end of
-    # `epoch`. The sequence numbers beyond that end were never assigned, or their items were lost in
-    # the power cut. Their absence from the queue therefore does not mean that they were acked.
+    # rejected. The sent items before that position were acked, so the sink had confirmed them.
+    # `unresolved` must not go beyond the last item that survives from `epoch`, which the first loop
+    # below ensures. The sequence numbers after that item are absent from the queue because they
+    # were never assigned or were lost in the power cut, and not because of an ack.
     unresolved = position_of((epoch, queue._counter_stats().next_seq))
     presumed = Span(start + 1, limit, last_seq, Kind.PRESUMED)
     for roll in read_rolls(Path(queue.path)):

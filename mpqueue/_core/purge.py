@@ -58,7 +58,7 @@ def _discard(consumer: Consumer[Any]) -> int:
             break
         if reached < limit:
             limit = end
-            queue.flush()  # Under "sync" and "group", only flushed items can be discarded.
+            queue.flush()  # With "sync" or "group" durability, unflushed items block the purge.
             time.sleep(0.001)
     consumer.checkpoint()
     if done:

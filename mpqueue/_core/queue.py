@@ -409,9 +409,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def _depth_and_unfinished(self) -> tuple[int, int]:
         stats = self._stats()
-        # A closed handle returns the statistics that it saved before closing. Unless another handle
-        # was the consumer at that time, report no unfinished items, because task_done() can no
-        # longer be called for them.
+        # On a closed handle, `stats` was saved just before the close. `unfinished_items` counts the
+        # auto-acked items that await task_done(). That call can still come only if the consumer
+        # belonged to another handle, so report 0 otherwise.
         stale = self.closed and not stats["consumer_is_other"]
         return stats["depth"], 0 if stale else stats["unfinished_items"]
 
@@ -450,9 +450,10 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         frame = sizing.expected_frame(backlog, depth, now["enqueued_bytes"], now["enqueued_items"])
         if sizing.is_full(free, backlog, depth) or self._free_on_disk(now, options) < frame:
             return True
-        # For the max_segments limit, also try the average size of all items ever put as the size of
-        # the next item. The unacked items can be misleading here: a few small, slow items can keep
-        # every segment file in use, although the typical item is much larger.
+        # The test above assumed that the next item is as large as the average unacked item. That is
+        # misleading if a few small, slow items keep every segment file in use, although the typical
+        # item is much larger. So if max_segments is the limit that applies, test again with the
+        # average size of all items ever put.
         average = sizing.average_frame(backlog, depth)
         limited_by_segments = (
             now["segments"] >= options.max_segments - 1
@@ -663,7 +664,10 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             if q.uuid == self.uuid:
                 self._final_stats = with_delays(stats, q._complete_stats())
                 return self._final_stats
-        raise Closed(f"{self.path}: the queue was removed; read its statistics before closing it")
+        raise Closed(
+            f"{self.path}: cannot count the delayed items, because this handle is closed and the "
+            "queue was removed or replaced; read the statistics before closing the handle"
+        )
 
     def members(self) -> list[Member]:
         """List the handles of this queue in all processes.
@@ -712,8 +716,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         settings = {"codec": self._named, "raw": self._raw, "auto_ack": self._auto_ack}
-        # Of the queue's options, pass on only `key_window`, which is fixed at creation.
-        # set_options() may have changed the others since this handle was opened.
+        # Of the queue's options, pickle only `key_window`, which is fixed at creation. The others
+        # may have been changed by set_options() since this handle was opened. Requesting their old
+        # values would then make the unpickled handle warn or fail.
         settings["key_window"] = self._given.get("key_window")
         return reopen, (type(self), self.path, settings)
 

@@ -4,9 +4,9 @@ qsize() counts an item as soon as its put begins. However, the item can be deliv
 is written and, by default, flushed, and until then it blocks all later items. get_nowait() could
 thus raise Empty although qsize() was positive.
 
-qsize() cannot simply count the deliverable items, because the count would then omit the items whose
-puts have finished but that are blocked behind an unfinished put. Instead, a non-blocking get()
-waits briefly for the items that qsize() has counted.
+qsize() cannot simply count the deliverable items. If the put of item 5 is unfinished, that count
+would omit item 6 although the put of item 6 has returned. Instead, a non-blocking get() waits
+briefly for the items that qsize() has counted.
 """
 
 from __future__ import annotations

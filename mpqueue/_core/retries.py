@@ -67,8 +67,9 @@ The arguments are the queue's UUID and one of key_seqs(). `mpqueue put` replaces
 def key_seqs(uuid: str, item_id: str, seq: int) -> set[int]:
     """Return the sequence numbers to which the queue `uuid` may map an item's deduplication key.
 
-    The key maps to the number that the item had when it was put into this queue. That is the number
-    in its ID if it has since been moved, and its current number if it was imported.
+    The key maps to the sequence number that the item got when it was put into this queue. If the
+    item has since been moved, as by requeue(), that number is the one in its ID. If the item was
+    imported from another queue, it is the current number, `seq`.
     """
     origin, _, first_seq = item_id.split(":")
     return {seq, int(first_seq)} if origin == uuid else {seq}
@@ -93,8 +94,9 @@ def record_read(uuid: bytes | str, seq: int) -> object:
 def begin_work() -> int:
     """Record that this thread or task begins to work on an item, and return a new read ID.
 
-    If an exception is already being handled, it was raised before that work began. This function
-    tags it, so that suggests_retry() does not mistake it for a failure of the work.
+    The caller may already be handling an exception, as when it reserves an item in an `except`
+    clause. This function tags that exception, so that suggests_retry() does not mistake it for a
+    failure of the new item.
     """
     _current.set(read_id := next(_read_ids))
     # Store the read ID on the exception. Saving the exception's id() instead would be unreliable

@@ -99,8 +99,9 @@ def ensure(name: str, directory: str) -> bool:
         if not _warned:
             _warned = True
             log.warn_if_configured(
-                "no semaphore %s (%s): waits for the header lock will use a futex, which is safe "
-                "but may be slower; check that /dev/shm is mounted and writable",
+                "no semaphore is available, because %s could not be set up (%s). Puts will wait "
+                "for each other on a futex instead, which is safe but may be slower; check that "
+                "/dev/shm is mounted and writable",
                 name,
                 error,
             )

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from mpqueue._model.stats import Stats
 
 NO_CONSUMER_S = 10.0
-"""How long `Stall` waits by default if no consumer can free space, for example if none runs."""
+"""How long `Stall` waits by default if no ack can free space, as when no consumer is running."""
 NO_PROGRESS_S = 300.0
 """How long `Stall` waits by default if a consumer frees no space, as during a slow job."""
 

@@ -106,9 +106,9 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # _stall() uses these three values to measure how long a call has been blocked: the monotonic
-    # time at which an item was last seen to enter or leave the queue, the time of the latest check,
-    # and the result of progress_of() at that check.
+    # The timer with which _stall() measures how long a call has been blocked. The tuple is
+    # (monotonic time at which the timer last restarted, monotonic time of the latest check, result
+    # of progress_of() at that check).
     _self_blocked = (0.0, 0.0, 0)
     _stall_check_at = 0.0  # The monotonic time of the next check in _warn_if_stalled().
     _warned_in_join = False
@@ -272,8 +272,9 @@ class StdlibMixin(Generic[T]):
     def _reserve_blocked(self, blocks_thread: bool = True) -> None:
         """Warn or raise if the consumer is waiting for an item that cannot arrive.
 
-        This is called periodically during a wait without a timeout. It does nothing unless the
-        queue is full, sealed or shut down, has all its items in flight, and has no `lease_timeout`.
+        This is called periodically during a wait without a timeout. An item cannot arrive if the
+        queue is full, sealed or shut down while all of its items are in flight, and no
+        `lease_timeout` would redeliver one. In that situation:
 
         - After STALL_WARN_SECONDS, raise UnsettledItem if the queue refuses even the smallest put,
           and no other thread or signal handler could ack an item.
@@ -466,8 +467,9 @@ class StdlibMixin(Generic[T]):
             Closed: The handle was closed while items were unfinished.
             QueueRemoved: The queue was deleted or replaced.
             UnfinishedTasks: A call without a timeout would wait forever, because this process is
-                the consumer and has no other thread. Also raised after 30 seconds if all worker
-                threads have ended, although task_done() calls are missing and more items are ready.
+                the consumer and has no other thread. Also raised after 30 seconds without progress
+                if items are still ready, but all worker threads have ended and some task_done()
+                calls are missing.
         """
         check_timeout(timeout)
         deadline = deadline_after(timeout)

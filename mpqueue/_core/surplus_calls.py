@@ -103,8 +103,8 @@ class SurplusCalls:
         Raise ValueError if the call appears to be one too many, because the thread's last get()
         raised or the thread has already finished its item.
 
-        An accepted call shows that the application passes items between threads. From then on, such
-        a call is rejected only if the calling thread's last get() raised.
+        An accepted call shows that the application passes items between threads. From then on, a
+        call from a thread without an item is rejected only if that thread's last get() raised.
 
         Args:
             thread: The calling thread.
@@ -145,7 +145,8 @@ def _repeats(code: CodeType, offset: int, get: int | None) -> bool:
     flow = ControlFlow(code)
     call, gets = flow.at(offset), () if get is None else flow.copies(flow.at(get))
     # Follow exception paths too, because the call may be in an exception handler. Stop at the
-    # handlers that enclose get(), because reaching one may mean that get() ran again and raised.
+    # handlers of any `try` around get(). A path that reaches such a handler may have called get()
+    # again, with get() raising the exception.
     stops = {*gets, *(handler for each in gets for handler in flow.handlers_of(each))}
     calls = flow.copies(call)
     return call not in gets and not calls.isdisjoint(flow.reachable(calls, stops, raising=True))

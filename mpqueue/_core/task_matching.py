@@ -83,9 +83,10 @@ def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str
     """Return the items that may have failed, each with the reason for dead-lettering it.
 
     `calls` are the task_done() calls without an argument. A call that was made during an exception
-    could refer to any item that had been delivered by then, so all of those items are returned. The
-    result is narrowed to the exact items only if every thread alternated between get() and
-    task_done(), and the code that failed used its thread's latest value from get().
+    could refer to any item that had been delivered by then, so all of those items are returned.
+    However, if every thread alternated between get() and task_done(), and each failure was raised
+    by code that used its own thread's latest value, only the items of the failed calls are
+    returned.
     """
     if not (failures := [call for call in calls if call.failure]):
         return {}
@@ -144,15 +145,16 @@ def choose(same: list[Delivery], thread: ThreadState, failed: bool) -> Delivery:
 
     `same` lists the deliveries that have this value, oldest first. There can be several, because
     Python shares objects such as None and small integers. The oldest is normally chosen. That is
-    safe, because the finished work had an equal value and did not begin before that delivery.
+    safe even if the caller got a later one: the values are the same object, so the finished work
+    also serves for the oldest delivery, which was made before the work began.
 
     If the lease of the oldest delivery has expired, the first of these rules that matches applies:
 
     - If the caller is outside asyncio and its `thread` has deliveries in `same`, choose one of
       those, preferably one that is still in flight.
     - If `failed` is true, because the work failed or was interrupted, choose the oldest.
-    - Choose the oldest, but if its item has been redelivered, first swap the `item` attributes of
-      the two deliveries, so that task_done() acks the redelivery.
+    - Otherwise, choose the oldest. If `same` also has a redelivery of its item that is still in
+      flight, first swap the `item` attributes of the two, so that task_done() acks the redelivery.
     """
     chosen = same[0]
     if len(same) == 1 or not chosen.item.settled:

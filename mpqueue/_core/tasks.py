@@ -8,7 +8,7 @@ Invariants:
     An item is acked only if it is passed to task_done() or every tracked item is finished.
     Until all are finished, each task_done() call without an argument is counted as a deferred ack.
     No lease of a tracked item expires while an ack is deferred; see task_leases.py.
-    A task_done() call that is recognizably surplus is not counted; see surplus_calls.py.
+    A task_done() call that is evidently one too many is rejected; see surplus_calls.py.
     A possibly interrupted item is not acked. While it is kept in flight, join() ignores it.
     An item whose work may have failed with an exception is dead-lettered instead of acked.
     No object in this module refers to the Queue, so dropping the Queue closes its consumer.
@@ -75,9 +75,9 @@ PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
-# If the application passes items between threads, get() cannot tell when a slow job has ended.
-# After a pause has timed out, get() therefore does not pause again for PAUSE_SPACING times the
-# length of the next pause. For example, a pause of 1 second can begin only after 20 seconds.
+# If the application passes items between threads, get() cannot tell when a slow job has ended. So
+# after a pause has timed out, the next one must wait PAUSE_SPACING times its own length. For
+# example, a pause of 1 second can begin only 20 seconds after the previous pause ended.
 PAUSE_SPACING = 20
 _CALLERS_KEPT = 4  # Enough to look past the wrappers that an application has around get().
 
@@ -252,7 +252,7 @@ class Tasks(FastTasks):
             item = None if self._count or self.kept.by_seq else self.consumer.reserve(0)
             if item is None:
                 item = self._reserve(queue, timeout)
-                if call_stack.discards_result(2):  # _get_failed() returns the item to the queue.
+                if call_stack.discards_result(2):  # Nothing awaits this call any more.
                     raise Empty(f"{self._path}: the task that called get() was canceled")
             value = item.value
         except BaseException as error:
@@ -460,14 +460,14 @@ class Tasks(FastTasks):
         task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
-        # With only one item, refuse to ack it if its work was merely started in the background.
+        # Refuse to ack the only item if the caller has just passed it to a thread or task.
         if stack.frames and not found and self._count == 1:
             refuse_early_task_done(stack.frames[0])
         is_last = self._count - self.deferred == 1
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames, is_last)
         caught_ctrl_c = not found and thread.interrupts not in (None, interrupts())
-        # Treat the work as interrupted if the process is exiting after Ctrl-C. Executors reject new
-        # work at that point, so the job may have failed unnoticed.
+        # The work also counts as interrupted if the process is exiting after Ctrl-C. Executors
+        # reject new work at that point, so a part of the job may never have run.
         if caught_ctrl_c or verdict is Verdict.INTERRUPTED or is_exiting_after_ctrl_c():
             found = unwinding.interruption()
         if self._task_items and found is None:
@@ -550,7 +550,7 @@ class Tasks(FastTasks):
             self._surplus.check(thread, stack, self._owed, self._workers)
         if found is None or not found.count(-1):
             call = Call(thread.key, self.delivered, None)
-        # A job that timed out is retried if its item is known. Otherwise, it counts as failed.
+        # A timeout counts as a failure only if its item is unknown. A known item is retried.
         elif found.is_failure or (found.is_timeout and value is ... and self._count > 1):
             own_item = value is ... and failed_on_result(thread.got_at)
             call = Call(found.thread, self.delivered, found.kind.__name__, own_item=own_item)
@@ -682,8 +682,8 @@ class Tasks(FastTasks):
                     stats = queue._quick_stats()
                     # Unlike reserve(), get() raises Sealed even if items are still in flight.
                     if queue._immediate_shutdown or stats.depth <= stats.reserved_items:
-                        cause = "it is sealed" if stats.sealed else "this handle was shut down"
-                        raise Sealed(f"{queue.path}: the queue has no more items because {cause}")
+                        why = "the queue is sealed" if stats.sealed else "this handle was shut down"
+                        raise Sealed(f"{queue.path}: get() returns no more items because {why}")
                 if self.kept.by_seq and out_of_space(queue):
                     self.kept.nack_all()
                     if (item := self.consumer.reserve(0)) is not None:
@@ -736,8 +736,8 @@ class Tasks(FastTasks):
             self._warn(problem)
         deadlocked = noticeable and left == math.inf and threads.is_only_thread()
         # No other thread is working on an item. Unless the application passes items between
-        # threads, nothing will ack them, so raise after a long wait. Also raise if get() times out
-        # while UNACKED_MAX keeps it from returning ready items, because Empty would be misleading.
+        # threads, the items will never be acked, so raise after a long wait. Also raise if get()
+        # times out only because of the limit UNACKED_MAX, since Empty would hide the ready items.
         if deadlocked or (not self._handed_off and (prolonged or (withheld and left <= 0))):
             raise UnfinishedTasks(self._explain(problem))
 

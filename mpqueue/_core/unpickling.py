@@ -13,8 +13,9 @@ from mpqueue.exceptions import MpqueueError
 def reopen(kind: type, path: str, settings: dict[str, Any]) -> object:
     """Open the queue at `path`, or return an `UnopenedQueue` if that fails.
 
-    If the queue is missing, it is not created. It may have been moved, or it may be on another
-    machine. Its consumer would then never receive the items that were put in a new queue at `path`.
+    If the queue is missing, it is not created. The original queue may have been moved, or may be on
+    another machine. Items put into a new queue at `path` would then never reach the original
+    queue's consumer.
     """
     try:
         return kind(path, create=False, **settings)

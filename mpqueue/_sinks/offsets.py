@@ -7,8 +7,8 @@ I2  `Sequencer.in_order` returns items in ascending offset order. An item is *ov
     so `in_order` moves them to the tail, where they get new offsets. If there is no space for the
     move and the item has not been overtaken, it keeps its offset and is returned.
 I3  An item that the sink rejects stays in the queue until there is space for its dead letter, and
-    later items overtake it. `in_order` never returns that item again. If it did, the caller would
-    see an offset below the sink offset, and would ack the item as if it had been sent.
+    later items overtake it. `in_order` never returns that item again, because the caller assumes
+    that an item below the sink offset has been sent, and would ack it.
 I4  Any other item that was overtaken without being sent is moved to the tail too. This can happen
     if an item was acked without being sent, and a power cut then undid the ack. It can also
     happen if corruption has given an earlier segment an epoch that is too high.
@@ -108,8 +108,8 @@ class Sequencer:
         self.rejected_up_to = 0
         """The sequence number of the last rejected item that an earlier run could not dead-letter.
 
-        Every unresolved item up to this number is assumed to have been rejected too, except for
-        items that were put with a delay.
+        That run durably acked the earlier items that the sink accepted. An item up to this number
+        that is still queued is therefore assumed to have been rejected too, unless it has a delay.
         """
 
     def resume_after(self, last: Offset | None, passed: int) -> None:
@@ -169,9 +169,9 @@ class Sequencer:
         Such an item must not be sent under its old offset. A server that has the later items would
         appear to have this one too (I5).
         """
-        # Only two kinds of items can be delivered after a batch has left them out. One is a delayed
-        # item. The other is an item that was acked without being sent, and whose ack a power cut
-        # then undid. An item of the second kind was put before the current epoch.
+        # Only two kinds of items can be delivered after a batch has left them out: a delayed item,
+        # and an item that was acked without being sent but whose ack a power cut undid. A power cut
+        # starts a new epoch, so an item of the second kind is from an earlier epoch.
         return (
             item.seq <= self._passed
             and (_is_delayed(item) or item.seq < self._offsets.epoch_first_seq)
@@ -186,9 +186,9 @@ class Sequencer:
         # corrupt segment header can cause that. Sinks count records by sequence number, so move the
         # item to give it a higher one.
         #
-        # Do not move an item of the current epoch, because its new number could be too low as well.
-        # If the current epoch reuses numbers that the sink already has, `reconciliation.decide()`
-        # refuses to continue with any sink that relies on those numbers.
+        # Do not move an item of the current epoch. If its sequence number is too low, the queue is
+        # reusing numbers that the sink already has, so a move might not help.
+        # `reconciliation.decide()` handles that case by refusing any sink that relies on them.
         return offset[1] <= self._last[1] and offset[1] < self._offsets.epoch_first_seq
 
     def _move(self, item: Item[Any]) -> Full | NoSpace | None:

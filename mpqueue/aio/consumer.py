@@ -407,8 +407,8 @@ class AsyncConsumer(Generic[T]):
         """
         self._threads.check_process()
         items = list(items)
-        # After close(), the `consumer` property would raise Closed. Bypass it, so that the
-        # underlying consumer refuses the ack and also logs a warning.
+        # After close(), the `consumer` property would only raise Closed. Use the underlying
+        # consumer directly, because it both refuses the ack and logs a warning about it.
         consumer = self._consumer or self.consumer
         if durable or self._acks_wait():
             await self._threads.start(partial(consumer.ack_many, items, durable=durable))
@@ -554,10 +554,11 @@ def _close(consumer: Consumer[Any], shutdown: threading.Event) -> None:
 def _try_timeout(timeout: float | None) -> float:
     """Return the timeout for each synchronous reserve that a call with this `timeout` makes.
 
-    A synchronous reserve must not wait, because it runs on the event loop. With a timeout of 0,
-    however, it first dead-letters every item that has no attempts left, which can block the loop
-    for seconds. Unless `timeout` is 0, the result is therefore one nanosecond. That timeout expires
-    at once, so the reserve leaves the remaining dead-lettering to later calls.
+    A synchronous reserve must not wait, because it runs on the event loop. However, a synchronous
+    reserve with a timeout of 0 first dead-letters every item that has no attempts left, which can
+    block the loop for seconds. The result is therefore one nanosecond, unless the caller's own
+    `timeout` is 0. Such a short timeout expires at once, so the reserve leaves the remaining
+    dead-lettering to later calls.
     """
     return 0 if timeout == 0 else 1e-9
 

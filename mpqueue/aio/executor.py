@@ -56,8 +56,9 @@ class ThreadPool:
             try:
                 return loop.run_in_executor(self._pool, run_in_thread)
             except RuntimeError:
-                # The pool keeps a job queued even if it fails to start a thread for it. Disable
-                # that job, so that another thread cannot run the function a second time.
+                # The pool keeps the job queued even if it failed to start a thread, so an existing
+                # thread could still run it. Disable the job, because the function is run below
+                # instead and must not run twice.
                 call = None
 
         # No thread can be started, or the pool has shut down because the queue is closed or the

@@ -5,8 +5,8 @@ finding the queue full, smaller puts of other tasks may try to overtake it. The 
 they cannot starve the first put (see native/producer/starvation.c).
 
 After writing its item, a put may receive a ticket, which is a number that identifies the disk work
-that it must wait for. Each event loop gets its own coordinator, so a put that was abandoned when
-its loop closed cannot block the puts of a later loop.
+that it must wait for. Each event loop gets its own coordinator, so a put that was still waiting
+when its loop closed cannot block the puts of a later loop.
 """
 
 from __future__ import annotations
@@ -195,10 +195,11 @@ class PutCoordinator:
     def _is_next_of_its_task(self, turn: Turn) -> bool:
         """Return whether no earlier put of the same task is waiting.
 
-        A put inside `with item:`, where `item` belongs to this queue, considers only the earlier
-        puts from the same block. Waiting for the task's other puts could deadlock, because they may
-        need the space that acking `item` will free. Likewise, a put outside such a block ignores
-        the task's earlier puts from blocks that are still running.
+        Suppose that a task starts put A, which waits for space. The task then makes put B inside a
+        `with item:` block for an item of this queue. If B waited for A, the block could never ack
+        `item`, which may be the only way to free space for A. A put inside such a block therefore
+        considers only the earlier puts from the same block. Likewise, a put outside any running
+        block ignores the task's earlier puts from blocks that are still running.
         """
         own = self._by_caller[turn.caller]
         if (oldest := next(iter(own))).block == turn.block:

@@ -332,9 +332,9 @@ class AsyncQueue(Generic[T]):
                     if next_wait(turn.deadline) == 0:
                         if not yields:
                             raise
-                        # The timeout has expired. The earlier tries did not use any free space that
-                        # was set aside for a larger waiting put. Before giving up, try once more
-                        # and allow this put to use that space.
+                        # The timeout has expired. The earlier tries (`yields` is true) left free
+                        # space unused if it was set aside for a larger waiting put. Before giving
+                        # up, try once more and allow this put to use that space.
                         attempt = functools.partial(_native.repeat_put, claim, False)
                         wait, yields = 0.0, False
                         continue
@@ -442,8 +442,8 @@ class AsyncQueue(Generic[T]):
         if self._threads.forked():
             return
         try:
-            # First close the consumers that are still waiting for the consumer role, so that none
-            # of them takes the role when the active consumer closes.
+            # A consumer that is still waiting for the consumer role counts as `closed`, so it sorts
+            # first. Close it before the active consumer, or it could take over the role.
             for consumer in sorted(self._consumers, key=lambda each: not each.closed):
                 await consumer.close()
             await self._wait_for_earlier_puts()

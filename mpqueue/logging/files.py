@@ -37,9 +37,10 @@ _KNOWN_FILE = "mpqueue_known_file"
 def roll_over(handler: Any, call: partial[Any]) -> Any:
     """Run `call`, which is a handler's doRollover(), so that it is safe to retry after a failure.
 
-    Each rollover can delete a backup, even if it fails. After a failure, this function tries to
-    give the backups their previous names. If that restores all of them, the handler may retry the
-    rollover at once. Otherwise, it appends to its file until the next rollover is due.
+    Even a failed rollover can delete the oldest backup, so repeated retries could delete them all.
+    After a failure, this function therefore tries to give the backups their previous names. If all
+    of them are restored, the handler may retry the rollover at once. Otherwise, the handler appends
+    to its file until the next rollover is due.
 
     The failure is always re-raised. Return None without running `call` while a rollover is
     postponed, or if a standard RotatingFileHandler would rotate an empty file.

@@ -40,8 +40,8 @@ class QueueHandler(logging.handlers.QueueHandler):
     If a record cannot be put, it is dropped and counted in `dropped`. If it did not fit, it is also
     counted in the queue's `items_dropped`. The handler later puts a WARNING from the
     `mpqueue.logging` logger that reports the count and the causes. It does so at most once a
-    minute, or sooner if the queue is empty. Every failure goes to `handleError`, except that a full
-    queue is reported only for the first drop since the last warning.
+    minute, or sooner if the queue is empty. Failures are also passed to `handleError`. While the
+    queue is full, only the first drop is passed on, until the next such warning has been put.
 
     The handler works in threads, signal handlers and forked children. Unlike the standard handlers,
     it lets several threads run `emit()` at once, so a subclass must protect its own state.
@@ -162,9 +162,10 @@ class QueueHandler(logging.handlers.QueueHandler):
                 record = records.as_feedback(record)
             self.enqueue(self.prepare(record))
         except mpqueue.Full as error:
-            # `cause` is set if the record was logged by a handler of this queue's own listener.
-            # Report no error in that case. The listener would retry the handler, but the put cannot
-            # succeed until the listener itself frees space.
+            # `cause` is set if this record was logged by a handler that this queue's own listener
+            # is calling. Drop the record without reporting an error. An error would make the
+            # listener retry that handler, but the put cannot succeed until the listener moves on
+            # and frees space.
             if cause:
                 self._count_overflow(None)
             # If another queue's listener is calling this handler, the record is not dropped: that
@@ -309,7 +310,8 @@ class QueueHandler(logging.handlers.QueueHandler):
                 self._put(body, timeout)
         except BaseException as error:
             if not isinstance(error, Exception if closing else mpqueue.TooLarge):
-                # Remove `accepted`, or emit() would conclude that its own record was put.
+                # `accepted` on the exception means that the warning was put despite the error.
+                # Remove it, or emit() would conclude that the application's record was put.
                 if not vars(error).pop("accepted", 0):
                     with self.lock:
                         self._unreported_drops += drops
@@ -327,8 +329,9 @@ class QueueHandler(logging.handlers.QueueHandler):
                 return
             self.dropped = self._unreported_drops = 0
             self._causes = {}
-            # This call reattaches the handle. The put would too, but its timeout may be too short
-            # for that. Ignore any error here, because the put will report it.
+            # A forked child must reattach to the queue, which any call on the handle does. Do not
+            # leave that to the put, whose timeout may be too short. Ignore any error here, because
+            # the put will report it.
             with contextlib.suppress(mpqueue.MpqueueError, OSError):
                 self.queue._counter_stats()
             self._process = process_key()

@@ -57,9 +57,9 @@ BACKLOG_RECORDS = 30_000
 _PROGRESS_BYTES = 16 * BACKLOG_RECORDS  # The disk space that is reserved for the saved progress.
 _NO_SPACE_RETRY_S = 10.0
 _PROBE_ATTRIBUTE_MAX = 1000  # In a test message, an attribute longer than this is emptied.
-# How many times a failing record is retried after its handler has accepted a test message, which is
-# a copy of the record with a short text (see _is_available()). One retry is not enough, because the
-# test message may have used up a server's rate limit.
+# If a handler keeps failing on a record but accepts a short test message (see _is_available()), the
+# record is probably at fault. It is retried this many more times before it is given up. One retry
+# is not enough, because the test message may have used up a server's rate limit.
 _TEST_ATTEMPTS = 8
 # A handler has an outage if it still fails on a record this many seconds after an earlier listener
 # stopped at that record.
@@ -84,21 +84,21 @@ class QueueListener(logging.handlers.QueueListener):
     Stopping the listener does not affect producers, and remaining records stay in the queue.
     Delivery is at least once, because a crash between a write and its ack repeats the record. Use
     `mpqueue logd` to write each record exactly once. A handler that defines its own `flush()` is
-    flushed once for a batch of up to 256 records, and receives them again if it fails. The standard
-    handlers, including `MemoryHandler`, are flushed after each record.
+    flushed once for a batch of up to 256 records, and receives the whole batch again after a
+    failure. The standard handlers, including `MemoryHandler`, are flushed after each record.
 
     During an outage, the failed handler is retried indefinitely while the others continue.
-    If its backlog would block the others, its records are dead-lettered until it recovers.
-    A record that is itself unwritable, for example because it is too long or lacks a field of the
-    format, is dead-lettered after `max_attempts` attempts and reported to the handlers. If an
-    item is not a log record, the handlers instead receive an ERROR record from the logger
-    `mpqueue.logging` that quotes its body.
+    If so many records wait for it that the other handlers get no new ones, the waiting records are
+    dead-lettered until it recovers. A record that is itself unwritable, for example because it is
+    too long or lacks a field of the format, is dead-lettered after `max_attempts` attempts and
+    reported to the handlers. If an item is not a log record, the handlers instead receive an ERROR
+    record from the logger `mpqueue.logging` that quotes its body.
 
     Args:
         queue: An open queue, or a path that `start()` opens and `stop()` closes.
         *handlers: The handlers or loggers that receive the records. If one passes a record on to
-            other handlers, the record is acked only after those have written it. If all of
-            them are loggers without handlers, the records stay queued until a handler is added.
+            other handlers, the record is acked only after those have written it. If every argument
+            is a logger without handlers, the records stay queued until a handler is added.
         respect_handler_level: Skip a handler for records below its level.
         max_attempts: The number of attempts before an unwritable record is dead-lettered. While the
             listener is stopping, a record may be dead-lettered sooner.
@@ -264,8 +264,9 @@ class QueueListener(logging.handlers.QueueListener):
         """
         with contextlib.closing(self._watch), self._consumer:
             self._consumer._supervise(0)
-            # Enforce strict order only if the queue has max_attempts. Without that limit, a record
-            # that always crashes the process would block all later records forever.
+            # Keep the records in order across crashes only if the queue has max_attempts. Without
+            # that limit, a record that always crashes the process would block all later ones
+            # forever.
             if self._max_crashes < math.inf:
                 self._consumer._keep_order()
             listeners[threading.get_ident()] = self._watch
@@ -304,9 +305,9 @@ class QueueListener(logging.handlers.QueueListener):
                 self._limit_backlogs(busy, stopping)
             self._commit()
             if stopping and not len(self._unsettled) < BACKLOG_RECORDS <= count:
-                # Reading pauses while BACKLOG_RECORDS records are unacked. If the number has just
-                # fallen below that limit, records may remain to be read, so the condition above
-                # lets the loop continue. In all other cases, stop now.
+                # Stop now, with one exception. Reading pauses while BACKLOG_RECORDS records are
+                # unacked. If the retries above have just ended that pause, run the loop again to
+                # read the remaining records.
                 return
             # A handler can be slow to fail, so give new records as much time as the retries took.
             now = time.monotonic()
@@ -320,8 +321,9 @@ class QueueListener(logging.handlers.QueueListener):
         notice = records.notice(
             logging.ERROR,
             "%s: the handler %r keeps failing with %s, so its log records stay queued until it "
-            "recovers; repair or remove that handler. If its handleError() saves records "
-            "elsewhere, do that in emit() instead, because calling handleError() causes a retry",
+            "recovers; repair or remove that handler. If its handleError() is a fallback that "
+            "saves records elsewhere, move that code into emit(), because the listener retries the "
+            "record whenever handleError() is called",
         )
         notice.args = self._consumer.queue.path, output.handler, type(error).__name__
         records.print_to_stderr(notice)
@@ -329,18 +331,19 @@ class QueueListener(logging.handlers.QueueListener):
     def _limit_backlogs(self, busy: bool, stopping: bool) -> None:
         """Keep the backlog of a handler with an outage from blocking the other handlers.
 
-        If the queue is full or too many records are unsettled, report that once per outage. If that
-        also keeps new records from a working handler, dead-letter records from the backlog.
+        If the queue is full or too many records are unsettled, report that once per outage. If a
+        working handler also gets no new records as a result, dead-letter records from the backlog.
 
         `busy` is true if the listener is still reading new records, in which case it is not
         blocked. If `stopping` is true, the whole backlog is dead-lettered, not one batch at a time.
         """
         failed = []
         for output in (each for each in self._outputs() if each.backlog):
-            # A handler has an outage after `max_attempts` failures. That rule does not apply while
-            # the listener is stopping, because it then retries without pauses. A handler also has
-            # an outage if it still fails on a record at which an earlier listener stopped at least
-            # _OUTAGE_S seconds ago.
+            # A handler has an outage in either of two cases. First, it still fails on the record at
+            # which an earlier listener stopped at least _OUTAGE_S seconds ago. Second, it has
+            # failed `max_attempts` times. The second rule does not apply while the listener is
+            # stopping, because the retries then have no pauses, and a brief problem would count as
+            # an outage.
             outage = self._outages.get(_key(output.backlog[0].delivery.item))
             if outage and output.reported and time.time() - outage[0] >= _OUTAGE_S:
                 self._dropped = min(self._dropped, outage[1])
@@ -662,10 +665,10 @@ def _is_connection_error(error: BaseException) -> bool:
 def _resolve(output: Output, error: BaseException) -> bool:
     """Try to finish the oldest record in a handler's backlog, which keeps failing with `error`.
 
-    Return False if the handler has an outage, because it cannot write other records either or its
-    rollover fails. Otherwise, retry the record, give up on it if it still fails, and return True.
-    After a connection error, the test and the retry are run up to three times, because an
-    unreliable connection can fail by chance.
+    Test whether the handler can write other records. If it cannot, or its rollover fails, the
+    handler has an outage, so return False. Otherwise, retry the record, give up on it if it still
+    fails, and return True. After a connection error, the test and the retry are run up to three
+    times, because an unreliable connection can fail by chance.
     """
     rounds, attempts = (3, 3) if _is_connection_error(error) else (1, _TEST_ATTEMPTS)
     for _ in range(rounds):
@@ -686,8 +689,8 @@ def _is_available(output: Output, error: BaseException) -> bool:
     message too, if an attribute caused the failure. So also try up to two later records, unless
     `error` indicates a failed connection.
 
-    If `error` indicates a full disk, a full queue or a failed rollover, return False at once. A
-    shorter message might still fit, and the record would then wrongly appear to be unwritable.
+    If `error` indicates a full disk, a full queue or a failed rollover, return False at once. The
+    short test message might still fit, and the original record would then wrongly be blamed.
 
     The test really writes to the handler. A later record that it writes is removed from the
     backlog.

@@ -79,7 +79,7 @@ class Write:
         # True if this call has succeeded, or if the listener itself will retry it after a failure.
         # In both cases, a retry of the calling handler need not repeat this call.
         self.tracked = False
-        # If this call fails, the listener retries the calling handler instead of this one.
+        # If true, a failure makes the listener retry the calling handler instead of this one.
         self.inline = False
         self.done = False
         # The handler's writes that await a retry. This is None in an object that load() created.
@@ -200,8 +200,8 @@ class Output:
         if writes:
             # The handler's flush() may log a message to the queue. To prevent a loop, QueueHandler
             # drops that message if the record being written was itself logged by a handler. A flush
-            # covers several records, so one of them, `cause`, is chosen to count as the record
-            # being written. Prefer one that the application logged, so that the message is kept.
+            # covers several records, so choose one, `cause`, for QueueHandler to examine. Prefer a
+            # record that the application logged, so that the handler's message is not dropped.
             cause = min(writes, key=lambda write: is_feedback(write.delivery.record))
             if not self._run(self._flush, cause):
                 return self._fail(writes)

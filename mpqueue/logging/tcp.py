@@ -54,9 +54,9 @@ def reconnect_if_closed(handler: Any) -> None:
 def confirm(handler: Any) -> None:
     """Raise ConnectionError if the connection ended before the server received the sent data.
 
-    A server that closes the connection may still have received the record: it can close only its
-    sending side, or close after reading. In both cases its kernel acknowledges the data. If the
-    server closed the connection without reading the record, its kernel sends a reset.
+    A server that closes the connection may still have received the record, for example if it closed
+    only its sending side. Its kernel then acknowledges the data. If the record arrived after the
+    server had closed the connection completely, its kernel sends a reset instead.
 
     If the server has closed its side, wait up to _CONFIRM_S seconds for that acknowledgment. If the
     connection is still established, return without waiting.

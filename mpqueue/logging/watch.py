@@ -17,9 +17,9 @@ from mpqueue.logging.output import (
 from mpqueue.logging.wrappers import Wrapped, copies, install_hooks, lock, loggers, owns, wrap
 
 # To free the handlers that the application has discarded, refresh() must unwrap handlers and wrap
-# them again, which is slow. It therefore does so less often when there are many handlers, so that
-# it rewraps about this many handlers per call on average. For example, 640 handlers are rewrapped
-# on every tenth call. Only the calls that find changed handlers count.
+# them again, which is slow. It therefore rewraps only about this many handlers per call on average.
+# For example, 640 handlers are all rewrapped on every tenth call. A call counts only if the set of
+# handlers has changed since the previous one.
 _REWRAPS_PER_REFRESH = 64
 
 

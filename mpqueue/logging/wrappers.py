@@ -242,13 +242,13 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
         if caller.nested:
             if output:
                 # Flush the handler's earlier records first. If the call below fails, the handler
-                # may discard its buffer, and the listener would not notice.
+                # may discard its buffer, but the listener would retry only the caller.
                 output.flush()
             return _handle_nested(caller, method, record)
         # One handler (`caller`) is passing a record on to this one. If this handler fails, it is
-        # normally retried alone. In two cases (`inline`), the caller is retried instead. First, the
-        # record may be a summary of several buffered records, and so belong to no single item.
-        # Second, the caller may have just created this handler, and could close it before a retry.
+        # normally retried alone. In two cases (`inline`), the caller is retried instead. The first
+        # is a record that may summarize several buffered records, and so belongs to no single item.
+        # The second is a handler that the caller has just created, and may close before a retry.
         summary = len(caller.unflushed) > 1 or (caller.policy == "batch" and not same)
         inline = parent.inline or summary or key in watch.adopted
         if inline:

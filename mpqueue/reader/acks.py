@@ -23,8 +23,8 @@ class Acks:
     """Records which sequence numbers are resolved, which means acked, skipped, lost or a gap.
 
     A bitmap, the ack window, covers the items from `window_start` on. An earlier item is resolved
-    unless it is held, which means that the window moved past it while it was unfinished. The state
-    of a held item is stored in its frame header, in a word called the mark.
+    unless it is held. An item becomes held if the window moves past it while it is still
+    unresolved. The state of a held item is stored in its frame header, in a word called the mark.
 
     Attributes:
         window_start: The first sequence number in the ack window.

@@ -205,7 +205,7 @@ def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Pat
     if (values["meta_inode"], values["meta_device"]) != here or (meta.inode, meta.device) != here:
         return "it was copied or restored"
     if values["epoch"] != meta.epoch:
-        return "it belongs to another epoch"
+        return "its epoch differs from the one in the file `meta`"
     if values["boot_id"].rstrip(b"\0").decode("ascii", "replace") != boot_id():
         return "it was built before the last boot"
     if len(raw) < values["total_bytes"]:
@@ -226,13 +226,13 @@ def _files_changed(directory: Path, descriptor: int, recorded: int) -> bool:
         return False
     with descriptors.closing(open_file(directory / "meta")) as meta:
         # Check whether a process has the queue open. Each open handle locks one byte above the
-        # offset BYTE_MEMBERS. A recovery also locks those bytes, but it can be told apart because
-        # it locks the byte at BYTE_MEMBERS too.
+        # offset BYTE_MEMBERS. A recovery locks that whole range, including the byte at BYTE_MEMBERS
+        # itself. So the lock belongs to a handle only if that byte is free.
         first = layout.BYTE_MEMBERS
         if linux.is_locked(meta, first, 0) and not linux.is_locked(meta, first):
             return False
-    # Read the stamp again. Since the first read, a member may have updated both `meta` and the
-    # stamp, and then closed the queue.
+    # Read the saved hash again. If it has changed since `recorded` was read, mpqueue itself caused
+    # the mismatch: a process updated both `meta` and the hash, and then closed the queue.
     latest = os.pread(descriptor, 8, layout.CONTROL.offset("files_stamp"))
     return int.from_bytes(latest, "little") == recorded
 
@@ -246,7 +246,7 @@ def _beyond_tail(values: Mapping[str, Any], tail: Mapping[str, int]) -> str:
     if values["durable_position"] > tail["position"]:
         return "its flushed position is beyond the end of the queue"
     if values["oldest_generation"] > layout.position_parts(tail["position"])[0] + 1:
-        return "its oldest segment is beyond its tail"
+        return "its oldest segment is beyond the end of the queue"
     return ""
 
 

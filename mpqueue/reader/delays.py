@@ -36,8 +36,8 @@ def read_delays(source: Source, control: Control, consumer_attached: bool, now: 
         start = max(acks.window_position, values["read_position"])
         delayed = values["delayed_items"]
         first = values["active_held_position"] or acks.window_position
-        # Limit the result to `now`. A retry's due time is rounded up when it is stored, so it can
-        # be in the future although the item is ready.
+        # Keep `since` from exceeding `now`. A retry's due time is rounded up when it is stored, so
+        # it can be in the future although the item is ready.
         if first < start:
             since = min(now, _first_ready(source, control, first, start))
     end = min(tail, max(values["delayed_end"], acks.window_position))

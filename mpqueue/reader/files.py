@@ -244,7 +244,7 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
                     good.append(values)
                     continue
                 problem = "has an unknown durability policy"
-        text = f"slot {'AB'[index]} {problem}; the other slot is used"
+        text = f"slot {'AB'[index]}, one of two copies of the data, {problem}; the other is used"
         findings.append(Finding("warning", "meta", offset, -1, text))
     if not has_magic and has_segments(directory):
         raise NotAQueue(
@@ -254,8 +254,8 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
         raise NotAQueue(f"{path}: not an mpqueue file; check the path")
     if not good:
         raise FormatError(
-            f"{path}: neither slot is valid, so the queue cannot be opened; nothing was changed. "
-            "Run `mpqueue repair` to restore the file"
+            f"{path}: the file stores its data in two slots and neither slot is valid, so the "
+            "queue cannot be opened; nothing was changed. Run `mpqueue repair` to restore the file"
         )
     return parse_meta(max(good, key=itemgetter("number"))), findings
 
@@ -345,7 +345,8 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
         slot = data[index * size : (index + 1) * size]
         if len(slot) == size and not any(slot):
             continue
-        # Pad a truncated slot with zeros, as recovery does. It is valid if it lost only zeros.
+        # Pad a truncated slot with zeros, as recovery does. The checksum still matches if the
+        # missing bytes were all zero.
         cursor = _cursor(directory / "cursor", slot.ljust(size, b"\0"), meta)
         if cursor is None:
             text = f"slot {'AB'[index]} is corrupt and is ignored; acked items may be redelivered"

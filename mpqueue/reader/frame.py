@@ -79,9 +79,9 @@ class Frame(NamedTuple):
         queue's state before the scan, and `after` has the acks after it.
 
         For held items (unresolved items below the ack window), the acks show only how many were
-        resolved, and not which ones. All of those are assumed to be in this range, so the result
-        can be too low. For example, if 3 held items are missing and any 2 held items were resolved,
-        the result is 1.
+        resolved during the scan, and not which ones. This method assumes that they were all among
+        this frame's items, so the result can be too low. For example, if this frame stands for 3
+        missing held items and any 2 held items were resolved, the result is 1.
         """
         before = source.acks
         if self.kind in (ITEM, CORRUPT) and self.seq < after.window_start:

@@ -37,8 +37,8 @@ from mpqueue.reader.scan import Scan, start_after_detached
 
 # After its scan, `items` scans again for the items that a consumer moved to the end of the queue in
 # the meantime. The number of such passes is limited, because the consumer may keep moving items.
-# The first _TAIL_PASSES passes read only the new frames. The others read the whole queue. That
-# takes longer, but if one of them finds as many items as the queue's depth, none was missed.
+# The first _TAIL_PASSES passes read only the new frames. Later passes read the whole queue, which
+# is slower but can prove that no item was missed, by finding as many items as the queue's depth.
 _MOVE_PASSES = 12
 _TAIL_PASSES = 4
 _MOVE_BUFFER_BYTES = 32 << 20  # The limit on moved items that were read but not yet yielded.
@@ -248,8 +248,8 @@ class Inspection:
 
         This method waits up to one second for puts that are in progress. If a put takes longer, its
         item is skipped, and a warning is logged if other items follow it. If `from_seq` is given,
-        `QueueInUse` is raised instead of that warning, so resuming after the last item that you
-        read cannot miss the unfinished one.
+        `QueueInUse` is raised instead of the warning, before any later item is yielded. You can
+        therefore resume after the last item that you read without missing the unfinished one.
 
         Args:
             from_seq: Skip items with a lower sequence number.
@@ -288,9 +288,10 @@ class Inspection:
         scan = self.scan(resolved=not unacked_only)
         for record in self._records(scan, from_seq or 0, unacked_only, puts):
             if record.state == "ready":
-                # If the queue awaits recovery, the scan does not know where the queue ends. A
-                # consumer that starts during the scan may move an item to the end, where the scan
-                # would find it again. Skip such a copy, which belongs to a later epoch.
+                # If the queue awaits recovery, the scan does not know where the queue ends, so it
+                # also reads frames that are added while it runs. A consumer that starts meanwhile
+                # may move an already yielded item to the end of the queue. Skip that copy. It has a
+                # later epoch, because the consumer has recovered the queue.
                 if record.epoch > self.meta.epoch and not self.trusted:
                     earlier = earlier or set(seen)
                     if hash(record.id) in earlier:
@@ -317,8 +318,9 @@ class Inspection:
         Items that were put during the scan are yielded too if they precede a moved item. If they
         were left out, a caller that later resumes after the moved item would never see them.
 
-        The moved items are collected in a buffer before any is yielded. If the search for them had
-        to wait for a slow caller, it would never catch up with the consumer.
+        The moved items are collected in a buffer before any is yielded. Otherwise, a slow caller
+        would pause the search after each item, and the consumer could move items faster than the
+        search finds them.
         """
         known: set[int] = set()
         control = self.source.control

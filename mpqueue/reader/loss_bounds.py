@@ -45,8 +45,8 @@ class LossBounds(NamedTuple):
 
         - The numbers in `skipped` do not count, because no item ever had them.
         - If more than `window` numbers (the size of the ack window) precede `skipped`, they count
-          as one item in total. So long a range may include numbers that an earlier rebuild of the
-          control file skipped, and it is unknown how many.
+          as only one item. A range that long may include numbers that an earlier rebuild of the
+          control file skipped, so its real number of items is unknown.
         - The result is at most the number of unresolved items, `accepted - resolved`.
 
         mpq_loss_bounds_items_from() applies the same rules.

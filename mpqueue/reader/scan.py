@@ -81,9 +81,9 @@ class Scan:
         self._deep = deep
         self._skip_below = 0
         self.put_deadline = 0.0  # The monotonic time until which to wait for puts in progress.
-        # A range of lost items can include sequence numbers that a rebuild skipped, which never
-        # belonged to an item. This is the count of such numbers that _shorten() has yet to remove
-        # from the ranges. It is None until they have been counted.
+        # A rebuild of the control file skips sequence numbers, and a range of lost items can
+        # wrongly include them. This is how many such numbers _shorten() has yet to remove from the
+        # ranges, or None before they have been counted.
         self._unissued: int | None = None
         self._current: SegmentScan | None = None
         self.segments: list[SegmentFile] = []  # The segments scanned so far, already closed.
@@ -316,9 +316,9 @@ class Scan:
             last_seq = -1 if resolved else expected - 1
             scan = self._scan(segment, last_seq, window_at, segment.size)
             scan.epoch = self._epoch_of(segment)
-            # The header record that states the segment's epoch is missing. If a power cut can
-            # explain that, the record was never flushed. The segment was then started just before
-            # the power cut, so it belongs to the latest epoch.
+            # Without a roll record, the segment's header does not state its epoch. If the segment
+            # starts beyond the flushed data, a power cut presumably lost that record. The segment
+            # was then started just before the power cut, so it belongs to the latest epoch.
             if roll is None and source.torn(layout.position(generation, layout.SEGMENT_FIRST)):
                 scan.epoch = epoch = source.meta.epoch
             frames = iter(scan)
@@ -431,8 +431,8 @@ class Scan:
                 self.next_seq = max(expected, cursor.next_seq)
                 accepted = max(cursor.durable_items, accepted)
                 # Unflushed items are normally not required, because a power cut may have destroyed
-                # them. A backup has no unflushed items, however. If its last segment, whose
-                # generation is `last`, is missing or invalid, require every item that was put.
+                # them. However, a backup is flushed completely. So if the last segment of a backup
+                # (generation `last`) is missing or invalid, require every item that was put.
                 last = source.meta.generation_high_water - 1
                 if source.meta.is_unopened_backup and not self._is_intact(last):
                     accepted = max(cursor.claimed_items, accepted)
@@ -440,8 +440,8 @@ class Scan:
             missing = accepted - resolved - pending if resolved >= 0 else 0
             if cursor is None and resolved >= 0:
                 # Without the cursor file, the scan cannot tell which items were acked. An acked
-                # item may then be subtracted twice above, as pending and as resolved, which makes
-                # `missing` too low. Compute a second estimate from the sequence numbers.
+                # item may then be counted in both `pending` and `resolved`, which makes `missing`
+                # too low. Compute a second estimate from the sequence numbers.
                 window = source.meta.window_items
                 missing = max(missing, source.loss_bounds.items_from(expected, window))
             if missing <= 0 and (self._all_segments_missing() or self._newest_segment_missing()):
@@ -482,8 +482,9 @@ class Scan:
     def _all_segments_missing(self) -> bool:
         """Return whether no usable segment is left, although one may have had unacked items.
 
-        Such a segment existed if `meta` shows that a segment was created after the cursor file was
-        last written. Its number of items is unknown, so the caller reports one lost item.
+        That is assumed if `meta` shows that a segment was created after the cursor file was last
+        written. The number of items in that segment is unknown, so the caller reports one lost
+        item.
         """
         used = self._source.meta.generation_high_water - layout.GENERATION_BLOCK
         position = max(self._source.durable_position(), self._window_position)

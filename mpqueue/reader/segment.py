@@ -40,8 +40,8 @@ class Roll(NamedTuple):
 class Watermark(NamedTuple):
     """The flush progress that a segment's header records. All fields are 0 if it is unknown.
 
-    `position` is the position up to which the log was flushed, and `items` is the number of items
-    that had been put up to that position.
+    `position` is the position up to which the queue's items were flushed, and `items` is the number
+    of items that had been put up to that position.
     """
 
     position: int = 0
@@ -196,8 +196,8 @@ class SegmentFile:
                 # the first valid one.
                 best = best or Roll(*(values[name] for name in Roll._fields))
             else:
-                remedy = "its values are taken from the other roll record or from the frames"
-                self._warn(offset, f"roll record {letter} is corrupt; {remedy}")
+                remedy = "its values are taken from the other copy or from the frames"
+                self._warn(offset, f"roll record {letter} in the header is corrupt; {remedy}")
         return best
 
     def _warn(self, offset: int, text: str) -> None:

@@ -1,11 +1,11 @@
 """Find the items missing between segments, as recovery does when it rebuilds the control file.
 
-Each segment's header has a roll record, which states where the previous segment ended. If the scan
-found fewer items than that, the missing items are classified as torn (never flushed before a power
-cut) or lost:
+Each segment's header has a roll record, which states where the previous segment ended. If the
+scan's last item comes before that end, the items in between are classified as torn (never flushed
+before a power cut) or lost:
 
-- If their file exists, they are torn if they start at or above the durable watermark (the position
-  up to which data is known to be flushed), and lost otherwise.
+- If their segment file exists, the durable watermark (the position up to which data is known to be
+  flushed) decides. They are torn if they start at or above it, and lost otherwise.
 - If their file is missing, they are normally lost, because a power cut does not remove a segment.
 - A file can also be missing because it never existed. If a rebuild of the control file finds no
   items, it starts the ack window in a generation N that has no file. Items that seem to be missing
@@ -122,9 +122,10 @@ def _first_torn_seq(source: Source, segment: ScannedSegment, expected: int) -> i
     """Return the sequence number at which the missing items of a segment start.
 
     The result is normally `expected`, the sequence number after the last frame scanned. However,
-    recovery may have skipped some sequence numbers before this segment. Only the segment's header
-    records that, and a power cut can destroy the record. In that case, the result is at least the
-    number of the first unflushed item according to the cursor file.
+    recovery may have skipped some sequence numbers before this segment. Only the segment's roll
+    record shows such a skip, and a power cut can destroy that record. If it has, the cursor file
+    supplies the sequence number of the first unflushed item, and the result is the higher of that
+    number and `expected`.
     """
     cursor = source.cursor
     if cursor is None or not _has_torn_roll(source, segment):

@@ -396,7 +396,7 @@ class SegmentScan:
         """Return the frames of one atomic put. If the put is incomplete, none has the kind ITEM.
 
         The first frame is published last, so it normally determines the state of the batch. After a
-        reboot, any frame of an unflushed batch may be missing, so all of them are checked.
+        reboot, however, any frame of an unflushed batch may be missing, so every frame is checked.
         Corruption in a flushed batch affects only the corrupt frames.
         """
         if not batch:
@@ -412,8 +412,9 @@ class SegmentScan:
     def _all_or_nothing(self, batch: list[Frame]) -> list[Frame]:
         """Return `batch`, with its items changed to TORN or GAP if a power cut left it incomplete.
 
-        The consumer reads a batch only once it is complete. So if the acks show that the consumer
-        has processed or moved past one of the items, the batch's intact items are kept.
+        The consumer reads a batch only once it is complete. If the consumer has acked or moved past
+        one of the items, the batch must therefore have been complete, and its intact items are
+        kept.
         """
         if not self._source.torn(batch[-1].position) and all(map(_is_published, batch)):
             return batch  # No power cut has occurred, so only corruption can have removed an item.

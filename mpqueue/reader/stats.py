@@ -4,8 +4,8 @@ Monitoring must not modify the queue. Opening a handle takes a member slot, and 
 semaphore or a new control file. The semaphore or file would then belong to the user who runs the
 monitoring. This module needs only read permission.
 
-The values are not one atomic snapshot. Consumer counters are read before producer counters, so the
-depth may be overestimated but not underestimated.
+The values are not one atomic snapshot. The depth is the number of items put minus the number
+resolved. The resolved items are counted first, so the depth may be too high but not too low.
 """
 
 from __future__ import annotations

@@ -301,8 +301,8 @@ def _check_files(inspection: Inspection) -> Iterator[Finding]:
         if not (inspection.path / "control").exists():
             text = "does not exist yet, which is normal for a backup; the next open creates it"
         yield Finding("note", "control", -1, -1, text)
-    # A backup that has neither a cursor file nor segments was copied incompletely. Report this only
-    # for a backup, because another queue can lack those files if its creation was interrupted.
+    # A backup that has neither a cursor file nor segments was copied incompletely. A queue that is
+    # not a backup can lack both if its creation was interrupted, which loses no item.
     if meta.previous_uuids and not (
         (inspection.path / "cursor").exists() or list_segments(inspection.path)
     ):
@@ -366,7 +366,8 @@ def _check_bounds(inspection: Inspection, scan: Scan) -> Iterator[Finding]:
     if inspection.acks.window_start > scan.next_seq:
         text = (
             f"the consumer's position ({inspection.acks.window_start}) is beyond the next sequence "
-            f"number ({scan.next_seq}), so the acks do not match the segment files"
+            f"number ({scan.next_seq}), so the acks do not match the segment files; check whether "
+            "some of the queue's files were deleted or replaced by older copies"
         )
         yield Finding("error", "cursor", -1, inspection.acks.window_start, text)
 

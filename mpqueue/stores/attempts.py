@@ -2,9 +2,9 @@
 
 The attempt count is stored before the application receives the item. An attempt is "attributed" if
 the item itself is to blame for the attempt's failure. That is normally the case when the item is
-nacked or its lease expires. If an item is alone in flight on its last attempt, the attempt is
-stored as attributed in advance. The reason is that a crash during that attempt cannot be caused by
-another item, but the crashed consumer could no longer record that.
+nacked or its lease expires. If an item is alone in flight on its last attempt, that attempt is
+stored as attributed before it begins. If the consumer then crashes, no other item can be the cause,
+and it would be too late to record the blame.
 
 If the consumer crashes during any other attempt, the attempt stays unattributed (see ready.py). An
 item that reaches `max_attempts` with an unattributed attempt is called a suspect (see
@@ -65,8 +65,9 @@ def writes(queue: stores.StoreQueue[Any], seqs: Iterable[int]) -> list[Op]:
     ops: list[Op] = []
     for seq in seqs if queue._prefix == ITEMS else ():
         word = queue._counts[seq] | (_UNATTRIBUTED if seq in queue._unattributed else 0)
-        # A count of 0 is normally deleted. Store it if the item was released with a delay, so that
-        # the next consumer can tell the item from one that was never delivered.
+        # A count of 0 is normally deleted. However, an item that was released with a delay can also
+        # have a count of 0. Store that count, so that the next consumer can distinguish such an
+        # item from one that was never delivered.
         stored = word.to_bytes(4, "little") if word or seq in queue._postponements else None
         ops.append((key_of(ATTEMPTS, seq), stored))
     return ops
@@ -90,7 +91,8 @@ def exhausted(queue: stores.StoreQueue[Any], count: int) -> bool:
 def may_reorder(queue: stores.StoreQueue[Any]) -> bool:
     """Return whether newer items may be delivered before an item that keeps failing.
 
-    The result is false if `backoff` is empty or ends with 0, and for the dead-letter queue.
+    A `backoff` option that is empty or ends with 0 requests strict order, so the result is then
+    false. The dead-letter queue is always in strict order.
     """
     return queue._prefix == ITEMS and any(queue.backoff[-1:])
 

@@ -103,9 +103,9 @@ class CorruptionGuard:
         if isinstance(error, OSError) and error.errno:
             return
         code = reported_errno(error)
-        # RocksDB can report any failed system call with a status that otherwise means corruption.
-        # Of the errno values, only ENOENT and EINVAL can really result from corrupt data, so the
-        # others are raised as OSError.
+        # RocksDB can label a failed system call, such as a denied open(), as corruption. Believe
+        # that label only if the message has no errno, or has ENOENT or EINVAL, which corrupt data
+        # can really cause. Raise OSError for any other errno.
         if code in (None, errno.ENOENT, errno.EINVAL) and self._is_corruption(error):
             raise corrupt_store(self._path, error) from error
         if code is not None:
@@ -148,7 +148,8 @@ def prepare_directory(
 def sync_directories(path: str) -> None:
     """Sync a store's directory and its ancestors, up to the root of the filesystem.
 
-    `prepare_directory()` may have created any of them, possibly in a process that was then killed.
+    `prepare_directory()` may have created any of these directories. They are synced even if they
+    already existed, because an earlier process may have been killed before it synced them.
     """
     descriptors.try_sync(path := os.path.realpath(path))
     while not os.path.ismount(path):
@@ -159,9 +160,10 @@ def reported_errno(error: BaseException) -> int | None:
     """Return the errno that caused a store's exception, or None if it does not report one."""
     if isinstance(error, OSError) and error.errno:
         return error.errno
-    # The LMDB and RocksDB bindings report only the text of the errno. It follows the file's name,
-    # and RocksDB may append a sentence. Ignore a match that is followed by a colon, because that is
-    # the name of a RocksDB status, as in "Invalid argument: ...".
+    # The LMDB and RocksDB bindings give no errno, only its text within their message, as in
+    # "/data/LOG: Permission denied". RocksDB may append a sentence to that text. Ignore a match
+    # that is followed by a colon, as in "Invalid argument: ...", because such a match is the name
+    # of a RocksDB status.
     codes = {os.strerror(code): code for code in errno.errorcode}
     texts = "|".join(map(re.escape, sorted(codes, key=len, reverse=True)))
     found = re.findall(rf"(?:^|: )({texts})(?![:\w])", str(error))

@@ -222,9 +222,9 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
     def rewind(self) -> tuple[int, int]:
         """Make the items in flight ready again, except those that are being reserved or settled.
 
-        Their deliveries count as attempts. The items are normally ready immediately. After an
-        item's 1,000th attempt, it waits for the backoff, so that it cannot block the other items
-        forever in a loop that rewinds after every error.
+        Their deliveries count as attempts. The items are normally ready immediately. An item that
+        has had more than 1,000 attempts waits for the backoff instead. This keeps one bad item from
+        blocking the others forever in an application that rewinds after every error.
 
         Returns:
             The number of items and the total size of their bodies in bytes.

@@ -97,7 +97,7 @@ class DedupWindow:
             del self._known[digest]
 
     def restore(self, digest: bytes, seq: int) -> None:
-        """Undo release(), because the commit that should have deleted the item has failed.
+        """Undo release() after the commit that should have deleted the key has failed.
 
         The key hash returns to the index as its newest entry.
         """

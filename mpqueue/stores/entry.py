@@ -46,7 +46,7 @@ CODEC = META + b"\4"
 """The store key for the name of the queue's codec."""
 
 NEXT_DEAD = META + b"\5"
-"""The store key for the next dead letter's sequence number, which prevents reuse of a number."""
+"""The store key for the next dead letter's sequence number, stored so that none is reused."""
 
 RETRY_TURN = META + b"\6"
 """The store key that determines when the items that keep failing are next retried.
@@ -166,10 +166,10 @@ def is_intact(value: object) -> bool:
     first, epoch, length = _HEAD.unpack_from(value)
     if first >= 1 << 63:
         return bool(first == xxh64(memoryview(value)[8:]) | 1 << 63)
-    # The value appears to have format 1, but could be of format 2 with a corrupt checksum. The
-    # range check on `epoch` detects that case. In format 2, those bytes hold the enqueue time in
-    # nanoseconds, which is too large for an epoch. If corruption has zeroed them, the check fails
-    # too.
+    # The value appears to have format 1, but it could be a format 2 value whose checksum has lost
+    # its highest bit. In that case, `epoch` was read from the bytes that hold the enqueue time in
+    # nanoseconds. That time is too large for an epoch, so the range check rejects the value. The
+    # check also rejects a value whose first bytes were zeroed.
     return bool(0 < epoch < _EPOCH_LIMIT and _HEAD.size + length <= len(value))
 
 

@@ -146,9 +146,10 @@ class Headroom:
         target = self._base + size // _STEP * _STEP
 
         def fits_in_files(released: int) -> bool:
-            # Return whether the database has enough unused pages for this commit, plus the bytes
-            # that the headroom file would lack after shrinking by `released`. Unused pages can
-            # replace reserved space, because later acks can write to them even if the disk is full.
+            # Return whether the database's unused pages can hold this commit and also make up for
+            # what the headroom file lacks, once the file has shrunk by another `released` bytes.
+            # Unused pages are as good as reserved space, because acks can write to them even if the
+            # disk is full.
             return reusable() >= max(0, target - self._size) + released + size + _SMALL_PUT
 
         short = self._size < target and _adds_items(store, ops)

@@ -62,8 +62,9 @@ class InFlight(Generic[T]):
         self._closing = False  # close() is still writing to the store.
         self._process, self._pid = process_key(), os.getpid()
         self._read_seq = queue._oldest  # The lowest sequence number that has not been read yet.
-        # The read position before Role.skip_to() first skipped any items, or 2**64 if it has not
-        # been called. The next consumer must start reading at or before this sequence number.
+        # Role.skip_to() advances the read position past items that stay in the queue. This is the
+        # position before its first call, or 2**64 if there was none. The next consumer must not
+        # start after it, or that consumer would miss the skipped items.
         self._lowest_skipped = 1 << 64
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         # Whether the warning about entering `with item:` for an acked item has been logged.
@@ -71,10 +72,10 @@ class InFlight(Generic[T]):
         # Whether the warning about using an item after its consumer was closed has been logged.
         self._reported_closed = False
         self._returned = ReadyItems(queue._retry_turn)
-        # An earlier consumer may have left items that failed at least twice, or that were released
-        # with a delay (their count is 0). An item gets its place among the retries only when it is
-        # read, so read all of these items before retrying any of them. They are then retried in the
-        # same order as in `mpqueue.Queue`.
+        # An earlier consumer may have left retries: items that failed at least twice, or that were
+        # released with a delay (their attempt count is 0). This consumer can sort a retry only
+        # after reading it from the store, so read up to the last retry before delivering the first.
+        # The retries then have the same order as in `mpqueue.Queue`.
         retries = (seq for seq, count in queue._counts.items() if count != 1)
         self._returned.let_others_go_first(max(retries, default=0) + 1)
         # The seq and put time of the oldest item that is neither delayed nor a retry, as cached by
@@ -83,8 +84,8 @@ class InFlight(Generic[T]):
         # A sequence number that an earlier consumer saved, or 0. Unread items below it are
         # delivered before the repeatedly failed items that earlier consumers left.
         self._inherited_turn = queue._retry_turn
-        # The next sequence number when this consumer was opened. Items from this number on never
-        # overtake the retries that an earlier consumer left.
+        # Items with this or a higher sequence number were put after this consumer was opened.
+        # Role._inherit() does not schedule them ahead of the retries that an earlier consumer left.
         self._end_at_open = queue._written
         # Items that are repeatedly released with a delay are redelivered in rounds. This is the
         # number of such releases that remain in the current round. After each round, some unread
@@ -113,13 +114,13 @@ class InFlight(Generic[T]):
         self._sole_seq = 0
         self._leases: list[tuple[float, int]] = []  # A heap of (expiry time, seq).
         # When two leases expire almost together, this is set to the later of their expiry times. An
-        # item whose lease expires at or before this time is not blamed, because another slow item
-        # may have caused the expiry.
+        # item whose lease expires at or before this time is not blamed for the expiry, because the
+        # application may have been stuck on one of the other items.
         self._shared_expiry = 0.0
         # The time and reason of each item's first and latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
-        # Whether the latest automatic dead-lettering failed for lack of space. This prevents
-        # repeated warnings.
+        # Whether the latest automatic dead-lettering failed for lack of space. While this is true,
+        # further such failures are not logged.
         self._move_failed = False
         # The sequence number and `Delivery` object of each item that the application abandoned
         # without settling it.
@@ -200,9 +201,10 @@ class InFlight(Generic[T]):
     def _expire(self, seq: int, delivery: Delivery) -> None:
         """Schedule a redelivery after a lease has expired. The caller holds the lock.
 
-        If only this lease has expired, the item normally waits for the backoff, so that a job that
-        hangs does not soon occupy every worker. It is ready at once if this was its first attempt,
-        or if extend_lease(0) ended the lease.
+        If only this lease has expired, the item normally waits for the backoff. Without that delay,
+        a job that always hangs would be redelivered to one worker after another until all were
+        stuck. The item is ready at once if this was its first attempt, or if extend_lease(0) ended
+        the lease.
 
         If several leases expire together, the item waits for `expiry_backoff()`. One slow item may
         have caused all the expiries, so an item with no attempts left is retried alone before it
@@ -290,7 +292,7 @@ class InFlight(Generic[T]):
         self.queue._items.notify_all()
 
     def _make_ready(self, due: Iterable[int]) -> None:
-        """Make items ready whose delay has ended. The caller holds the lock.
+        """Make the items in `due`, whose delays have ended, ready. The caller holds the lock.
 
         Items that the consumer has not read yet need no action, because it will reach them in
         order.
@@ -304,8 +306,8 @@ class InFlight(Generic[T]):
         """Place an item after the other ready items if it keeps returning to the queue.
 
         That applies once the item has failed twice, or has been released with a delay twice. One
-        failure and one release are not enough. An item with no attempts left keeps its place. So
-        does every item if the queue requires strict order (see `attempts.may_reorder()`).
+        failure and one release are not enough. No item is moved if the queue requires strict order
+        (see `attempts.may_reorder()`).
 
         Call this just before a failed or delayed item becomes ready. The caller holds the lock.
         """
@@ -319,16 +321,16 @@ class InFlight(Generic[T]):
     def _count_postponement(self, seq: int) -> None:
         """Count that item `seq` was released with a delay. The caller holds the lock.
 
-        Items that are released in this way again and again must not starve the unread items. From
-        an item's second such release on, this method therefore schedules some unread items before
-        the retries. It does so only once per round of retries. A round ends when every retry that
-        was ready at its start has been delivered.
+        If the application keeps releasing the same items with a short delay, one of them may always
+        be ready, and the unread items would never be delivered. From an item's second such release
+        on, this method therefore schedules some unread items first. It does so once per round,
+        where a round is one delivery of each item that was ready when the round began.
         """
         times = self.queue._postponements[seq] = self.queue._postponements.get(seq, 0) + 1
         if attempts.failed_repeatedly(self.queue, times):
-            # `_round_left` is the number of retries left in this round. Only a release with a delay
-            # decrements it, so it is too high if some retries were acked. Limit it to the number
-            # still waiting.
+            # `_round_left` is the number of deliveries left in this round. Only a release with a
+            # delay decrements it, so it is too high if the application acked some items instead.
+            # Limit it to the number of ready items, plus one for this item.
             self._round_left = min(self._round_left, len(self._returned) + 1) - 1
             if self._round_left < 0:
                 self._round_left = len(self._returned)
@@ -465,9 +467,10 @@ class InFlight(Generic[T]):
 
         The item stays in flight, so the caller must return it to the queue.
 
-        Pass false for `cause_known` if another item may have caused the failure. The argument
-        matters only if the item has no attempts left. Such an item is then retried alone instead of
-        being dead-lettered, unless it was already the only item in flight.
+        Pass false for `cause_known` if another item may have caused the failure. If the item has no
+        attempts left, it is then retried alone instead of being dead-lettered. The exception is an
+        item that was alone in flight, which is dead-lettered anyway. The argument has no effect on
+        an item that has attempts left.
 
         If the item has failed repeatedly, some unread items are also scheduled before the items
         that keep failing. The item's own place in the order is set by `_rank_retry()`, not here.

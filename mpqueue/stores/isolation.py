@@ -8,12 +8,12 @@ queue's state lock.
 
 I1  A suspect blocks other items for a limited time, which is LIMIT_S at first.
 I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times. For example, suppose
-    that an item crashes the consumer after 15 seconds. Its first retry runs alone for only 10
-    seconds, so it may escape blame. Its second retry runs alone for up to 20 seconds, and is
-    blamed.
-I3  Other items that were in flight during a crash wait beyond the time limit, until the suspect is
-    settled or isolation ends (I6). If one of them ran alongside the suspect and the consumer
-    crashed again, the cause would still be unknown.
+    that an item crashes the consumer after 15 seconds. During its first retry, other deliveries
+    resume after 10 seconds, so the cause of the crash is again unknown. Its second retry runs alone
+    for up to 20 seconds, so that crash is attributed to the item.
+I3  The time limit of I1 does not apply to the other items that were in flight during the crash.
+    They wait until the suspect is settled or isolation ends (I6). If one of them ran alongside the
+    suspect and the consumer crashed again, the cause would still be unknown.
 I4  Suspects and other items take turns. Other items therefore do not have to wait until every
     suspect has been retried. A suspect stays ready while it waits for its turn. Other items get no
     turn if the `backoff` option is empty or ends with 0, which requires strict order.
@@ -22,8 +22,8 @@ I5  A suspect waits up to LIMIT_S for the items in flight, and delivery pauses m
     ends, so later suspects do not pause delivery to wait for it.
 I6  After several items fail together, all of their isolated retries may take at most
     _EXCLUSION_FACTOR times the time limit of I2. Any remaining suspects are then delivered like
-    other items. Without this rule, an application that collects items before it settles them would
-    wait once for each suspect.
+    other items. This rule matters if an application reserves many items before it settles any.
+    Without the rule, each suspect would pause delivery for its full time limit.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ import time
 from collections.abc import Mapping
 
 LIMIT_S = 10.0
-# How many seconds deliveries pause for the retry of an item that may have caused a crash, if other
-# items are still in flight and the item therefore cannot run alone.
+# An item that may have caused a crash is normally retried alone. If other items are still in
+# flight, that is impossible, and deliveries pause for only this many seconds.
 _BRIEF_PAUSE_S = 0.25
 # After this many seconds of retrying items one at a time to find the cause of a crash, new items
 # get a turn, so that they are not blocked until all the retries are done.
@@ -78,8 +78,8 @@ class Isolation:
         self._waiting = False  # A suspect is waiting for the other items in flight to finish.
         self._reported = False  # The warning about retrying items alone has been logged.
         # The monotonic time at which the one-at-a-time retries began, used to limit their total
-        # duration (I6). It is reset to 0 when another item reaches max_attempts through a failure
-        # whose cause is unknown.
+        # duration (I6). It is reset to 0, which restarts that limit, when an item fails its last
+        # attempt and another item may have caused the failure.
         self.period_began = 0.0
         self.refused = False  # Whether deliveries were paused at the last call to resume().
         # The monotonic time at which deliveries resume, even if the item that is being retried
@@ -104,7 +104,7 @@ class Isolation:
         return True
 
     def take_suspect(self) -> int:
-        """Return the seq of the item that was last retried to find a crash's cause, or 0 if none.
+        """Return the seq of the latest item that was retried on suspicion of a crash, or 0.
 
         The caller logs a warning about that item. After one nonzero result, this method always
         returns 0, so that only one warning is logged.
@@ -131,8 +131,8 @@ class Isolation:
         """Return whether the next suspect should be moved behind the other ready items (I4).
 
         A suspect is an item that may have caused a crash. After suspects have been retried for
-        _TURN_S seconds, the other items get a turn. Their turn ends early if a suspect that was
-        moved behind them is next again, which shows that no other item is ready.
+        _TURN_S seconds, the other items get a turn. That turn ends early if the next item is a
+        suspect that was already moved to the back, because no other item can then be ready.
 
         Args:
             was_deferred: Whether the suspect was moved behind the other items before.
@@ -185,8 +185,9 @@ class Isolation:
                 self.until = self._wait_end
                 return 0.0
             self._long_job = next(iter(self._in_flight.items()))
-        # This item has failed again, but a long job kept it from running alone, so it cannot be
-        # blamed yet. Delay it, or it would be retried in a tight loop until that job is finished.
+        # This item has failed again, but it cannot be blamed, because a slow item was in flight at
+        # the same time. Delay the retry, which would otherwise repeat in a tight loop until the
+        # slow item is finished.
         if not alone and seq == self._suspect and extra > self._extra:
             self._suspect, self._wait_end = 0, 0.0
             return _time_limit(extra)

@@ -50,9 +50,9 @@ class StoreItem(Generic[T]):
     """One delivery of an item from a `StoreQueue`. It behaves like `mpqueue.Item`.
 
     ``with item:`` acks the item when the block succeeds and nacks it when the block raises. During
-    an orderly shutdown, such as Ctrl-C, an interrupted block releases the item instead. If the
-    block has called a method to nack, release, requeue or dead-letter the item, it does not ack,
-    even if that call failed.
+    an orderly shutdown, such as Ctrl-C, an interrupted block releases the item instead. The item is
+    never acked if the block has tried to nack, release, requeue or dead-letter it, even if that
+    call failed.
     """
 
     def __init__(
@@ -70,8 +70,8 @@ class StoreItem(Generic[T]):
         self._on_drop: Callable[[int], bool] | None = None
         self._exception = 0  # The id() of sys.exception() when the `with` block began.
         self._cancellations = 0  # How often the task was canceled before the `with` block.
-        # How many puts this process had started when work on this item began. The `with` block uses
-        # the number to find the puts started inside it, and does not ack if one is unfinished.
+        # How many puts this process had started when work on this item began. Any later put may be
+        # part of that work, so the `with` block does not ack while such a put is unfinished.
         self._puts_started = uncommitted.puts_started()
         self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
         self._single = False  # The item was reserved by itself, not by reserve_many().
@@ -122,7 +122,7 @@ class StoreItem(Generic[T]):
 
     @property
     def enqueued_at(self) -> float:
-        """The Unix time, in seconds, of the original put. For a dead letter, when it became one."""
+        """The Unix time in seconds of the original put, or of the move to the dead-letter queue."""
         return self._entry.enqueued_at / 1e9
 
     @property
@@ -309,9 +309,10 @@ class StoreItem(Generic[T]):
             self._refusals += 1
             with self._role._lock:
                 self._role._check(ConsumerGone)
-            # This delivery has ended, so raise StaleItem, unless the item came from reserve_many()
-            # and was redelivered after its lease expired. Raising for such an item would end the
-            # application's loop over the batch. See item_enter() in native/python/item/item.c.
+            # This delivery has ended, so normally raise StaleItem. The exception is an item from
+            # reserve_many() that was redelivered after its lease expired. Its block still runs,
+            # because raising would abort the application's loop over the rest of the batch. See
+            # item_enter() in native/python/item/item.c.
             if self._single or not self._lost:
                 self._role._raise_stale(self)
             self._refusals = 0

@@ -148,8 +148,8 @@ class LmdbStore:
         # and this check must not change the directory.
         with self._lmdb.open(self.path, readonly=True, lock=False) as env, env.begin() as reader:
             _refuse_truncated(os.path.join(self.path, "data.mdb"), env)
-            # This also refuses an application that keeps all its data in named sub-databases,
-            # because their names count as entries of the main database.
+            # This also detects another application's database whose data is all in named
+            # sub-databases, because LMDB stores their names as entries of the main database.
             if env.stat()["entries"] and not is_meta(reader.get(META)):
                 return "the database has other data and no queue"
         return None

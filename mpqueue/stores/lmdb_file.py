@@ -1,9 +1,10 @@
 """Detect a truncated LMDB data file, which would cause SIGBUS when LMDB reads its mapping.
 
 The size of the file alone does not show whether it is truncated. LMDB does not write a page that it
-allocates and frees in one transaction, so an intact file can end before its last page. All missing
-pages are then in the free list. LMDB can read that list only through the mapping, so this module
-parses the list itself. The structure names are those of mdb.c in LMDB 0.9 and 1.0.
+allocates and frees in one transaction, so an intact file can end before its last page. The file is
+intact if all the missing pages are in the free list. Asking LMDB for that list could itself cause
+SIGBUS, so this module reads the list from the file. The structure names are those of mdb.c in LMDB
+0.9 and 1.0.
 """
 
 from __future__ import annotations

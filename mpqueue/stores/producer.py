@@ -53,9 +53,9 @@ from mpqueue.stores.stats import Counters
 T = TypeVar("T", default=bytes)
 
 NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved, FormatError)
-# On a full queue, a small put waits behind an older, larger one. It stops waiting for that put if
-# no space is freed for this many seconds. This is less than PUT_WARN_SECONDS, so the small put
-# proceeds before it would log a warning.
+# On a full queue, a small put lets an older, larger put have the free space first. If no space is
+# freed for this many seconds, the small put stops giving way. This is less than PUT_WARN_SECONDS,
+# so the small put proceeds before it would log a warning.
 _NO_PROGRESS_S = 3.0
 
 
@@ -148,8 +148,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             FlushFailed: The commit failed, and its outcome is unknown.
             Poisoned: An earlier commit failed. Close and reopen the queue and its store.
             Closed: The queue is closed.
-            ValueError: An argument is invalid, or the put retries the item being processed and
-                would be discarded as its duplicate.
+            ValueError: An argument is invalid, or the caller tried to retry the item that it is
+                processing by putting it again with the same key. That put would be a duplicate.
         """
         check_timeout(timeout)
         if on_full not in ("raise", "drop"):
@@ -462,7 +462,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 if len(given) > layout.BATCH_MAX or len(values) > capacity:
                     limit = "capacity" if len(values) > capacity else "the limit for a batch"
                     raise TooLarge(
-                        f"{self.path}: a batch of size {len(given)} can never fit: {limit} is "
+                        f"{self.path}: a batch of {len(given)} items can never fit: {limit} is "
                         f"{capacity if len(values) > capacity else layout.BATCH_MAX}; split it"
                     )
                 self._check(writes=True)
@@ -516,9 +516,10 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     def _must_yield(self, count: int, woken_at: float) -> bool:
         """Return whether a waiting put must leave the free space to an older, larger one.
 
-        The result is false if there is no consumer, no item is ready, or the consumer has stopped
-        freeing space. The larger put might then never fit. `count` is the number of items in the
-        waiting put, and `woken_at` is when space was last freed. The caller holds the lock.
+        The result is false if the larger put might never fit: there is no consumer, all queued
+        items are delayed or in flight, or no space has been freed recently. `count` is the number
+        of items in the waiting put, and `woken_at` is when space was last freed. The caller holds
+        the lock.
         """
         role = self._own_consumer()
         return (

@@ -209,7 +209,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         consumer: Any = SimpleNamespace(queue=self)
         seq = 0
         # Also read the items that are appended during the scan. A concurrent requeue moves an item
-        # to the end of the queue, so stopping at the original end could miss that item.
+        # to the end of the queue, so stopping at the original end could miss that item. The number
+        # of steps is limited, because new items could keep arriving forever.
         for _ in range(2 * len(self) + 1):
             found = self.store.seek(entries.key_of(self._prefix, seq + 1))
             if found is None or not found[0].startswith(self._prefix):
@@ -349,7 +350,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         return None if role is None or role.closed else role
 
     def _new_tasks(self) -> Tasks:
-        # The queue owns this consumer, so the consumer gets a weak proxy to avoid a cycle.
+        # The queue keeps this consumer for get(). Give the consumer only a weak proxy of the queue,
+        # to avoid a reference cycle.
         consumer = self.consumer()
         consumer._role.queue = proxy(self)
         finalize(self, setattr, consumer._role, "closed", True).atexit = False
@@ -575,7 +577,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
 
     @defer_signals()
     def shutdown(self, immediate: bool = False) -> None:
-        """Make puts on this handle raise `Sealed`, and gets too once the queue is drained.
+        """Make put() raise `Sealed` from now on, and get() raise it once the queue is drained.
 
         No item is discarded. Reopening the queue ends the shutdown. A signal handler may call this.
 

@@ -70,8 +70,8 @@ class ReadyItems:
         # until the item is delivered, so that peeking does not change the delivery order.
         self._ranks: dict[int, int] = {}
         self._next_retry_rank = _FIRST_RETRY_RANK
-        # The value of `_next_retry_rank` when the current drain() began. Items with this rank or a
-        # higher one became ready for a retry during that call, so drain() skips them.
+        # The value of `_next_retry_rank` when the current drain() began. An item with this or a
+        # higher rank became ready for a retry after that point, and is left for the next drain().
         self._pass_end = 0
         # The current drain() delivers the unread items below this sequence number, then the failing
         # items, and then the other unread items. If it is 0, the failing items go last (I4).
@@ -87,8 +87,9 @@ class ReadyItems:
         # Unread items below this sequence number go before items that have failed repeatedly (I1).
         self._others_end = 0
         # The retries that an earlier consumer left form two groups: those with a delay and those
-        # without. Choose at random which group is delivered first (I3). Do not use `random`,
-        # because an application that seeds it would get the same choice after every restart.
+        # without. Choose at random which group is delivered first, so that neither is starved if
+        # the consumer keeps restarting (I3). Do not use the `random` module, because an application
+        # that seeds it would get the same choice after every restart.
         self._undelayed_first = os.urandom(1)[0] < 128
 
     def __len__(self) -> int:
@@ -208,8 +209,9 @@ class ReadyItems:
     def end_pass(self) -> None:
         """Finish a call of drain().
 
-        If the last item that it delivered has failed, the failing items go last in the next
-        drain(), and the count of the items that have overtaken them restarts at 0 (I4).
+        Items that keep failing normally move to the front of a later drain() once enough other
+        items have overtaken them. If the last item of this drain() has failed, restart that count,
+        so that the failing items go last in the next drain() (I4).
         """
         if self._pass_failed:
             self._next_pass_turn = self.shared_turn = 0

@@ -30,8 +30,9 @@ from mpqueue.stores.session import Database
 
 _LEFTOVERS = r"LOCK|LOG(\.old\.\d+)?|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
 _DATA_FILES = r"CURRENT|IDENTITY|MANIFEST-\d+|\d+\.(log|sst|ldb|blob)"
-# The store's options are fixed, so RocksDB rejects them only if its OPTIONS file is corrupt. A
-# manifest is also missing if its name in the file CURRENT is corrupt.
+# The RocksDB messages that indicate corruption. "Invalid argument" is one, because the store always
+# passes valid options, so the fault must be in the OPTIONS file. A missing manifest is another,
+# because the file CURRENT, which holds the manifest's name, may be corrupt.
 _CORRUPTION = r"Corruption:|NotFound:|Invalid argument:|IO error: No such file.*/MANIFEST-"
 _WRITE_BUFFER = 4 << 20
 # RocksDB stops accepting writes once it has run out of space, so a commit is refused unless there
@@ -112,8 +113,9 @@ class RocksdbStore:
         self._has_garbage = True  # Keys may have been deleted since the last compaction.
         with headroom.reporting_full_disk(), self._guard:
             prepare_directory(self.path, "CURRENT", _LEFTOVERS, self._why_foreign)
-            # RocksDB cannot be reopened after the process daemonizes. Its background threads do
-            # not survive a fork, and would use the old descriptor numbers while it closes.
+            # RocksDB cannot be reopened after the process daemonizes, because the old instance
+            # cannot be closed safely. After a fork, its background threads are gone. If only the
+            # descriptors were closed, those threads would still use the old descriptor numbers.
             self._database = Database(
                 self.path, f"{self.path}-lock", connect, headroom, resumable=False
             )
@@ -220,7 +222,8 @@ class RocksdbStore:
     def _check_log(self) -> None:
         """Raise QueueRemoved if the write-ahead log was deleted, for example by a cleanup job.
 
-        RocksDB itself deletes a log only after it has created one with a higher number.
+        RocksDB also deletes logs, but only after it has created one with a higher number. A missing
+        log is therefore an error only if there is no newer one.
         """
         if os.path.exists(f"{self.path}/{self._log:06}.log"):
             return

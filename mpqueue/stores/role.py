@@ -40,9 +40,9 @@ from mpqueue.stores.settle import SettleMixin
 T = TypeVar("T", default=bytes)
 
 _ISOLATION_POLL_S = 0.1
-# While a reserve searches for a ready item, it dead-letters the items that have no attempts left.
-# It may continue for this many seconds after its timeout has expired, so that a few such items
-# cannot hide a ready item from a call that has a short timeout.
+# While a reserve searches for a ready item, it dead-letters the items that have no attempts left,
+# which takes time. The search may continue for this many seconds after the timeout has expired.
+# Otherwise, a call with a short timeout could return None although an item was ready.
 _OVERTIME_S = 0.25
 # purge() deletes this many items per commit, so that each commit fits on a nearly full disk.
 _DISCARD_BATCH = 256
@@ -103,9 +103,10 @@ class Role(SettleMixin[T], Generic[T]):
     def _wait_for_more(self, deadline: float, lingering: bool = False) -> bool:
         """Wait until an item may be ready. Return False if the deadline passes first.
 
-        Raise Sealed if the queue is sealed or shut down and no more items will be delivered. If
-        `lingering` is true, the caller has a partial batch, so do not wait for the items in flight
-        to be settled.
+        Raise Sealed if the queue is sealed or shut down and no more items will be delivered.
+        Normally, an item in flight prevents Sealed, because the item could still be nacked. If
+        `lingering` is true, the caller is filling a batch that is itself in flight, so the items in
+        flight are ignored.
         """
         queue = self.queue
         with self._lock:
@@ -141,7 +142,7 @@ class Role(SettleMixin[T], Generic[T]):
             raise Sealed(f"{queue.path}: the queue is sealed and drained")
 
     def _has_deliverable(self) -> bool:
-        """Return whether `_returned`, the ready items that were read before, has one to deliver.
+        """Return whether any ready item that the consumer has already read can be delivered.
 
         While one item is being retried alone to find the cause of a crash, the other items that may
         have caused the crash must wait, and therefore do not count.
@@ -231,10 +232,12 @@ class Role(SettleMixin[T], Generic[T]):
     def _ends_batch(self, previous: StoreItem[T], seq: int) -> bool:
         """Return whether reserve_many() should end its batch after `previous`, without item `seq`.
 
-        A batch of repeatedly failed items ends at a pseudorandom position, so that one bad item
-        cannot make the same batch fail forever. The probability of ending here is 1/2 if `previous`
-        has had at most SEPARATE_FROM attempts. Otherwise it is about 1 divided by the number of
-        ready retries, so that most batches are still full. The caller holds the lock.
+        If one bad item makes a whole batch fail, retrying the same batch would fail forever. A
+        batch of repeatedly failed items therefore ends at a pseudorandom position.
+
+        If `previous` has had at most SEPARATE_FROM attempts, the probability of ending here is 1/2.
+        After more attempts, it is about 1 divided by the number of ready retries, so that most
+        batches are still full. The caller holds the lock.
         """
         queue, count = self.queue, self.queue._counts.get(seq, 0)
         if count < attempts.SEPARATE_FROM or not self._returned.has_rank(seq):
@@ -290,8 +293,8 @@ class Role(SettleMixin[T], Generic[T]):
         or 0 if it has none.
         """
         queue = self.queue
-        # A requeued item has no entry in `_counts`. It is already at the end of the queue, so it
-        # need not be placed any later.
+        # A requeued item has its attempt count in its metadata and not in `_counts`. The requeue
+        # has already moved it to the end of the queue, so it need not be placed any later.
         if seq not in queue._counts:
             return False
         postponed = count == 0 and seq in queue._postponements
@@ -308,10 +311,9 @@ class Role(SettleMixin[T], Generic[T]):
 
         `count` and `due_ns` are as for `_is_demoted()`. The caller holds the lock.
 
-        For an item with two or more attempts, `turn` is saved in the store. If an earlier consumer
-        has already saved such a value, that value is used instead of `turn`. Without this rule,
-        each restart would choose a higher value, and frequent restarts could keep the item waiting
-        forever.
+        If the item has had two or more attempts, `turn` is saved in the store, and later consumers
+        use the saved value instead of their own `turn`. Otherwise, each restart would let more new
+        items go first, and frequent restarts could keep the item waiting forever.
         """
         if count >= 2 and self._inherited_turn:
             turn = self._inherited_turn
@@ -341,8 +343,8 @@ class Role(SettleMixin[T], Generic[T]):
         """Return whether an item that may have caused a crash cannot be delivered yet.
 
         The item may have to wait for other items, or until it can be retried alone. In that case,
-        this method returns it from flight to the queue, possibly with a delay. `count` is its
-        number of attempts so far, and `deliver` is false for a peek.
+        this method ends the reservation and puts the item back in the queue, possibly with a delay.
+        `count` is its number of attempts so far, and `deliver` is false for a peek.
         """
         queue = self.queue
         with self._lock:
@@ -423,8 +425,8 @@ class Role(SettleMixin[T], Generic[T]):
     def _attempt_writes(self, items: list[StoreItem[T]]) -> list[Op]:
         """Return the store operations that record the attempts of items about to be delivered.
 
-        Each attempt is stored with a flag that says whether the item is to blame if the consumer
-        crashes. That is true only while the item is alone in flight on its last attempt. The caller
+        Each attempt is stored with a flag that says whether to blame the item if the consumer
+        crashes. An item is blamed only if it is alone in flight and on its last attempt. The caller
         holds the lock.
         """
         seqs = [item.seq for item in items]
@@ -442,8 +444,8 @@ class Role(SettleMixin[T], Generic[T]):
                 self._sole_seq = item.seq
             if item.attempts > 2:
                 # `shared_turn` makes the next consumer deliver some unread items before the items
-                # that have failed twice or more. One of those failed items is being retried now, so
-                # their wait is over. Clear the value.
+                # that have failed twice or more. This item has failed twice and is being delivered,
+                # so the unread items have had their turn.
                 self._returned.shared_turn = 0
         self._unstored.difference_update(seqs)  # close() no longer has to store these counts.
         return attempts.writes(self.queue, seqs) + self._turn_writes()
@@ -682,8 +684,8 @@ class Role(SettleMixin[T], Generic[T]):
             queue._oldest = min([*self._in_flight, *self._returned, *queue._delays, unread])
             queue._items.notify_all()
             for seq, delivery in self._in_flight.items():
-                # Another thread may be deleting this item. Do not store its due time, because
-                # writing the item again would bring it back.
+                # Another thread may be deleting this item. Do not store its due time, because that
+                # rewrites the whole item and would undo the deletion.
                 if delivery.committing:
                     self._unstored_due.pop(seq, None)
                 if not delivery.attempts or delivery.committing:
@@ -692,7 +694,8 @@ class Role(SettleMixin[T], Generic[T]):
                     queue._counters["nacked_items"] += 1
                     self._refund(seq)
                 # On a normal close, record that the attempt has failed. If an exception is closing
-                # the consumer, record nothing, so that the next consumer treats it like a crash.
+                # the consumer, store no outcome, so that the next consumer treats the attempt as if
+                # the process had crashed.
                 elif error is None:
                     self._fail(seq, cause_known=False)
                 else:

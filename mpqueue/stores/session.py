@@ -1,8 +1,9 @@
 """Open the database of an on-disk store, and reopen it after the process daemonizes.
 
 A session is one opening of the database. It becomes stale in a forked child, or when other code
-closes its file descriptors, as daemonizing does. mpqueue cannot check the descriptors inside a
-database library, so it checks the descriptor of the lock file, which is opened with them.
+closes its file descriptors, as daemonizing does. mpqueue cannot see the descriptors inside a
+database library. It checks its own descriptor of the lock file instead, and assumes that code that
+closed this one has closed the library's too.
 
 I1  The library's handles in a stale session are never used, because the application may have reused
     their descriptor numbers. They are closed only in a thread with its own descriptor table.
@@ -246,8 +247,9 @@ def _release(lock_path: str, session: _Session) -> None:
 def _is_own_lock(found: bytes, size: int) -> bool:
     """Return whether `found` is the content of a lock file, which may therefore be overwritten.
 
-    A power cut can replace the content with zeros. One corrupt byte in the prefix is tolerated too,
-    because the other bytes and the size still rule out a file of another program.
+    A lock file is empty or holds a session ID of `size` bytes that starts with `_ID_PREFIX`. All
+    zeros are accepted too, because a power cut can leave them. So is an ID with one wrong byte in
+    its prefix, because another program's file is very unlikely to match that closely.
     """
     if found in (b"", bytes(size)) or found.startswith(_ID_PREFIX):
         return True

@@ -135,8 +135,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         """Drop the in-memory state of deleted items and wake producers that wait for space."""
         try:
             self._drop_state(seqs, acked)
-        # The items are already deleted from the store, so try again to make the state in memory
-        # match it.
+        # The items are already deleted from the store, so giving up would leave the in-memory state
+        # out of date. Try once more.
         except MemoryError:
             self._drop_state(seqs, acked)
 
@@ -279,8 +279,8 @@ class SettleMixin(InFlight[T], Generic[T]):
                 reported, self._move_failed = self._move_failed, True
             if not reported:
                 warn(
-                    "item %d cannot become a dead letter yet: %s. To deliver it again instead, "
-                    "reopen the queue with a higher max_attempts",
+                    "item %d has no attempts left, but cannot become a dead letter yet: %s. To "
+                    "deliver it again instead, reopen the queue with a higher max_attempts",
                     item.seq,
                     error,
                 )
@@ -308,9 +308,9 @@ class SettleMixin(InFlight[T], Generic[T]):
         released RELEASE_LOOP times, the result is true for the release of any item.
 
         Counting starts again with the item `seq` if the tracked item is no longer ready or in
-        flight. Before the count reaches RELEASE_LOOP, it also starts again if the application seems
-        to have stopped releasing the tracked item. That is assumed once the other releases since
-        that item's last one are as many as the items in `_in_flight` and `_returned`.
+        flight. While the count is below RELEASE_LOOP, counting also starts again if the application
+        seems to have stopped releasing the tracked item. For example, if 5 items are in flight or
+        returned, that is assumed after 5 consecutive releases of other items.
         """
         with self._lock:
             watched, count, others = self._released

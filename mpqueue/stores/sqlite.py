@@ -105,8 +105,8 @@ class _WalGuard:
 
 
 def _is_corruption(error: Exception) -> bool:
-    # The store's statements are fixed, so SQLITE_ERROR means that the schema or header is corrupt.
-    # Python raises UnicodeDecodeError if SQLite's message quotes a corrupt part of the schema.
+    # The store runs only fixed, valid SQL, so SQLITE_ERROR means a corrupt schema or header. Python
+    # raises UnicodeDecodeError if SQLite's message quotes a corrupt part of the schema.
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     codes = sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR
     return code in codes or isinstance(error, UnicodeDecodeError)
@@ -141,8 +141,9 @@ def _connect(path: str, handles: list[Any]) -> None:
 
     Also append the locks that keep other processes from deleting the write-ahead log.
     """
-    # SQLite maps the -shm file after writing one byte per page. If the filesystem's blocks are
-    # smaller than a page, a nearly full disk then causes SIGBUS, so test for free space first.
+    # SQLite allocates the -shm file by writing one byte per page, and then maps it. If the
+    # filesystem's blocks are smaller than a page, some blocks stay unallocated, and writing to them
+    # on a full disk causes SIGBUS. Therefore, test for free space first.
     if not os.path.exists(f"{path}-shm"):
         with tempfile.TemporaryFile(dir=os.path.dirname(path)) as probe:
             preallocate(probe.fileno(), _TO_OPEN)

@@ -10,9 +10,9 @@ I1  Totals are copied only after they are durable in the database. The file's to
 I2  The file's checksum covers its inode number, so a copied witness file is ignored. If a store is
     copied while it is open, the copied witness file can be newer than the copied database, and
     would cause a false alarm.
-I3  Every put updates the totals in the database, even if its commit is not durable. Suppose that
-    only the next flush updated them. If the database lost just that flush, the earlier puts would
-    be reported as lost although they had survived.
+I3  Every put updates the totals in the database, even if its commit is not durable. Suppose instead
+    that only the next flush counted those puts, and that the database lost that flush but kept the
+    puts. They would be reported as lost although they had survived.
 """
 
 from __future__ import annotations
@@ -132,8 +132,9 @@ class Witness:
         if self._record is None:
             with self._lock:
                 self._record = self._record or self._resume(store)
-        # A reserve or an ack that is not durable leaves the totals unchanged. It therefore does not
-        # need `_totals_lock`, which a producer may be holding during a flush.
+        # A commit that is not durable and appends no item, such as a reserve or a plain ack, leaves
+        # the totals unchanged. Do not take `_totals_lock` for it, because a producer may be holding
+        # that lock while it waits for the disk.
         if not (durable or appended):
             store.commit(ops, False)
             if growth or dead_growth:
@@ -159,9 +160,9 @@ class Witness:
             uuid, commits, puts, _, depth, dead_depth = self._record
             if durable:
                 commits, puts, _ = self._totals
-            # Copy `dead_puts` to the record even if its commit is not durable, unlike the other
-            # totals (I1). That cannot cause a false alarm, because this count only limits the
-            # estimate of lost items after a loss has been detected.
+            # Unlike the other totals, `dead_puts` is copied even if its commit is not durable (I1).
+            # That cannot cause a false alarm, because check() uses `dead_puts` only to estimate the
+            # size of a loss, not to detect one.
             self._record = _Record(
                 uuid, commits, puts, self._totals[2], depth + growth, dead_depth + dead_growth
             )
@@ -173,9 +174,9 @@ class Witness:
     def close(self) -> None:
         """Close the file."""
         with self._lock:
-            # The user may restore a backup over a closed store, which lowers the database's number
-            # of commits. Write 0 commits to the witness file, so that such a restore causes a
-            # warning only if it discards items.
+            # The user may deliberately restore a backup over a closed store, and the backup has
+            # fewer commits. Record 0 commits, so that the missing commits alone cause no warning. A
+            # restore that discards queued items is still reported, based on the number of puts.
             if self._record:
                 self._write(self._record._replace(commits=0))
             if self._file:

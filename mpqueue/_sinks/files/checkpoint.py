@@ -50,10 +50,10 @@ class Checkpoint(NamedTuple):
     appending: bool = True  # Whether an unfinished write may have left bytes after `size`.
     lines: int = 0  # The number of lines or entries before `size`, or 0 if it is unknown.
     head: int = 0  # A hash of at most the first 64 bytes of the first line.
-    # The epoch and sequence number after which writing resumes if the data file is emptied. For the
-    # file sink, they precede the file's first item. For `mpqueue logd`, they identify the last item
-    # that had been written when the file was last emptied. If it is emptied again, logd rewrites
-    # only the lines after that item, so that no line is rewritten more than once.
+    # If the data file is emptied, the items after this epoch and sequence number are written again.
+    # For the file sink, this is the position just before the file's first item. For `mpqueue logd`,
+    # it is the last item that had been written when the file was previously emptied, so that logd
+    # rewrites no line more than once.
     start_epoch: int = 0
     start_seq: int = 0
     generation: int = 0  # Distinguishes files that reuse an inode number. It is 0 if unknown.
@@ -159,8 +159,8 @@ class CheckpointFile:
         Return None on success. If the write fails, delete the checkpoint file, call `warn` and
         return the error. The caller must then close `self.file`.
 
-        Deleting the checkpoint file needs no free space. Like a successful write, it keeps the next
-        writer from mistaking the loss for a rotation.
+        The deletion is a fallback that needs no free space. If the old checkpoint remained, the
+        next writer could assume that the missing lines had merely been rotated away.
         """
         try:
             self.write(saved, flush=True)

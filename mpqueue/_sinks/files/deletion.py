@@ -36,9 +36,9 @@ class DeletionWatch:
         """Start watching a writer's data file. Call this before closing the writer."""
         if file is not None:
             with suppress(OSError):  # Other code has closed the descriptor.
-                # Open the file again instead of calling dup(). `Descriptor` sets an identifying
-                # number on each open file. A duplicate would share that number with `file` and
-                # change it, so `file` would appear to have been closed by other code.
+                # Open the file again instead of calling dup(). `Descriptor` tags each open file
+                # with a number, to detect that other code has closed it. A duplicate would share
+                # the tag with `file` and overwrite it, so `file` would appear to be closed.
                 self._open(path, descriptor_link(file.fileno()), os.fspath(file.path))
 
     def watch_path(self, path: str) -> None:

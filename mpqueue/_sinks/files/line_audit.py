@@ -1,12 +1,13 @@
 """Check that a changed output file and its rotated copies still have the items written to them.
 
-A reader may delete rotated files, so normally only the current file must be complete. After a
-restore from a backup, the rotated files must be checked too, because the backup can omit some.
+A program that processes the output may delete rotated files, so normally only the current file must
+be complete. After a restore from a backup, the rotated files must be checked too, because the
+backup may lack some of them.
 
 To detect a restore, the sink saves the output's *identity* in its receipt, a value that the
 forwarder stores in the queue directory. The identity is a checksum of the checkpoint file's inode
-and of a random number, the *stamp*, in the checkpoint. The stamp is replaced in each of these
-cases, none of which results from a rotation:
+and of a random number, the *stamp*, in the checkpoint. The stamp is replaced at each of these signs
+of a restore, none of which a rotation can cause:
 
 - The checkpoint is missing, or is older than the last entry that the sink has confirmed.
 - The current file has entries, but its inode differs from the one in the checkpoint, or its last
@@ -171,9 +172,10 @@ class Audit:
             if scanned is None or not (runs := _clipped(scanned[1], first, last)):
                 continue
             found = _joined(sorted(found + runs))
-            # The items from `first` to `end` must be present. `end` is the highest sequence number,
-            # at most `until`, in the current file or in a copy modified at or after `saved.mtime`.
-            # An older copy can supply items, but it does not show where the file ended.
+            # The items from `first` to `end` must all be present. `end` is the last item, up to
+            # `until`, in the current file or in a copy that is not older than the last write
+            # (`saved.mtime`). An older copy can supply items, but is expected to end early, so it
+            # does not set `end`.
             if name == self._path or scanned[0] >= saved.mtime:
                 end = max(end, min(until, runs[-1][1]))
             if not self._lacks(found, first, end or until, saved):

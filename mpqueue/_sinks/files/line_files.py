@@ -212,7 +212,7 @@ def may_be_truncated(path: str, fd: int, due_us: int) -> bool:
       counts only for five minutes after `due_us`, the Unix time in microseconds at which the file
       reached its size limit.
 
-    Call this after the last append, so that any copy that starts later is complete.
+    Call this after the last append. A copy that logrotate starts later then has all the lines.
     """
 
     def is_incomplete_copy(file: BinaryIO) -> bool:
@@ -254,9 +254,9 @@ def has_empty_successor(path: str, since_ns: int) -> bool:
         return True
     times = {name: descriptors.stat_first(name) for name in names_of(path)[1:]}
     newer = [name for name, found in times.items() if found and found.st_mtime_ns >= since_ns]
-    # The next check needs the first file that was rotated after `since_ns`. Return False if no
-    # rotated file is that recent. Also return False if there are several rotated files and all are
-    # that recent, because log rotation may already have deleted the file that the check needs.
+    # The next check examines the first file that was rotated after `since_ns`. Give up if there is
+    # no such file. Also give up if there are several rotated files and none is older than
+    # `since_ns`, because the first one may already have been deleted.
     if not newer or 1 < len(newer) == len(times):
         return False
     # The file was emptied if the first file rotated after `since_ns` is blank. The file rotated

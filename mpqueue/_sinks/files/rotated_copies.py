@@ -1,9 +1,9 @@
 """Find out what became of an output file that another program may have rotated.
 
-A file that was renamed is still open. A file that was copied, as by logrotate's copytruncate, must
-be searched for. The copy is named like the file with a number or date added, and may be compressed.
-It is recognized by its first line, and is complete if it also has the last 64 bytes that were
-written (the "tail") at the same offset.
+If the file was renamed, the writer can still read it through its open descriptor. If it was copied,
+as by logrotate's copytruncate, the copy must be searched for. The copy is named like the file with
+a number or date added, and may be compressed. It is recognized by its first line, and is complete
+if it also has the last 64 bytes that were written (the "tail") at the same offset.
 
 This module changes no file. `rotating_file` decides which entries to write again. As in that
 module, F is the output file and P is the position of its last entry.
@@ -121,9 +121,9 @@ class CopySearch(NamedTuple):
                 if name == self.path:
                     return Fate.IN_PLACE
                 # This file has the right first line, but not the last bytes that were written. If
-                # lines do not include sequence numbers, it could be an unrelated file. In that
-                # case, accept it as a copy only if it is shorter than the original, or was modified
-                # after the checkpoint, or the original was emptied as by copytruncate.
+                # lines include sequence numbers, the first line proves that it is a copy. Otherwise
+                # it could be an unrelated file, so require one more sign: the file is shorter than
+                # the original, it is newer than the checkpoint, or the original was emptied.
                 shorter = found.size < self.size or found.lines < self.lines
                 newer = (status := stat_first(name)) and status.st_mtime_ns >= self.saved_ns
                 if self.position_of or shorter or newer or emptied:

@@ -6,7 +6,7 @@ F, its committed size S, and the position P of the last entry.
 
 A batch is written in four steps: (1) the checkpoint is flagged as appending, (2) the entries are
 appended, (3) the checkpoint is advanced, and (4) the caller acks the items. Termination signals are
-deferred until step 3 ends, because an interrupted batch cannot be resumed once F is compressed.
+deferred until step 3 ends: if F is compressed later, an interrupted batch cannot be resumed.
 
 I1  Bytes after S come from an interrupted batch or from another program. Recovery never removes
     them. It compares them with the redelivered entries, keeps each entry that is already there, and
@@ -313,8 +313,8 @@ class RotatingFile:
         unmatched = os.fstat(self._fd).st_size - self._size
         if entries and unmatched > 0:
             self._warn(
-                f"{self.path}: kept {unmatched} unrecognized bytes after the last entry; "
-                "the last batch may appear twice"
+                f"{self.path}: the file ends with {unmatched} unrecognized bytes, which were kept; "
+                "the items that were being written before the interruption may appear twice"
             )
         if entries or unmatched <= 0:
             self._resuming = False
@@ -376,7 +376,7 @@ class RotatingFile:
 
     def _warn_missed_rotation(self) -> None:
         self._warn(
-            f"{self.path}: the file was rotated during a batch, so that batch may appear twice"
+            f"{self.path}: the file was rotated during a write, so some lines may appear twice"
         )
 
     def _commit(self, data: bytes, last: Position) -> None:
@@ -465,7 +465,7 @@ class RotatingFile:
         self._flush_directory()
 
     def _check_previous_file(self) -> None:
-        """If the open file lost its last items and was then rotated, arrange to rewrite them."""
+        """If the open file lost its last lines and was then rotated, arrange to rewrite them."""
         if self._inode and bytes_before(self._fd, self._size) == self._tail:
             return
         if not rotated_copies.is_current(self.path, self._file):  # Otherwise _adopt() checks it.
@@ -568,8 +568,8 @@ class RotatingFile:
         step = "pass --acked resend" if self._audit else "move the remaining logs away"
         self._warn(
             f"{self.path}: the previous file and its {count(self._lines, 'line')} cannot be "
-            "found, so a rotation is assumed. If the lines were not saved, stop this command, "
-            f"delete the checkpoint file (.mark) and {step} to write all retained items again"
+            "found, so a rotation is assumed. If the lines are lost, you can have all retained "
+            f"items written again: stop this command, delete the checkpoint file (.mark) and {step}"
         )
 
     def _decide(self, *, gap: bool) -> None:
@@ -597,8 +597,8 @@ class RotatingFile:
     def _rewind_emptied(self, rewind: Rewind) -> None:
         """Arrange to rewrite an emptied file's lines, except those already rewritten once."""
         self._warn(
-            f"{self.path}: the file was emptied or deleted and no readable copy is next to it, so "
-            "its lines count as missing; to prevent this, rotate the file by renaming it"
+            f"{self.path}: the file was emptied or deleted and its directory has no readable copy, "
+            "so its lines count as missing; to prevent this, rotate the file by renaming it"
         )
         last, repeated = self._position, self._start
         self._handle_damage(0, 0, b"", rewind, repeated)
@@ -759,9 +759,9 @@ class RotatingFile:
                     "be duplicated or missing; set the queue's durability to group to prevent this"
                 )
             else:
-                # After a reboot, resume even if `appending` is false. The write that sets the flag
-                # is not flushed, so a power cut may have undone it.
-                # Also resume if the checkpoint is an old copy that predates the file's last entry.
+                # After a reboot, resume even if `appending` is false, because that flag is not
+                # flushed and a power cut may have lost it. Also resume if the file has an entry
+                # after the checkpoint's position, as when an old checkpoint file was restored.
                 last = self._position_of and line_files.last_position(fd, size, self._position_of)
                 outdated = last is not None and last > self._position
                 self._resuming = writable and (saved.appending or rebooted or outdated)

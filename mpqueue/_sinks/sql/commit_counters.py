@@ -4,10 +4,11 @@ Each transaction advances a *commit counter*, which is a row of the *counter tab
 commit, the counter is copied to a file in the queue directory. If a row is later found to be older
 than its copy, the database has lost commits.
 
-The forwarder detects such losses with its ledger, but that method requires items to be stored in
-order, whereas an inbox commits them in any order. The counters have a table of their own, because
-an application may have given the inbox table partitions, policies or privileges that suit only the
-rows of items.
+The forwarder detects such losses by comparing a sink with its list of sent items. That method
+requires items to be stored in order, whereas an inbox commits them in any order.
+
+The counters are not kept in the inbox table, because the application may have given that table
+partitions, policies or privileges that work only for the rows of processed items.
 
 I1  A copy is written only after its commit. A crash or a restore of the queue can make the copy
     older or invalid, but never newer. A row that is older than its copy therefore proves a loss.
@@ -25,11 +26,11 @@ I6  If an inbox cannot create or fully use the counter table, it stops using bot
     inbox also advances no counter while it cannot read the file of copies.
 I7  A backup of the queue includes the copies. The restored queue checks the counters that it has
     inherited, but advances only its own, because the original queue may still be in use.
-I8  A backup of the queue can have a newer copy than the queue itself, if the queue was rolled back
-    or its file of copies was deleted. The queue would then advance a row that has lost commits, and
-    a queue restored from that backup could no longer detect the loss. To prevent this, a counter
-    that has no copy from the current epoch continues in a new row, called a *branch*. The old row
-    is kept unchanged, and each copy is compared with the row of its own branch.
+I8  A counter whose copy is missing or from an earlier epoch continues in a new row, called a
+    *branch*. The old row is kept unchanged, and each copy is compared with the row of its own
+    branch. For example, suppose that a backup of the queue has a copy with time 10, and then both
+    the queue and the database are rolled back to time 5. If the queue advanced the old row past 10,
+    a queue restored from that backup could no longer detect that the database lost commits.
 I9  The operator accepts a loss by deleting the file of copies. The next check recreates the copies
     from the rows, so any loss after that check is detected again.
 """
@@ -200,7 +201,7 @@ class CommitCounters:
             for counter_id in rows.keys() - copies.keys():
                 self._replace_missing_copy(counter_id, _newest(rows, counter_id))
             return
-        # The rows may only appear to be old, because the connection read them from a stale
+        # This may be a false alarm, because the connection may have read the rows from an old
         # snapshot. Check again in a new transaction. The DELETE removes no row, but makes this a
         # write transaction, which sees the latest commits.
         try:
@@ -378,9 +379,9 @@ class CommitCounters:
     ) -> _Counter:
         """Add `items` to the counter value `last`, insert the result as a new row, and return it.
 
-        The counter's old row is kept, so that a queue restored from a backup can still detect that
-        the row has lost commits (I8). Raise _OutOfDate if the counter has a value in `copies` and
-        the old row differs from `last`.
+        The counter's old row is left unchanged, because a backup of the queue may hold a newer copy
+        of that row, which would reveal lost commits (I8). Raise _OutOfDate if the counter has a
+        value in `copies` and the old row differs from `last`.
         """
         if counter_id in copies:
             self._advance(counter_id, last, 0)

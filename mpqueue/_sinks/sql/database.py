@@ -104,9 +104,9 @@ class Database(Protocol):
     def track_insert(self, table: str) -> Callable[[], bool]:
         """Return a function that tells whether the outbox row just inserted awaits its commit.
 
-        The function returns False after a commit or rollback, or if the state is unknown. It does
-        not keep the connection alive, and is safe to call even after a connection pool has given
-        the connection to another thread.
+        The returned function gives False after a commit or rollback, or if the state is unknown.
+        That function does not keep the connection alive, and is safe to call even after a
+        connection pool has given the connection to another thread.
         """
 
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
@@ -195,8 +195,9 @@ def sync_visible_commits(database: Database) -> None:
     """Make the rows that were just read durable, in case their writer was killed mid-commit.
 
     SQLite can show the rows of a commit that was written but never synced, so sync its journal
-    files and their directory. Do not open the database file itself, because closing it would
-    release SQLite's locks. PostgreSQL syncs a durable commit before making it visible.
+    files and their directory. Do not open the database file itself, because closing any descriptor
+    of that file would release SQLite's locks. PostgreSQL syncs a durable commit before making it
+    visible.
     """
     if database.kind == "sqlite" and (file := database.address()):
         for path in f"{file}-wal", f"{file}-journal", os.path.dirname(file):

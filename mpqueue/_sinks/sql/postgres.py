@@ -127,10 +127,10 @@ class Postgres:
         """Return a function that tells, without a query, whether this transaction is still open.
 
         By the time of the check, a pool may have lent the connection to another thread, and a query
-        would run in that thread's transaction. This method therefore tags the transaction with a
-        SET LOCAL of _TAG_SETTING, which does not affect the running transaction. The setting
-        reverts when the transaction ends, and PostgreSQL 14 and later report that change to the
-        client.
+        would run in that thread's transaction. This method therefore tags the transaction by
+        turning on _TAG_SETTING with SET LOCAL. The setting is harmless, because it only supplies a
+        default for new transactions. It reverts when the transaction ends, and PostgreSQL 14 and
+        later report that change to the client without being asked.
         """
         with self._connection.lock:
             untagged = self._connection.info.parameter_status(_TAG_SETTING) == "off"
@@ -143,8 +143,9 @@ class Postgres:
             explicit = self._connection.info.transaction_status == status.INTRANS
             self.run(f"SET LOCAL {_TAG_SETTING} = on")
             # In pipeline mode, the server reports the setting only after a Sync message, which
-            # opening a nested pipeline sends. Do this only after an explicit BEGIN. Without one,
-            # the Sync would commit the transaction, so the transaction is left untracked.
+            # opening a nested pipeline sends. Do this only if the transaction began with an
+            # explicit BEGIN. A Sync would commit an implicit transaction, so leave such a
+            # transaction untracked.
             if pipelined and explicit:
                 with self._connection.pipeline():
                     pass
@@ -250,7 +251,8 @@ class Postgres:
     def try_relay_lock(self, table: str) -> Callable[[], object] | None:
         """Take an advisory lock for the session or, behind a pooler, only check that it is free.
 
-        A pooler's session outlives the relay and serves other clients, so it must not keep a lock.
+        A connection pooler such as PgBouncer reuses the server session for other clients after the
+        relay has exited, so a session lock might never be released.
         """
         # Detect a connection pooler. The backend process ID that a pooler reports to a new client
         # differs from the real one, which pg_backend_pid() returns.

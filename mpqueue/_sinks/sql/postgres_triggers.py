@@ -53,10 +53,10 @@ BEGIN
   RETURN NULL;
 END $$"""
 # The second trigger inserts the row with its owner's privileges. The insert changes lastval(),
-# which the application may rely on, so the trigger restores the old value. lastval() reports the
-# most recently advanced sequence. The trigger therefore advances a scratch sequence and sets it to
-# the old value. The final setval() resets that sequence so that other sessions cannot read the
-# value, and does not affect lastval().
+# which the application may rely on, so the trigger restores the old value. lastval() cannot be set
+# directly, but reports the value of the most recently advanced sequence. The trigger therefore
+# advances a scratch sequence and sets it to the old value. The final setval() resets the scratch
+# sequence, so that other sessions cannot read the value. That reset does not affect lastval().
 ADD_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE change text := current_setting('mpqueue.change', true);

@@ -133,9 +133,9 @@ class Sqlite:
             statement = "BEGIN IMMEDIATE"
             if self._attachments() if self._relay_lock else self._unsafe_attachments():
                 # BEGIN IMMEDIATE would also lock the attached databases. A relay would then wait
-                # for databases that it does not use, and require_atomic() could not tell which ones
-                # the transaction has written. This pragma locks only the main database, and changes
-                # no data.
+                # for databases that it does not use. Also, require_atomic() treats a locked
+                # database as one that the transaction has written. Use a pragma that locks only the
+                # main database and changes no data.
                 self.run("BEGIN")
                 statement = "PRAGMA main.incremental_vacuum(1)"
             sqlite_locks.retry(
@@ -161,8 +161,8 @@ class Sqlite:
             self._require_same_file()
             commit = self._connection.commit if self._always_open else lambda: self.run("COMMIT")
             # With a rollback journal, a commit blocks new readers and waits for the current ones to
-            # finish. Let it wait longer than other statements. If it timed out, new readers would
-            # start, and the next attempt would have to wait for them in turn.
+            # finish. Let the commit wait longer than other statements. Each timeout would let new
+            # readers start, so short attempts might never succeed.
             sqlite_locks.retry(self._connection, commit, 5 * self.lock_wait_ms)
         except BaseException:
             with contextlib.suppress(sqlite3.Error):

@@ -1,8 +1,9 @@
 """Find the SQLite triggers that could keep a change to a watched table from reaching the outbox.
 
 The conflict action FAIL ends a statement but keeps its changes, and RAISE(IGNORE) skips the
-remaining triggers of the current row. A change is lost if either happens after the write and before
-its item has been added. Three kinds of triggers, called *early* triggers, run in that interval:
+remaining triggers of the current row. If either happens after a row is written but before the
+outbox's trigger has added an item for it, the change is never reported. Three kinds of triggers,
+called *early* triggers, run in that interval:
 
 - AFTER triggers on the watched table that are TEMP, or that were created after `Outbox.watch()`.
 - Triggers that a foreign key action of the write fires, directly or through other triggers.
@@ -137,8 +138,8 @@ class _Schema:
 
 def _describe(trigger: _Trigger, action: str, remedy: str) -> str:
     return (
-        f"the trigger {trigger.name} can run before a change is recorded, and its {action} would "
-        f"keep the change but skip its item; {remedy}"
+        f"the trigger {trigger.name} can run before the outbox records a change, and its {action} "
+        f"would leave the change in the table without adding an item to the outbox; {remedy}"
     )
 
 

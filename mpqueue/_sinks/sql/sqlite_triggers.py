@@ -156,8 +156,9 @@ class _Mirror:
             # items to the outbox, because only the rowids have changed.
             aligned = f"EXISTS (SELECT 1 FROM {self._rowids} WHERE rowid = 2)"
             reporting = f"WHEN {aligned} "
-            # After a renumbering, `lowest` is minus infinity, so the comparisons below match every
-            # row. Otherwise it is NULL, so they match no row and SQLite need not scan the tables.
+            # A trigger has no IF statement, so `lowest` turns the refill on and off. After a
+            # renumbering, it is minus infinity, and `rowid > lowest` matches every row. Otherwise
+            # it is NULL, so no row matches and SQLite need not scan the tables.
             lowest = f"(SELECT -9e999 WHERE NOT {aligned})"
             before += [
                 f"DELETE FROM {self._name} WHERE mpqueue_id > {lowest}",
@@ -200,9 +201,9 @@ class _Mirror:
         # This selects the mirror row that an UPDATE changes in place. It selects nothing if the
         # update changed the key and another row now has the old key.
         source = f"{at_old} AND {current} AND ({same_key} OR NOT {exists} {live_old}))"
-        # `replaced` selects the mirror's copy of a row that REPLACE has overwritten. If the new row
-        # equals the old one, `stale` does not select that copy, although its deletion must be
-        # reported.
+        # `replaced` selects the mirror's copy of a row that REPLACE has overwritten. `stale` is not
+        # enough, because REPLACE can write an identical row. The mirror's copy is then not stale,
+        # but a delete and an insert must still be reported.
         replaced = f"{at_new} AND {current}"
         missing = f"NOT EXISTS (SELECT 1 FROM {mirror} WHERE {at_new})"
         copy = f"{self._copy} WHERE {live_new} AND {missing}"
@@ -226,10 +227,10 @@ class _Mirror:
                 f"DELETE FROM {self._candidate}",
             ]
 
-        # UPDATE OR REPLACE fires no AFTER UPDATE trigger if the deletion of a replaced row cascades
-        # to the row that is being updated. The replaced row would then stay in the mirror. The
-        # delete trigger of a child row therefore also removes the parent row from the mirror, if
-        # the parent is stale and has no children left.
+        # Suppose that UPDATE OR REPLACE on a child row replaces its own parent row. Deleting the
+        # parent cascades to the child, so no AFTER UPDATE trigger fires, and the parent would stay
+        # in the mirror. The child's delete trigger therefore also removes the parent from the
+        # mirror, if the parent is stale and has no children left.
         deleted = [f"{at_old} AND {stale}"]
         for pairs in self._cascades:
             parent = " AND ".join(f"{mirror}.{a} = OLD.{b}" for a, b in pairs)
@@ -242,8 +243,8 @@ class _Mirror:
                 *delete([at_old, at_new], f"({stale} OR {replaced}) AND NOT ({source})"),
                 f"UPDATE {mirror} SET ({self._targets}) = ({self._rows} WHERE {live_new}) "
                 f"WHERE {source}",
-                # If the update changed nothing and the mirror lacks the row, do not copy it. The
-                # trigger of the earlier write that added the row will do so.
+                # If the update changed nothing and the mirror lacks the row, do not copy the row.
+                # An enclosing write has added it, and that write's trigger has yet to run.
                 f"{copy} AND NOT ({same_key} AND {self._equal('OLD', 'NEW')})",
             ],
             "delete": [f"DELETE FROM {mirror} WHERE {rows}" for rows in deleted],
@@ -283,9 +284,10 @@ class _Mirror:
         )
         query = f"SELECT group_concat(quote(sql)) {schema} ?"
         known = text(self._database.read(query, [table])[0][0])
-        # The guards look up the outbox's own delete trigger in sqlite_master. Its row has the
-        # current name of the table, which may have been renamed. watch() creates this trigger after
-        # its other triggers on the table, so none of those counts as a newer trigger.
+        # The guards look up the outbox's own delete trigger in sqlite_master, for two purposes. Its
+        # `tbl_name` is the table's current name, even after a rename. Its rowid identifies the
+        # triggers that the application added later, because watch() creates the delete trigger
+        # after its other triggers on the table.
         own = f"FROM sqlite_master WHERE type = 'trigger' AND name = '{self.prefix}_delete'"
         # An AFTER trigger that is newer than the outbox's fires before it. With RAISE(FAIL) or
         # RAISE(IGNORE), it could skip the outbox's trigger without undoing the write. The second

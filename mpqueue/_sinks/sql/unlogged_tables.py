@@ -1,7 +1,8 @@
 """Refuse an inbox transaction whose whole effect a PostgreSQL crash would erase.
 
-A crash empties unlogged tables but preserves the inbox table and the acks. An unlogged table that
-is written together with a logged one is assumed to hold scratch data. Temporary tables are ignored.
+A crash empties unlogged tables but preserves the inbox table and the acks, so the lost work would
+never be repeated. A transaction that also writes a logged table is accepted, on the assumption that
+its unlogged tables hold only scratch data. Temporary tables are ignored.
 
 The transaction's locks show which tables it has written, even through views, triggers or functions.
 Reading pg_locks briefly blocks other sessions, so it is read only if the session's statistics show

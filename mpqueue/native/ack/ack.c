@@ -55,8 +55,9 @@ void mpq_resolve_commit(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    /* Ignore a failure to advance the ack window past an unresolved item. The window then still
-     * starts at that item, and the next call tries again. */
+    /* Advancing the ack window past an unresolved item can fail, for example if memory runs out.
+     * That is harmless here: the window then still starts at that item, and the next commit tries
+     * again. */
     (void)mpq_window_advance(consumer, 0, NULL);
     if (!consumer->record_open && !consumer->record_changed)
         return;
@@ -130,10 +131,11 @@ static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struc
 
 static MPQ_NOINLINE void resolve_mark(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    /* Before a held item is resolved, commit any earlier resolution. Resolving an item overwrites
-     * the attempt count in its header, so the count is backed up in case the consumer dies before
-     * the commit. All held items share one backup field (I2 in attempts.c). Without this commit,
-     * this item's backup could overwrite one that is still needed.
+    /* Resolving a held item overwrites the attempt count in its frame header. The count is
+     * therefore backed up first, so that it can be restored if the consumer dies before the commit.
+     * All held items share one backup field (I2 in attempts.c), and the previously resolved item
+     * needs its backup until its ack is committed. Commit any pending changes now, before this
+     * item's backup replaces that one.
      *
      * write_record() commits without waking waiting producers. It leaves record_changed set, so the
      * next mpq_resolve_commit() wakes them. */
@@ -158,8 +160,8 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
     }
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     const bool found = entry->seq == seq;
-    /* Writing the result into the item's file can raise SIGBUS and abort this function, so do it
-     * before updating the totals. */
+    /* Marking the item as resolved writes to its mapped file, which can raise SIGBUS and abort this
+     * function. Write the mark first, so that an aborted call leaves the totals unchanged. */
     if (found && MPQ_UNLIKELY(entry->marked))
         resolve_mark(consumer, entry);
     if (MPQ_LIKELY(seq >= record->window_start))
@@ -233,8 +235,9 @@ static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint6
  * - It has neither a lease nor a mark.
  * - Its ack bit is in the ack window word that is being modified (consumer->record.word_value).
  *
- * The fast path does not delete failure histories, so it acks nothing once the consumer has
- * recorded a failure. */
+ * An ack must also delete the item's failure history (see failure_history.c), which the fast path
+ * does not do. The fast path therefore acks nothing once this consumer has recorded a failure of
+ * any item. */
 static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seqs,
                               const uint64_t *tokens, uint32_t count)
 {

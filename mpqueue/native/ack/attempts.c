@@ -10,9 +10,10 @@
  * - The item's lease expired, and no other lease expired at the same time.
  * - This was the item's last allowed attempt, and nothing else was in flight.
  *
- * An item that has attempts left is retried no matter which item caused the failure. Every attempt
- * before the last allowed one is therefore also flagged as attributed when it ends. The exception
- * is an attempt that ends because the consumer crashes or closes with an error.
+ * Blame matters only for the last allowed attempt, because an item that has attempts left is
+ * retried in any case. An earlier attempt is therefore flagged as attributed when it ends, even if
+ * another item may have caused the failure. The exception is an attempt that ends because the
+ * consumer crashes or closes with an error, which stays unattributed.
  *
  * If the consumer dies with several items in flight, their attempts remain unattributed (see
  * ack/fairness.c and retry/isolation.c).
@@ -78,10 +79,10 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
         mpq_atomic_max(&consumer->queue->control->delayed_end,
                        entry->position + (entry->extent >> 5));
         consumer->cursor_dirty = true;
-        /* Keep the next consumer from dead-lettering this item for a failure that another item may
-         * have caused. A mark can store a due time only together with the `attributed` flag, so the
-         * next consumer will blame this item for its last failure. If the attempt is not really
-         * attributed, store a count below max_attempts, so that the item is retried. */
+        /* The format of a mark can store a due time only together with the `attributed` flag, which
+         * blames this item for its last failure. If another item may have caused that failure, the
+         * next consumer must not dead-letter this item because of the flag. In that case, store an
+         * attempt count below max_attempts, so that the item is retried. */
         const uint32_t limit = mpq_attempts_limit(consumer);
         if (!entry->attributed && limit != 0)
             attempts = (uint16_t)mpq_min64(attempts, limit - 1);

@@ -25,9 +25,10 @@ static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t
  * because the resolved mark overwrites the count in the item's frame header. */
 void mpq_attempts_save(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Undoes a resolved mark that a previous consumer wrote into an item's header but did not commit
- * before it died. The item gets back the attempt count that mpq_attempts_save() stored. Both the
- * stored header at `position` and the caller's copy, `header`, are updated. */
+/* Makes an item unresolved again. This is needed if a previous consumer marked the item as resolved
+ * in its frame header, but died before committing that change. The item gets back the attempt count
+ * that mpq_attempts_save() stored. Both the stored header at `position` and the caller's copy,
+ * `header`, are updated. */
 void mpq_attempts_restore(struct mpq_consumer *consumer, struct mpq_frame *header,
                           uint64_t position);
 
@@ -58,10 +59,10 @@ void mpq_attempts_defer(struct mpq_consumer *consumer);
  * count with mpq_entry_store(). */
 void mpq_attempts_refund(struct mpq_entry *entry);
 
-/* Called when the consumer closes. Sets the `attributed` flag of the items in flight (see
- * attempts.c). Without the flag, the next consumer would assume that this one crashed while it was
- * processing those items. Does nothing after mpq_consumer_set_failed(), because that close must be
- * treated as a crash.
+/* Called when the consumer closes. Records that the items in flight were not interrupted by a
+ * crash, by setting their `attributed` flags (see attempts.c). Without the flag, the next consumer
+ * would assume that this one crashed while it was processing those items. Does nothing after
+ * mpq_consumer_set_failed(), because that close must be treated as a crash.
  *
  * Two kinds of delivery are not flagged:
  * - A delivery that was not counted as an attempt.
@@ -69,9 +70,13 @@ void mpq_attempts_refund(struct mpq_entry *entry);
  *   item may have caused the close. */
 void mpq_attempts_attribute_on_close(struct mpq_consumer *consumer);
 
-/* Stores an item's attempt count and due time where the next consumer will find them. They are
- * written into the item's header if the item is delayed, has had several attempts or already has a
- * mark there. Otherwise, or if that write fails, only the count is stored, in shared memory. */
+/* Stores an item's attempt count and due time where the next consumer will find them. Both values
+ * are written into the item's frame header if any of these conditions holds:
+ * - The item is delayed.
+ * - The item has had more than one attempt.
+ * - The header already has a mark, that is, values from an earlier write.
+ *
+ * Otherwise, or if that write fails, only the attempt count is stored, in shared memory. */
 void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Stores an item's attempt count and due time in its header. This cannot fail if entry->marked is

@@ -137,8 +137,9 @@ bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment 
 {
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     /* If the last segment's file ends before the tail, it counts as truncated even if the missing
-     * items were already recorded as lost. Otherwise the scan would treat the segment as finished,
-     * and it would be reclaimed while producers are still appending to it. */
+     * items were already recorded as lost. Otherwise the consumer would take the end of the file
+     * for the end of the segment, and would reclaim a segment to which producers are still
+     * appending. */
     if (segment->generation == MPQ_POSITION_GEN(tail.position))
         return MPQ_POSITION_OFF(tail.position) > segment->bytes;
     /* If seq_at_end() fails, mpq_skip_corruption() calls it again and reports the error. */
@@ -319,8 +320,8 @@ static struct backlog count_backlog(struct mpq_consumer *consumer,
 }
 
 /* Returns an upper bound on the items lost in a range of unknown size (a "long range", see I1). The
- * bound is the number of items ever put, minus those that are resolved or counted elsewhere. It is
- * at least 1. Returns UINT64_MAX if the tail cannot be read. */
+ * bound is the number of items ever put, minus the resolved items and the unresolved items that
+ * were found outside the range. It is at least 1. Returns UINT64_MAX if the tail cannot be read. */
 static uint64_t long_range_limit(struct mpq_consumer *consumer)
 {
     struct mpq_tail_snapshot tail;
@@ -378,11 +379,12 @@ static void release_keys(struct mpq_consumer *consumer, const struct mpq_segment
 /* Returns the generation of the missing file that held the items of `range`, or 0 if it is unknown.
  * This is normally the generation in which the range starts.
  *
- * The exception is a range that starts in a placeholder generation, which never had a file or a
- * ring entry. When a rebuild of the control file finds items missing at the end of the log, it
- * skips one generation number. The consumer then finds no file for that number and reports the
- * loss. A placeholder can be recognized because the segment after it starts a new epoch. For a
- * placeholder, the result depends on which rebuild created it:
+ * The exception is a "placeholder", which is a generation number that never had a file or a ring
+ * entry. When a rebuild of the control file finds items missing at the end of the log, it skips one
+ * generation number on purpose, so that the consumer will find no file there and report the loss.
+ * The placeholder's number is not that of the lost file. A placeholder can be recognized because
+ * the segment after it starts a new epoch. If the range starts in a placeholder, the result depends
+ * on which rebuild created the placeholder:
  * - For the latest rebuild, it is the generation that the rebuild saved in
  *   control->missing_generation.
  * - For an earlier rebuild, it is 0. */

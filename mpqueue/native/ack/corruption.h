@@ -21,10 +21,10 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
 bool mpq_segment_is_truncated(struct mpq_queue *queue, const struct mpq_segment *segment,
                               uint64_t seq);
 
-/* Recomputes and commits the totals of resolved items and bytes. To do so, it counts the unresolved
- * items and subtracts them from the totals of all items ever put. If some unresolved items cannot
- * be counted, the result would be too high, so the total of resolved items is then never raised.
- * The caller holds consumer->mutex. */
+/* Recomputes and commits the totals of resolved items and bytes, as the items ever put minus the
+ * unresolved items that are found. If some unresolved items cannot be counted, as when a segment
+ * cannot be mapped, that difference is too high. In that case, the total of resolved items is never
+ * raised. The caller holds consumer->mutex. */
 void mpq_recount(struct mpq_consumer *consumer);
 
 /* Reports a loss: increments the loss_events statistic, posts MPQ_EVENT_LOSS, describes the loss in

@@ -138,9 +138,9 @@ mpq_status mpq_cursor_open(struct mpq_queue *queue, int *out, struct mpq_error *
     if (io->fstat(io, fd, &now) != 0)
         goto failed;
     if ((uint64_t)now.st_size < bytes) {
-        /* The file may be new, so sync its directory entry, and do so before extending it. The
-         * order matters if this process is killed, because the next process does not sync the
-         * directory if the file already has its full size. */
+        /* The file may be new, so sync its directory entry. Do so before extending the file,
+         * because a process that finds a full-size file does not sync the directory. In the
+         * opposite order, a kill between the two steps would leave the directory entry unsynced. */
         if (io->sync(io, mpq_dir_fd(queue)) != 0 || io->allocate(io, fd, bytes) != 0 ||
             io->sync(io, fd) != 0)
             goto failed;
@@ -186,11 +186,10 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
         if (head->number >= consumer->cursor_number) {
             consumer->cursor_number = head->number;
             consumer->moves_flushed = head->moved_items;
-            /* Set retries_stored_at to a wall-clock time that is no earlier than the moment when a
-             * previous consumer last stored a retry delay. If the clock later shows an earlier
-             * time, timer.c knows that the clock was set back. The slot's timestamp qualifies only
-             * if no delivery, nack or lease expiry has happened since the slot was written.
-             * Otherwise store 0, which means unknown. */
+            /* timer.c needs a wall-clock time by which the previous consumers had stored all their
+             * retry delays. If the clock later shows an earlier time, it must have been set back.
+             * The time at which this slot was written is such a time, unless a delivery, nack or
+             * lease expiry has happened since. In that case, store 0, which means unknown. */
             const bool current =
                 head->delivered_items + head->nacked_items + head->expired_leases ==
                 activity_count(queue->control);
@@ -290,8 +289,8 @@ static mpq_status try_write_slot(struct mpq_consumer *consumer, struct mpq_error
     const int slot = consumer->cursor_next;
     /* If items were moved to the tail since the last write, flush their copies first. Otherwise the
      * ack of an original could reach the disk before its copy, and a power cut would lose the item.
-     * Only moves under the durability policy `none` need this flush. The current policy is not
-     * checked, because it may have changed since the move. */
+     * Only an item that was moved under the durability policy `none` can have an unflushed copy.
+     * Flush under every policy nevertheless, because the policy may have changed since the move. */
     if (head->moved_items != consumer->moves_flushed &&
         (status = mpq_flush_now(queue, error)) != MPQ_OK)
         return status;
@@ -444,8 +443,9 @@ static void wake_writer(struct mpq_consumer *consumer)
 }
 
 /* Puts the cursor writer thread to sleep until it is woken or its next periodic check is due. If
- * the thread was not woken, it then flushes any items that are overdue under the policy `interval`.
- * It also tries again to free the segments that an earlier reclamation could not free. */
+ * the sleep times out, this function also does two periodic tasks:
+ * - It flushes any items that are overdue under the policy `interval`.
+ * - It tries again to free the segments that an earlier reclamation could not free. */
 static void writer_idle(struct mpq_consumer *consumer)
 {
     const bool unreclaimed = has_unreclaimed(consumer);

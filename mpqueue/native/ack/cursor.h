@@ -49,7 +49,9 @@ bool mpq_cursor_writer_retry(struct mpq_consumer *consumer);
  * - Previous consumers left segment files that must be freed.
  * - The durability policy is `interval`. */
 void mpq_cursor_writer_start(struct mpq_consumer *consumer);
-/* Writes all acks to disk. Updates both cursor slots if that allows segments to be reclaimed. */
+/* Writes all acks to disk. The cursor file has two slots, and a segment can be freed only when both
+ * show that its items are resolved. This function therefore writes both slots if that allows a
+ * segment to be freed. */
 mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

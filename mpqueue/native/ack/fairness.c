@@ -20,7 +20,7 @@
  * - An unread item is one that this consumer has not yet reached in the log.
  * - To postpone an item is to release it with a delay, which does not count as an attempt.
  * - An inherited item is one that an earlier consumer delivered but did not ack.
- * - A round is one delivery of each retry that is ready.
+ * - A round is a series of deliveries in which each ready item that is being retried comes up once.
  * - A pass is one call of drain().
  *
  * An item that qualifies is demoted when its delay or lease ends, when it is nacked without a
@@ -171,18 +171,20 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
      * postponed, not how often, so for an inherited item one postponement is enough. */
     if (!is_demoted(consumer, item->attempts, mpq_is_postponed(item)))
         return 0;
-    /* Demoted items are sorted by due time (I3). Use only a due time from the item's mark, which
-     * each retry updates. The due time given to a delayed put never changes, so it would give the
-     * item the same rank after every failure. */
+    /* Demoted items are sorted by due time (I3). Use only the due time of the latest retry, which
+     * is stored in the item's mark. Ignore a due time that was given when the item was put. That
+     * time never changes, so the item would keep its place ahead of the other demoted items however
+     * often it failed. */
     const uint64_t due = item->marked ? mpq_mark_decode(header->state).due : 0;
     /* An inherited item without a due time may have crashed the previous consumer. If max_attempts
      * is set, repeated crashes make the item a dead letter, so it cannot starve the others and need
      * not be demoted. */
     if (due == 0 && mpq_attempts_limit(consumer) != 0)
         return 0;
-    /* An item that was only postponed keeps its place if it became due before the oldest unread
-     * item was put. Without this rule, a series of short-lived consumers could each demote the item
-     * again, and it would never be delivered.
+    /* Do not demote an item that was only postponed (released with a delay) if it became due before
+     * the oldest unread item was put. Such an item has waited longer than every unread item.
+     * Without this rule, a series of short-lived consumers could each demote the item again, and it
+     * would never be delivered.
      *
      * The rule does not apply to an item that has failed twice. If such an item went first, its
      * failure could stop every consumer before any other item is delivered. */
@@ -231,8 +233,9 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
 }
 
 /* Records that the item was postponed (released with a delay). Returns true if more unread items
- * should now go ahead of the demoted items. That happens once per round, which is one delivery of
- * each retry that is ready (see I1). An item's first postponement always returns false. */
+ * should now go ahead of the demoted items. That happens once per round (see I1). For example, if
+ * ten ready items are postponed over and over, about one call in ten returns true. An item's first
+ * postponement always returns false. */
 static bool postpone(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     entry->postponements = entry->postponements == 0 ? 1 : 2;
@@ -261,11 +264,13 @@ uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_ent
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_releases *releases = &consumer->releases;
     const struct mpq_entry *watched = mpq_entry_of(consumer, releases->seq);
-    /* To detect a release loop (I4), count how often one item, `watched`, is released. Start to
-     * watch `entry` instead if `watched` is resolved or delayed, or turns out not to be part of a
-     * loop. A loop has at most n items, where n is the number of items that are ready or in flight.
-     * `watched` is therefore not part of one if more than n releases in a row are of other
-     * items. */
+    /* Detect an application that keeps reserving and releasing the same items (a "release loop",
+     * I4) by counting the releases of one item, `watched`. Start to watch `entry` instead in either
+     * of these cases:
+     * - `watched` is resolved or delayed.
+     * - No loop has been detected yet, and the last n + 1 releases were all of other items, where n
+     *   is the number of items that are ready or in flight. A loop has at most n items, so
+     *   `watched` would have come up again if it were part of one. */
     if (entry->seq == releases->seq) {
         releases->count++;
         releases->others = 0;

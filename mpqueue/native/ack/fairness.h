@@ -10,8 +10,9 @@
 /* Ready items are delivered in order of their rank in consumer->ready, lowest first. An item's rank
  * is normally its seq. An item that has failed or been postponed at least twice is usually
  * "demoted" (see fairness.c): it gets a rank in one of three higher ranges, which start at the
- * values below. The first two ranges are for the items that earlier consumers left unacked. Those
- * with a due time share one of the two ranges, and those without share the other.
+ * values below. The first two ranges are for the items that earlier consumers left unacked: one
+ * range for the items that have a due time, and one for those that have none. Each consumer chooses
+ * which of these groups gets the first range.
  *
  * The first range is also used for items that had to wait while another item was retried alone.
  * They are moved there when their wait ends (see retry/isolation.c). */
@@ -42,17 +43,19 @@ void mpq_fairness_begin_pass(struct mpq_consumer *consumer);
  * nor the next consumer treats them as overdue. */
 void mpq_fairness_restart_wait(struct mpq_consumer *consumer);
 
-/* Call this when the consumer closes. Calls mpq_fairness_restart_wait() if the program appears to
- * have stopped at an error. That is so if the last item that drain() delivered has failed, or is
- * still in flight with its attempt counted. */
+/* Call this when the consumer closes. If the program appears to have stopped at an error, calls
+ * mpq_fairness_restart_wait(), so that the next run still gets the healthy items before the failing
+ * ones. An error is assumed if the last item that drain() delivered has failed, or is still in
+ * flight and counts as an attempt. */
 void mpq_fairness_close(struct mpq_consumer *consumer);
 
 /* Called when an item is redelivered. `attempt` is the number of the attempt that is beginning.
  *
- * An item that failed twice under earlier consumers must wait until the unread items below
- * control->retry_turn_seq have been delivered. The start of a third or later attempt is taken as a
- * sign that this wait is over. The function then clears retry_turn_seq, so that the next consumer
- * chooses a new value (see inherited_turn() in fairness.c). */
+ * Items that failed twice under earlier consumers wait until the unread items below
+ * control->retry_turn_seq have been delivered. If a third or later attempt is beginning, such an
+ * item is probably getting its turn, so the limit has served its purpose. The function then clears
+ * retry_turn_seq, and the next consumer chooses a new limit (see inherited_turn() in
+ * fairness.c). */
 static inline void mpq_fairness_note_redelivery(struct mpq_consumer *consumer, uint32_t attempt)
 {
     if (attempt > 2)
@@ -85,7 +88,7 @@ bool mpq_fairness_ends_batch(struct mpq_consumer *consumer, const struct mpq_sca
  * cases:
  * - The item has now failed at least twice.
  * - The item has now been postponed (released with a delay) at least twice. This case applies only
- *   once per round, which is one delivery of each retry that is ready.
+ *   once per round. In a round, each ready item that is being retried is delivered once.
  *
  * Neither case applies if mpq_fairness_may_reorder() is false. */
 void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry, bool failed,
@@ -97,10 +100,11 @@ void mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *e
  * reordering is disabled (I6 in that file). */
 uint64_t mpq_fairness_note_release(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Returns true if the next unread item should be delivered before a ready item whose rank is
- * `rank`. The result depends on the ready item:
+/* Returns true if the next unread item should be delivered before a ready item whose rank (sort
+ * key) is `rank`. The result depends on the kind of ready item:
  * - If it has its normal rank, the result is false.
- * - If it is demoted, the result is true only if the unread item's seq is below others_end.
+ * - If it is demoted (see fairness.c), the result is true only if the unread item's seq is below
+ *   others_end.
  * - If it was ranked last so that an item can be retried alone (MPQ_RANK_DEFERRED), the result is
  *   true. */
 static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t rank)

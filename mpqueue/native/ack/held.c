@@ -5,9 +5,11 @@
  * copied and needs no disk space, so holding it works even if the queue or the disk is full. Below
  * the window start, an item is resolved unless its mark says that it is held.
  *
- * Resolving a marked item stores a resolved mark. Such marks are numbered consecutively, and each
- * takes effect only when `committed_mark_number` in the consumer record or cursor slot reaches its
- * number. The marks, the count of held items and the totals therefore agree after any crash.
+ * To resolve an item that has a mark, the consumer replaces the mark with a "resolved mark", which
+ * contains a serial number. A resolved mark takes effect only when `committed_mark_number` in the
+ * consumer record (or, after a reboot, in the cursor slot) has reached that serial number. The
+ * count of held items and the totals are saved together with `committed_mark_number`, so they agree
+ * with the marks after any crash.
  *
  * I1. A mark is stored before the consumer record that depends on it is committed.
  * I2. A mark and its frame are durable before the cursor slot that depends on them is written.
@@ -123,10 +125,10 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
         segment->holes < (consumer->held.disk_short ? MPQ_HOLES_ALL : MPQ_HOLES_LARGE))
         return true;
     const uint32_t limit = mpq_load(queue->control->max_segments) - 1;
-    /* Normally, trimming starts once the number of detached segments reaches one quarter of
-     * max_segments. If all remaining items of this segment are delayed, it starts at three
-     * quarters. That gives compaction time to move those items to the tail, which frees the whole
-     * file. */
+    /* Trimming normally starts once the number of detached segments reaches one quarter of
+     * max_segments. If all remaining items of this segment are delayed, wait until it reaches three
+     * quarters. That gives compaction time to move the delayed items to the tail, which frees the
+     * whole file instead of only part of it. */
     const uint32_t quarters = segment->active != 0 ? 1 : 3;
     return (consumer->held.disk_short || 4 * consumer->held.detached >= quarters * limit) &&
            2 * mpq_held_weight(segment) <= mpq_detached_bytes(queue, segment->trimmed_bytes);
@@ -253,9 +255,9 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
     /* Flush the log first in either of these cases:
      * - A frame with a mark has not been flushed.
      * - A delayed put below the window start has not been flushed. Suppose that a producer died
-     *   while it published a batch of delayed items, and the consumer canceled the batch. The
-     *   frames that were already published had marks that said that they were held. If those marks
-     *   are on disk but the cancellation is not, the items would reappear after a power cut. */
+     *   while publishing a batch of delayed items, and the consumer canceled the batch. A delayed
+     *   item is marked as held from the moment it is published. If those marks are on disk but the
+     *   cancellation is not, the canceled items would reappear as held items after a power cut. */
     const uint64_t puts_end =
         mpq_min64(mpq_load(queue->control->delayed_end), consumer->record.window_position);
     const bool unflushed =

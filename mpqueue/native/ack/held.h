@@ -26,8 +26,9 @@ struct mpq_held_segment {
     /* The range of byte offsets in the file in which marks were written since the last sync. The
      * range is empty if dirty_to is 0. */
     uint64_t dirty_from, dirty_to;
-    /* The highest mark number among the resolved marks in this segment's frames (see held.c). The
-     * file is kept until both cursor slots have saved that number. */
+    /* When the consumer marks an item as resolved in its frame, it writes a serial number into the
+     * mark (see held.c). This is the highest such number in this segment. The file is kept until
+     * both cursor slots have saved that number. */
     uint64_t last_mark_number;
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 if not started */
     /* Once the disk blocks of the resolved items have been freed (see trim.c), this is the number
@@ -64,7 +65,8 @@ static inline uint64_t mpq_held_weight(const struct mpq_held_segment *segment)
     return segment->bytes + (uint64_t)segment->items * 64;
 }
 
-/* Returns true if a detached segment should be trimmed, which is so in two cases:
+/* Returns true if a detached segment should be trimmed, that is, if the disk blocks of its resolved
+ * items should be freed. That is so in two cases:
  * - Its held items fill at most half of it, and space is short. Space is short if the disk is
  *   nearly full or too many segments are detached.
  * - An earlier trim left blocks that should now be freed. For example, it skipped small runs of
@@ -92,9 +94,10 @@ void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segm
  * notes whether any of their space can be freed. */
 void mpq_held_count_detached(struct mpq_consumer *consumer);
 
-/* Sets held.disk_short if the disk is so full that detached segments must give up space. That is
- * the case if there are detached segments, and the free space is less than their total size plus
- * DISK_MARGIN further segments. */
+/* Updates held.disk_short, which tells the consumer to free disk space in the detached segments
+ * (old files that are kept for a few unresolved items). The flag is true if there are such
+ * segments, and the free disk space is less than their total size plus DISK_MARGIN further
+ * segments. */
 void mpq_held_check_disk(struct mpq_consumer *consumer);
 
 /* Returns true if the disk would be nearly full after allocating more segment files. `segments` is

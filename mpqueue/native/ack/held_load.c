@@ -1,9 +1,10 @@
 /* held_load.c - Find the held items that previous consumers left, by reading the marks of all
  * frames below the window start.
  *
- * I1. The previous consumer may have marked an item as resolved and died before committing that
- *     mark's number. The item is then marked as held again. Otherwise this consumer would reuse the
- *     number for another item, and committing it would resolve both items.
+ * I1. The previous consumer may have marked an item as resolved and died before committing the
+ *     mark's serial number (see held.c). This consumer marks such an item as held again. Otherwise
+ *     it would reuse the serial number for another item, and committing that number would resolve
+ *     both items.
  * I2. The previous consumer may have died before it synced its marks, so they are synced before
  *     the next cursor write.
  * I3. Each held item that the consumer record counts is either found or reported as lost. */
@@ -84,9 +85,8 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
 }
 
 /* If `iter` has skipped corrupt data where item `seq` was expected, releases that item's
- * deduplication key. This is needed for an item that was moved to the tail. The caller releases
- * keys by looking up the current seqs of the missing items, but the key of a moved item is listed
- * under the seq that the item had before the move. */
+ * deduplication key. The caller also releases keys by seq, but that misses an item that was moved
+ * to the tail, whose key is still listed under the seq that the item had before the move. */
 static void release_corrupt(struct mpq_queue *queue, const struct mpq_frame_iter *iter,
                             uint64_t seq)
 {

@@ -52,9 +52,10 @@ struct mpq_isolation {
      * the monotonic time at which it stops waiting, or 0 if no wait has begun. */
     uint64_t wait_end_ns;
     uint64_t waiting_seq; /* the suspect that is waiting for the items in flight, or 0 */
-    /* A suspect waits until wait_end_ns for the items in flight to finish. If some do not, these
-     * fields identify the oldest such delivery, so that later suspects do not wait for it again.
-     * Both are 0 until that happens. */
+    /* Before a suspect is retried alone, the consumer waits for the items in flight to finish. If
+     * that wait times out, these fields identify the oldest delivery that is still in flight, so
+     * that later suspects do not wait for the same delivery again. Both fields are 0 until a wait
+     * has timed out. */
     uint64_t long_job_seq, long_job_token;
     /* Suspects and other items take turns at being delivered. This is when the suspects' current
      * turn began, or 0. */
@@ -84,15 +85,16 @@ struct mpq_copies {
 struct mpq_fairness { /* see fairness.c */
     /* Unread items below this sequence number are delivered before the demoted items. */
     uint64_t others_end;
-    /* The value of control->retry_turn_seq when this consumer opened. Unless it is 0, unread items
-     * below this seq go before the items that failed twice under earlier consumers. */
+    /* Items that failed at least twice under earlier consumers wait until the unread items below
+     * this seq have been delivered. This is the value that control->retry_turn_seq had when this
+     * consumer opened. It is 0 if the earlier consumers left no such limit. */
     uint64_t inherited_turn_seq;
     /* This orders the demoted items that earlier consumers left. If it is true, those without a due
      * time are delivered before those with one (I3 in fairness.c). */
     bool undelayed_first;
-    /* How many more times items can be postponed (released with a delay) before others_end is
-     * raised to let more unread items go first. The first postponement of an item does not
-     * count. */
+    /* A countdown of postponements (releases with a delay). A postponement that finds it at 0
+     * raises others_end, so that more unread items go first, and restarts the countdown. The first
+     * postponement of each item is ignored. */
     uint64_t round_left;
     /* The put time of the oldest item that was unread when the consumer opened, or 0. */
     uint64_t oldest_unread_at;
@@ -100,9 +102,9 @@ struct mpq_fairness { /* see fairness.c */
     /* The lowest rank that the current drain() does not deliver. It is the rank of the first item
      * to be demoted after that drain() began, so such items are left for a later drain(). */
     uint64_t pass_end;
-    /* The seq at which the demoted items have waited long enough. If the first unread item of the
-     * current drain() has at least this seq, drain() delivers the demoted items before the unread
-     * items. Otherwise, or if this is 0, drain() delivers the demoted items last. */
+    /* Decides whether the current drain() delivers the demoted items (see fairness.c) first or
+     * last. They go first if the first unread item has at least this seq, which shows that many
+     * items have already overtaken them. They go last otherwise, or if this is 0. */
     uint64_t pass_turn_seq;
     uint64_t next_pass_turn_seq; /* the value of pass_turn_seq for the next drain() */
     uint64_t pass_seq; /* the item that drain() delivered most recently, or 0 */
@@ -165,11 +167,10 @@ struct mpq_consumer {
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
     bool compacting; /* A thread is copying delayed items out of an old segment to free it. */
-    /* The number of items that compaction has moved to the tail during the current reserve. A
-     * reserve of n items stops compacting once this count reaches n, so that compaction cannot
-     * delay the reserve for long. Each batch of moves adds BATCH_ITEMS (see retry/compaction.c),
-     * even if the batch was smaller. The count is reset when a reserve delivers an item or finds
-     * none. */
+    /* Limits how long compaction can delay a reserve: a reserve of n items stops compacting once
+     * this count reaches n. Each batch of items that compaction moves to the tail adds BATCH_ITEMS
+     * (see retry/compaction.c), even if the batch was smaller. The count is reset when a reserve
+     * delivers an item or finds none. */
     uint64_t compacted;
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t open_first, open_end; /* bounds on the seqs that can be acked; see deliveries.h */
@@ -180,16 +181,18 @@ struct mpq_consumer {
     struct mpq_segment *segment; /* reference to the most recently read segment */
     struct mpq_segment *view; /* reference to the newest mapping for zero-copy views */
     struct mpq_consumer_snapshot record;
-    /* `record` has changes to the ack window that are not in shared memory yet. */
+    /* True if record.word_value has ack bits that are not in shared memory yet. */
     bool record_open;
-    /* `record` has changes outside the ack window that are not in shared memory yet. */
+    /* True if another part of `record`, such as the window start, needs to be committed to shared
+     * memory. */
     bool record_changed;
     bool blocked_on_claim; /* Reading stopped at an item that its producer is still writing. */
     /* The position at which a waiting reserve found an item that a live producer was still writing,
      * or 0. */
     uint64_t claimed_at;
-    /* The position of the last unfinished put that blocked delivery, and the time at which to
-     * report it. That time is UINT64_MAX once the put has been reported. */
+    /* stall_position is the position of the last unfinished put that blocked delivery. If that put
+     * still blocks delivery at the time stall_report_ns, a warning is posted and stall_report_ns
+     * becomes UINT64_MAX. */
     uint64_t stall_position, stall_report_ns;
     /* The number of consecutive times that a reserve has waited while the log had new frames that
      * could not be read yet, for example because they were not flushed. */
@@ -259,9 +262,10 @@ static inline struct mpq_entry *mpq_window_entry(struct mpq_consumer *consumer, 
     return &consumer->entries[seq & consumer->entry_mask];
 }
 
-/* Returns the entry of `seq`, whether held or in the ack window. If there is none, returns an
- * unrelated entry instead of NULL, so the caller must check entry->seq. The pointer is valid until
- * the next mpq_resolve_commit(), which can move entries out of the ack window. */
+/* Returns the entry (the in-memory state) of item `seq`, whether the item is held or in the ack
+ * window. If there is none, returns an unrelated entry instead of NULL, so the caller must check
+ * entry->seq. The pointer is valid until the next mpq_resolve_commit(), which can move entries out
+ * of the ack window. */
 static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint64_t seq)
 {
     struct mpq_entry *entry = mpq_window_entry(consumer, seq);

@@ -55,10 +55,10 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
         return true;
     if (mpq_load(control->durability) != MPQ_DURABILITY_NONE)
         return false;
-    /* The file will be reused now, but must be deleted if the policy later changes from `none`. It
-     * must therefore still be recognized as slow to flush after the reuse. Only files up to
-     * generation large_body_generation count as slow, and reuse gives the file a higher generation.
-     * Raise large_body_generation to the highest generation that the file can get. */
+    /* This file is slow to flush, and must be deleted instead of reused if the policy later changes
+     * from `none`. Only files whose generation is at most large_body_generation count as slow, but
+     * reuse gives this file a new, higher generation. Raise large_body_generation to the highest
+     * generation that the file can get, so that the file still counts as slow. */
     mpq_atomic_max(&control->large_body_generation, MPQ_POSITION_GEN(mpq_tail_position(control)) +
                                                         mpq_load(control->keep_segments) + 1);
     return true;
@@ -121,9 +121,10 @@ static void expire_kept(struct mpq_queue *queue, uint64_t oldest)
         (void)free_segment(queue, generation, &kept);
 }
 
-/* Unlinks a freed segment's name a second time. A stalled producer may create a file with that name
- * after the first unlink but before oldest_generation advances. Either that producer sees the new
- * oldest_generation and removes its file (log/segment_prepare.c), or this call removes it. */
+/* Unlinks a freed segment's name a second time. A producer that was suspended while preparing that
+ * segment may create the file again, after the first unlink but before oldest_generation advances.
+ * Such a file is always removed: either the producer sees the new oldest_generation and removes the
+ * file itself (log/segment_prepare.c), or this call does. */
 static void unlink_again(struct mpq_queue *queue, uint64_t generation)
 {
     char name[MPQ_NAME_MAX];
@@ -131,7 +132,8 @@ static void unlink_again(struct mpq_queue *queue, uint64_t generation)
     (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
 }
 
-/* Returns the retention period, which is the `retain` option or this handle's higher minimum. */
+/* Returns how long resolved segments are kept. That is the `retain` option, or the minimum set by
+ * mpq_retain_at_least() if the minimum is longer. */
 static uint64_t retention_ns(struct mpq_queue *queue)
 {
     return mpq_max64(mpq_load(queue->control->retain_ns), mpq_load(queue->min_retention_ns));
@@ -221,10 +223,12 @@ static void start_retention(struct mpq_consumer *consumer, uint64_t end)
     mpq_mutex_unlock(&consumer->mutex);
 }
 
-/* Returns true if the `retain` option keeps this segment. The caller frees segments in order, so
- * the later segments are then kept too. Returns false for a segment that still has unresolved
- * items, because its retention period has not started. The caller keeps the file of such a segment,
- * but goes on to free the later ones. */
+/* Returns true if the `retain` option still keeps this segment. The caller frees segments in order,
+ * so it then stops and keeps the later segments too.
+ *
+ * Returns false for a segment that has unresolved items, because its retention period has not
+ * started. The caller keeps the file of that segment for those items, but goes on to free the later
+ * segments. */
 static bool retained_in_ring(struct mpq_queue *queue, uint64_t generation)
 {
     const uint64_t since = mpq_load(mpq_ring_at(queue, generation)->freed_at);

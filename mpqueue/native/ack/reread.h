@@ -16,9 +16,10 @@ struct mpq_scan_result {
     mpq_status status; /* why the scan stopped */
 };
 
-/* Returns true if the item was released with a delay, as opposed to being put or nacked with one.
- * Only a release leaves a mark that has a due time but no attempts. If the item has any attempts, a
- * release cannot be told from a nack, and the result is false. */
+/* Returns true if the item was released with a delay, as opposed to being put or nacked with one. A
+ * release is recognized by a mark (the retry state in the frame header) that has a due time but an
+ * attempt count of 0. If the count is not 0, a release cannot be told from a nack, and the result
+ * is false. */
 static inline bool mpq_is_postponed(const struct mpq_scan_result *frame)
 {
     return frame->marked && frame->attempts == 0 &&

@@ -5,9 +5,10 @@
  * shorten the remaining delay but never extends it.
  *
  * I1. An entry is in consumer->delays if and only if its state is MPQ_ENTRY_DELAYED.
- * I2. A newly scanned item cannot overtake a delayed item that has the same due time. To ensure
- *     this, the scan treats an item as due only if its deadline had passed by delays_checked_ns,
- *     the time at which the delayed items were last checked.
+ * I2. A newly scanned item cannot overtake an older delayed item that has the same due time. To
+ *     ensure this, the scan compares the new item's deadline with delays_checked_ns instead of the
+ *     current time. Every delayed item that was due by delays_checked_ns has already been made
+ *     ready.
  * I3. control->delayed_items is the number of entries that are delayed or being moved. */
 #include "ack/timer.h"
 
@@ -38,10 +39,10 @@ uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer)
 /* Detects whether the wall clock was set. Returns the amount to add to wall_offset, or 0 if the
  * clock was not set.
  *
- * The monotonic clock is read before and after the wall clock, so that a pause between the reads is
- * not mistaken for a change. If the clock really was set, such a pause can only make the result too
- * low. The consumer then underestimates the wall-clock time, so a delay may end slightly late, but
- * never early. */
+ * The monotonic clock is read before and after the wall clock, so that a thread that is paused
+ * between the reads does not mistake the pause for a change of the clock. If the clock really was
+ * set, such a pause can only make the result too low. The consumer then underestimates the
+ * wall-clock time, so a delay may end slightly late, but never early. */
 static int64_t clock_step(const struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;

@@ -33,8 +33,9 @@
 struct trim {
     struct mpq_queue *queue;
     struct mpq_segment *mapping;
-    /* The highest mark number that both cursor slots have saved. An item whose resolved mark has a
-     * higher number still counts as held. */
+    /* Each resolved mark has a serial number (see held.c), and this is the highest number that both
+     * cursor slots have saved. An item whose mark has a higher number could become unresolved again
+     * after a power cut, so its blocks must be kept. */
     uint64_t committed_mark_number;
     uint64_t min_hole; /* in bytes */
 };
@@ -90,8 +91,8 @@ static bool is_private(const struct trim *trim)
 }
 
 /* Frees the disk blocks of a segment's resolved items. Returns how many bytes of the segment still
- * count toward max_segments. Returns 0 if a zero-copy view, backup or hard link may need the
- * blocks, so that the caller must try again later. */
+ * count toward max_segments. Returns 0 without freeing any blocks if a zero-copy view, backup or
+ * hard link may need them. The caller must then try again later. */
 static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segment *segment)
 {
     struct mpq_queue *queue = trim->queue;

@@ -74,8 +74,9 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
         view->bytes = item->segment->bytes;
         struct mpq_segment *previous = NULL;
         local = mpq_consumer_lock_if_local(consumer);
-        /* The caller gets one reference. The consumer caches a second one, unless it was inherited
-         * through fork() or its handle is closed. */
+        /* The caller gets one reference to the mapping, and the consumer caches a second one. The
+         * consumer caches none if `local` is false, which means that this process is a forked child
+         * or that the queue handle is closed. */
         mpq_store(view->references, local ? 2 : 1);
         if (local) {
             previous = consumer->view;

@@ -25,10 +25,13 @@ struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
                                     const struct mpq_scan_result *frame,
                                     enum mpq_entry_state state);
 
-/* Moves the window start past the items that are resolved or should be held (see window.c). If
- * `seq` is still beyond the end of the window, more items become held until `seq` fits or the
- * window is empty. Pass 0 if no particular seq is needed. Fails if an item cannot be held. The
- * caller must commit the consumer record before it resolves another item. */
+/* Moves the start of the ack window past the resolved items. Also moves it past the unresolved
+ * items that window.c lists, which are from then on tracked individually as "held" items. If the
+ * window still has no bit for item `seq`, holds more items until it has one or is empty. Pass 0 if
+ * no particular seq is needed.
+ *
+ * Fails if an item cannot be held, for example because memory ran out. The caller must commit the
+ * consumer record before it resolves another item. */
 mpq_status mpq_window_advance(struct mpq_consumer *consumer, uint64_t seq, struct mpq_error *error);
 
 #endif

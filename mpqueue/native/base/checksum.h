@@ -45,8 +45,8 @@ XXH64_INLINE uint64_t xxh64_avalanche(uint64_t hash)
 }
 
 /* Reads `bytes` bytes (at most 8) at from[at] and returns them as an integer. If `copies` is set,
- * also stores them at to[at]. The empty asm keeps the compiler from reading the source twice, so
- * the hash matches the copy even if the source changes. */
+ * also stores them at to[at]. The empty asm statement keeps the compiler from reading the source
+ * twice. The hashed bytes thus equal the copied bytes even if another thread changes the source. */
 XXH64_INLINE uint64_t xxh64_read(bool copies, uint8_t *to, const uint8_t *from, size_t at,
                                  size_t bytes)
 {

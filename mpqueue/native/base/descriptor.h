@@ -21,9 +21,11 @@ int mpq_descriptor_get(mpq_io *io, const struct mpq_descriptor *descriptor);
 /* Stats the file with one system call. Returns -1 if that fails or if the stored number no longer
  * refers to the file. */
 int mpq_descriptor_stat(mpq_io *io, const struct mpq_descriptor *descriptor, struct stat *out);
-/* Returns the stored file descriptor, first reopening `name` if other code has closed the
- * descriptor. Returns -1 if `name` cannot be opened or is now a different file. Also returns -1 if
- * no descriptor is stored, for example because mpq_descriptor_close() was called. Thread-safe. */
+/* Returns the stored file descriptor. If other code has closed that descriptor, the function opens
+ * `name` again and stores and returns the new descriptor. The function is thread-safe. It returns
+ * -1 in these cases:
+ * - `name` cannot be opened, or is now a different file.
+ * - No descriptor is stored, for example because mpq_descriptor_close() was called. */
 int mpq_descriptor_reopen(mpq_io *io, struct mpq_descriptor *descriptor, int dirfd,
                           const char *name, int flags);
 void mpq_descriptor_close(mpq_io *io, struct mpq_descriptor *descriptor);

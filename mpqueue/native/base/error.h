@@ -20,9 +20,9 @@ mpq_status mpq_fail_open(struct mpq_error *error, const char *path, const char *
 /* Reports a failed memory allocation for the queue at `path`, and returns MPQ_MEMORY. */
 mpq_status mpq_fail_alloc(struct mpq_error *error, const char *path);
 
-/* Examines the errno of a failure to open or read a file. Returns true if the file itself may still
- * be intact, as with EMFILE or EIO. Returns false if the errno shows that the file is missing,
- * inaccessible or not a regular file. */
+/* Given the errno from a failure to open or read a file, returns true if the error proves nothing
+ * about the file itself, as with EMFILE (too many open files) or EIO. Returns false if the error
+ * shows that the file is missing, inaccessible or not a regular file. */
 bool mpq_errno_is_inconclusive(int code);
 
 /* Like mpq_errno_is_inconclusive(), for the error from a failed attempt to map a segment. */

@@ -41,8 +41,9 @@ static int reserve_standard_streams(void)
             fd = open("/", O_PATH | O_CLOEXEC);
         if (fd < 0)
             return -1;
-        /* If open() returned a higher number, another thread has reused the closed standard
-         * descriptor in the meantime, so the new descriptor is not needed. */
+        /* open() returns the lowest free number. A result above 2 therefore means that another
+         * thread has just opened a file as descriptor `stream`, so the placeholder is not
+         * needed. */
         if (fd > STDERR_FILENO)
             close(fd);
     }
@@ -52,8 +53,10 @@ static int reserve_standard_streams(void)
 /* Gives a new file the owner and group of the queue, so that the queue's other users can access the
  * file. The owner and group are copied from the meta file or, if there is none, from the directory
  * `dirfd`. `inside_queue` is false if `dirfd` is the queue's parent directory, which has no meta
- * file to copy from. A process that does not run as root sets only the group, and can do so only if
- * it belongs to that group. */
+ * file to copy from.
+ *
+ * Only root can set the owner. Any other process sets just the group, which succeeds only if the
+ * process belongs to that group. */
 static void inherit_owner(int fd, int dirfd, bool inside_queue)
 {
     struct stat model;
@@ -61,8 +64,8 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
     if (!inside_queue || fstatat(dirfd, "meta", &model, AT_SYMLINK_NOFOLLOW) != 0) {
         if (fstat(dirfd, &model) != 0)
             return;
-        /* There is no meta file, so copy the directory's owner and group. Do not copy them if the
-         * directory's group is unlikely to share the queue, which is assumed in two cases:
+        /* There is no meta file, so use the directory's owner and group. They are not copied in two
+         * cases, in which the directory's group probably has nothing to do with the queue:
          * - The directory is world-writable, like /tmp.
          * - The directory is the queue's parent, and its group cannot write to it.
          *
@@ -76,8 +79,9 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
     (void)!fchown(fd, root ? model.st_uid : (uid_t)-1, model.st_gid);
 }
 
-/* Like fstatat, but does not request timestamps. Since Linux 6.13, reading a file's timestamps
- * makes the next write update them, so the next flush would also have to write the inode. */
+/* Like fstatat, but does not request timestamps. Since Linux 6.13, if a file's timestamps have been
+ * read, the next write to the file updates them. The following flush would be slower, because it
+ * would also have to write the inode. */
 static int stat_without_times(int fd, const char *name, int flags, struct stat *out)
 {
     struct mpq_statx now;
@@ -437,8 +441,9 @@ extern int sem_clockwait(sem_t *, clockid_t, const struct timespec *) __attribut
 
 static int sys_sem_wait(mpq_io *io, void *sem, uint64_t timeout_ns)
 {
-    /* Without sem_clockwait, the deadline is a wall-clock time. On musl, setting the system clock
-     * still cannot prolong the sleep, because musl converts the deadline back to an interval. */
+    /* The fallback, sem_timedwait(), takes a wall-clock deadline, so setting the system clock back
+     * could prolong the sleep. That cannot happen with musl, which converts the deadline to a
+     * relative timeout. */
     uint64_t until = (sem_clockwait ? sys_monotonic_ns(io) : sys_wall_ns(io)) + timeout_ns;
     struct timespec deadline = {(time_t)(until / NS), (long)(until % NS)};
     return sem_clockwait ? sem_clockwait(sem, CLOCK_MONOTONIC, &deadline)

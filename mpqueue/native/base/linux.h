@@ -17,9 +17,10 @@ uint64_t mpq_process_pid_namespace(mpq_io *io);
 /* Stores this process's command name, padded with NUL bytes, or an empty string if unknown. */
 void mpq_process_name(mpq_io *io, char name[16]);
 
-/* Creates a marker, which is an inaccessible mapping of `fd` whose file offset encodes `id`. Other
- * processes can see it in /proc until it is unmapped, or the process exits or calls exec(). Returns
- * NULL on failure. */
+/* Creates a marker, which lets other processes check that this process still has a queue open. The
+ * marker is an inaccessible mapping of `fd` whose file offset encodes `id`. It appears in
+ * /proc/<pid>/maps until it is unmapped, or the process exits or calls exec(). Returns NULL on
+ * failure. */
 void *mpq_marker_map(int fd, uint64_t id);
 void mpq_marker_unmap(void *marker);
 
@@ -38,9 +39,9 @@ uint64_t mpq_filesystem_free_bytes(mpq_io *io, int fd);
 /* Returns true if `fd` is known to be on overlayfs. */
 bool mpq_filesystem_is_overlay(mpq_io *io, int fd);
 
-/* On btrfs, disables copy-on-write for new files in the directory. On overlayfs, which may hide a
- * btrfs filesystem, also tries to do so. Returns -1 if the attempt fails on btrfs, and otherwise
- * 0. */
+/* Disables copy-on-write for new files in the directory if it is on btrfs. The function also tries
+ * this on overlayfs, because the underlying filesystem may be btrfs. Returns -1 if the attempt
+ * fails on btrfs. Returns 0 in all other cases, including a failure on overlayfs. */
 int mpq_filesystem_disable_cow(mpq_io *io, int dirfd);
 
 /* Returns a zeroed page that the kernel zeroes again in a forked child, or NULL on failure. */
@@ -72,8 +73,8 @@ bool mpq_signal_is_fault(const siginfo_t *info);
 /* Returns true if this process sent the signal to itself with raise(). Async-signal-safe. */
 bool mpq_signal_is_from_raise(const siginfo_t *info);
 
-/* Returns false if the file that `path` names can depend on a working directory or a file
- * descriptor. That is assumed for a relative path and for any path under /proc or /dev/fd. */
+/* Returns true if `path` names the same file regardless of the process's working directory and file
+ * descriptors. That is assumed for every absolute path outside /proc and /dev/fd. */
 bool mpq_path_is_fixed(const char *path);
 
 #endif

@@ -29,8 +29,10 @@
 
 /* Excludes a function from GCC's ThreadSanitizer. Use it on functions that make a page dirty by
  * ORing zero into one of its words. The operation changes no data, but the sanitizer reports a race
- * if another thread is using that word. A suppression file cannot reliably hide the report, because
- * suppressions match stack traces, and the sanitizer discards the stack traces of old accesses. */
+ * if another thread is using that word.
+ *
+ * A suppression file cannot reliably hide that report. Suppressions are matched against stack
+ * traces, and the sanitizer does not keep the stack traces of old accesses. */
 #ifdef __SANITIZE_THREAD__
 #define MPQ_ONLY_TOUCHES __attribute__((no_sanitize_thread, noinline))
 #else

@@ -166,10 +166,11 @@ static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies
 mpq_status mpq_copies_load(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* Skip the search if no copy can exist, which is certain only if both counters are 0. Checking
-     * moved_items is not enough, because a power cut can reset it to 0 although copies have reached
-     * the disk. Such a power cut also loses the acks of the originals, which are saved together
-     * with moved_items. The originals are then held items again, so held_items is not 0. */
+    /* Skip the search if compaction cannot have copied any item, which is certain only if both
+     * counters are 0. moved_items alone can be 0 although copies exist, because a power cut can
+     * lose its latest value. However, moved_items is saved together with the acks of the originals,
+     * so such a power cut loses those acks too. The originals then count as held items, and
+     * held_items is not 0. */
     if (mpq_load(consumer->queue->control->moved_items) == 0 && consumer->record.held_items == 0)
         return MPQ_OK;
     struct delayed_copies copies = {0};

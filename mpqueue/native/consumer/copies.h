@@ -6,9 +6,9 @@
 #include "include/mpq.h"
 #include "ack/reread.h"
 
-/* Finds the copies of delayed items that earlier consumers made. If a crash left an original in the
- * queue without its due time, restores the due time from the copy. Call this after
- * mpq_held_load(). */
+/* Finds the delayed items that compaction copied to the tail under earlier consumers. A crash
+ * during compaction can leave the original in the queue too, with its due time erased. This
+ * function restores that due time from the copy. Call this after mpq_held_load(). */
 mpq_status mpq_copies_load(struct mpq_consumer *consumer, struct mpq_error *error);
 
 static inline bool mpq_copies_unread(const struct mpq_consumer *consumer)

@@ -106,10 +106,11 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
     return STEP_CONTINUE;
 }
 
-/* Corrects the mark of the next unread item if a crash has left it in disagreement with the ack
- * window. `acked` is true if the window records the item as resolved. The window takes precedence,
- * but the mark must be right too: once the window has moved past the item, the mark is the only
- * record of the item's state. */
+/* An item's ack can be recorded in two places: in the ack window, and in the mark in its frame
+ * header. If a crash has left the two in disagreement for the next unread item, this function
+ * corrects the mark. `acked` is true if the window records the item as resolved. The mark must be
+ * right, because it is the only record of the item's state once the window has moved past the
+ * item. */
 static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_result *out, bool acked,
                              struct mpq_error *error)
 {
@@ -175,8 +176,9 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
             mpq_store(queue->control->blocked_on_claim, claimant);
             return stop(out, MPQ_EMPTY);
         }
-        /* Cancel the dead producer's put. That fails if the producer published the frame just
-         * before it died, and the scan then reads the frame again. */
+        /* Cancel the dead producer's put by turning its frame into a gap. If the producer published
+         * the frame just before it died, the cancellation fails, and the scan reads the frame
+         * again. */
         if (!mpq_claim_to_gap(queue, out->segment, out->offset, &out->frame))
             return STEP_CONTINUE;
         return resolve_gap(consumer, out);

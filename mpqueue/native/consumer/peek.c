@@ -208,9 +208,9 @@ mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns, struct mp
     *ns = 0;
     if (status == MPQ_OK)
         mpq_segment_release(item.segment);
-    /* These results mean that the next reserve has work to do: it must skip corruption, move items,
-     * or get past the put of a dead producer. Leave the delay at 0, so that the caller reserves
-     * right away. */
+    /* MPQ_CORRUPT and MPQ_AGAIN mean that the next reserve has work to do: it must skip corruption,
+     * move items, or get past the put of a dead producer. Leave *ns at 0, so that the caller
+     * reserves right away instead of sleeping. */
     if (status == MPQ_CORRUPT || status == MPQ_AGAIN)
         return MPQ_OK;
     if (status != MPQ_EMPTY)

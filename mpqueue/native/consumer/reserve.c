@@ -38,8 +38,8 @@
 static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, struct mpq_item *item)
 {
     struct mpq_control *control = consumer->queue->control;
-    /* Each delivery gets a number, its token. Skip 0 when the counter wraps around, because 0 means
-     * that a delivery has ended. */
+    /* Each delivery gets a number, its token. Skip 0 when the counter wraps around, because a token
+     * of 0 marks a delivery that has ended. */
     consumer->next_token += consumer->next_token == UINT32_MAX;
     entry->token = ++consumer->next_token;
     entry->state = MPQ_ENTRY_IN_FLIGHT;
@@ -95,9 +95,9 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
 /* Returns the first demoted item (one that was placed behind the others, see ack/fairness.c).
  * Returns NULL if there is none, or if that item was demoted during the current drain().
  *
- * A drain() delivers the demoted items first only if many other items have overtaken them (I7 in
- * ack/fairness.c). This function also resets that count of overtaking items, because the demoted
- * items are now getting their turn. */
+ * This function also restarts the count of the items that have overtaken the demoted items, because
+ * the demoted items are now getting their turn. A later drain() delivers demoted items first only
+ * once that count is high again (I7 in ack/fairness.c). */
 static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry;
@@ -188,9 +188,10 @@ static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mp
         return status;
     status = mpq_copies_scan(consumer, error);
     /* mpq_copies_scan() reads ahead to find the delayed items that compaction copied to the tail,
-     * and may run into corruption. A peek must then still return what the next reserve would. If
-     * there is a next item and no unread copy can precede it, that reserve would deliver the item
-     * and report the corruption later, so return the item. */
+     * and may run into corruption there. A reserve would not have to read that far if the next item
+     * is already known and no unread copy can precede it. The reserve would deliver that item and
+     * report the corruption later. A peek must match the next reserve, so return the item instead
+     * of the error. */
     if (status == MPQ_CORRUPT && consumer->peeking && next_known(consumer, out, error) == MPQ_OK &&
         !mpq_copies_may_tie(consumer, out))
         return MPQ_OK;
@@ -243,10 +244,12 @@ static inline bool must_compact(const struct mpq_consumer *consumer, uint64_t wa
     return consumer->compacted < wanted && mpq_compaction_due(consumer);
 }
 
-/* Finds the next item to deliver. Returns MPQ_AGAIN if items must be dead-lettered or compacted
- * first, or if the cursor writer thread must be started. The caller does that by calling
- * mpq_reserve_wait(). For the first item of a batch, `wanted` is the size of the batch. For later
- * items it is 0, which prevents compaction from cutting the batch short. */
+/* Finds the next item to deliver. Returns MPQ_AGAIN if other work must be done first:
+ * dead-lettering, compaction, or starting the cursor writer thread. The caller does that work by
+ * calling mpq_reserve_wait().
+ *
+ * For the first item of a batch, `wanted` is the size of the batch. For later items it is 0, which
+ * prevents compaction from cutting the batch short. */
 static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_range *range,
                                     uint32_t wanted, struct mpq_scan_result *out,
                                     struct mpq_error *error)
@@ -330,9 +333,9 @@ static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *r
 }
 
 /* Checks whether the queue's directory was replaced by another queue, and if so returns the result
- * of mpq_check_replaced(). A waiting reserve makes its own check, so this one is for consumers that
- * never wait. It needs a system call, so it runs only every MPQ_WAIT_INTERVAL_NS until it finds a
- * replacement. */
+ * of mpq_check_replaced(). A reserve that waits makes its own check, so this function is needed for
+ * consumers that never wait. The check needs a system call, so as long as it finds no replacement,
+ * it runs at most once per MPQ_WAIT_INTERVAL_NS. */
 static mpq_status poll_path(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     const uint64_t now = consumer->queue->io->coarse_ns(consumer->queue->io);
@@ -350,9 +353,10 @@ static mpq_status empty_or_sealed(struct mpq_consumer *consumer, const struct mp
     struct mpq_queue *queue = consumer->queue;
     if (!mpq_drained(consumer)) {
         mpq_status status = mpq_check_control(queue, error);
-        /* Check whether the queue's directory was replaced, except in a drain() that has already
-         * delivered items. With list(drain(ack="on_read")), an exception would discard the partial
-         * list, whose items are already acked. */
+        /* Check whether the queue's directory was replaced. Skip the check in a drain() that has
+         * already delivered items, because raising an error there could lose them. For example,
+         * list(drain(ack="on_read")) would discard its partial list, whose items are already
+         * acked. */
         if (status == MPQ_OK && (range == NULL || range->first == 0))
             status = poll_path(consumer, error);
         if (status != MPQ_OK)

@@ -44,9 +44,10 @@
 /* If items remain unflushed after this many waits (of 1, 2 and 4 ms), the consumer flushes them
  * instead of waiting for their producer to do so. */
 #define WAITS_BEFORE_FLUSH 3
-/* One waiting thread, the poller, checks the queue every MPQ_WAIT_INTERVAL_NS, and so normally
- * notices an item whose wake-up was lost. This is the longest sleep of the other waiting threads.
- * It limits how long such an item goes unnoticed if the poller is busy processing another item. */
+/* The longest sleep of a waiting thread that is not the "poller". The poller is the one waiting
+ * thread that checks the queue every MPQ_WAIT_INTERVAL_NS, and so normally notices an item whose
+ * wake-up was lost. If the poller stops waiting in order to process an item, another thread notices
+ * such an item within this time. */
 #define BACKUP_INTERVAL_NS (5 * MPQ_WAIT_INTERVAL_NS)
 
 bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
@@ -342,9 +343,9 @@ bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer)
  * has passed, so that the remaining moves are left to later calls. The deadline is ignored in two
  * cases:
  * - The call is non-blocking, as in drain().
- * - The consumer has called mpq_keep_order(), and the step was dead-lettering. Such a consumer
- *   receives an item again if the item cannot be dead-lettered. To keep the order, no later item
- *   may be delivered until the remaining moves have been tried. */
+ * - The consumer has called mpq_keep_order(), and the step was dead-lettering. If an item cannot be
+ *   dead-lettered, such a consumer receives the item again, and must receive it before any later
+ *   item. All waiting items must therefore be tried before delivery continues. */
 static mpq_status check_move_deadline(struct mpq_consumer *consumer, const struct mpq_call *call,
                                       bool dead_lettered)
 {

@@ -4,25 +4,29 @@
 
 #include "include/mpq.h"
 
-/* Returns true if the frame at the read position is not durable and no producer can be expected to
- * flush it, so that the consumer must run the flush. This applies to a gap, to the frame of a dead
- * producer, to padding with no item after it, and to a frame with an unreadable header. Always
- * returns false under the policies `none` and `interval`, and if the queue is poisoned.
+/* Returns true if the consumer must run a flush itself before it can read on. That is so if the
+ * frame at the read position is not durable, and no producer can be expected to flush it because it
+ * is one of these:
+ * - A gap, or the frame of a dead producer.
+ * - Padding with no item after it.
+ * - A frame whose header is unreadable.
+ *
+ * Always returns false under the policies `none` and `interval`, and if the queue is poisoned.
  *
  * If `map` is false, the function does not map another segment. A header outside consumer->segment
  * is then treated as unreadable. */
 bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map);
 
 /* Returns true if a reserve could return an item or an error, or if items are waiting to be
- * dead-lettered or compacted. If `rescan` is true, an unpublished frame at which the scan stopped
- * counts as work. The caller holds consumer->mutex. */
+ * dead-lettered or compacted. If the last scan stopped at an unfinished put, the unread items count
+ * as work only if `rescan` is true. The caller holds consumer->mutex. */
 bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan);
 
 /* Called when the queue's directory has been replaced by a new queue. Returns MPQ_OK if the
  * consumer is closing, or if the old queue still has work, such as items that are unread, ready or
  * in flight. Otherwise fails with MPQ_REMOVED, which tells the application to open the new queue.
- * Delayed items do not count as work, because the new queue would go unread until they were due.
- * The caller holds consumer->mutex. */
+ * Delayed items do not count as work. If they did, the application would stay with the old queue,
+ * and ignore the new one, until those items were due. The caller holds consumer->mutex. */
 mpq_status mpq_check_replaced(struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* Wakes one thread that is waiting for items, if there is one. A put wakes only one thread, so a

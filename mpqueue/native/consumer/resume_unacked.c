@@ -71,9 +71,9 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
         status = mpq_held_load(consumer, error);
     if (status == MPQ_OK)
         status = mpq_copies_load(consumer, error);
-    /* If loading failed, return before control->read_position is overwritten. The next consumer
-     * needs the old value, which tells it how far to search for retry delays that are not on disk
-     * yet. */
+    /* If loading failed, return before control->read_position is overwritten. The old value shows
+     * how far the previous consumer had read. The next consumer needs that position to find and
+     * sync the retry delays that may not be on disk yet. */
     if (status != MPQ_OK)
         return status;
     mpq_held_reconcile(consumer, held_items);

@@ -53,7 +53,7 @@
 
 /* ---- Offsets of byte-range locks, far beyond the end of the file ----------------------------- */
 
-/* In meta: the first of the bytes that a handle may lock to test its locks (shm/file_lock.c). */
+/* In meta: from here on, a handle locks random bytes to verify that its locks are still held. */
 #define MPQ_BYTE_TESTS (1ULL << 60)
 #define MPQ_BYTE_OPEN (1ULL << 61) /* in meta: the open lock, held to open, repair or destroy */
 #define MPQ_BYTE_CONSUMER ((1ULL << 61) + 1) /* in meta: held by the consumer */
@@ -162,8 +162,8 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 
 #define MPQ_SEGMENT_HEADER_A 0u
 #define MPQ_SEGMENT_HEADER_B 4096u
-/* A backup writes its new UUID (own_uuid in meta) into each segment that it copies, at this offset
- * from the start of each static header. */
+/* A backup tags each segment that it copies with the backup's new UUID (own_uuid in meta). The tag
+ * is at this offset from the start of each of the segment's two headers. */
 #define MPQ_SEGMENT_BACKUP_TAG 3584u
 #define MPQ_SEGMENT_ROLL_A 8192u
 #define MPQ_SEGMENT_ROLL_B 12288u
@@ -208,8 +208,8 @@ struct mpq_roll {
     uint64_t durable_position; /* the durable watermark when the tail moved into this segment */
     uint64_t entered_at; /* when the tail moved into this segment, in ns since 1970 */
     /* Set to 1 if this file is kept, for its held items or for reuse, while later segments may be
-     * deleted. For example, segment 3 may remain after segments 4 and 5 were deleted. Even without
-     * a cursor file, this flag in segment 3 then tells recovery not to report 4 and 5 as lost. */
+     * deleted. For example, segment 3 may remain after 4 and 5 were deleted. The flag in segment 3
+     * tells recovery that 4 and 5 are not lost, even if the cursor file is missing. */
     uint64_t detached;
     /* Trimming frees the disk blocks of a segment's resolved frames. Afterward, only this many
      * bytes of the segment count toward max_segments. The value is 0 if the segment was never
@@ -235,8 +235,8 @@ _Static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes
 /* ---- meta ------------------------------------------------------------------------------------ */
 
 /* The meta file stores an upper bound on segment generations (generation_high_water). When a new
- * segment's generation reaches the bound, the bound is raised to that generation plus
- * MPQ_GENERATION_BLOCK, but only after the segment file is durable. */
+ * segment reaches the bound, the segment's file is made durable first. The bound is then raised to
+ * that segment's generation plus MPQ_GENERATION_BLOCK. */
 #define MPQ_GENERATION_BLOCK 1024u
 
 #define MPQ_DURABILITY_NONE 0u
@@ -331,8 +331,8 @@ struct mpq_meta_slot {
     uint32_t previous_uuid_count; /* 0 if the queue is not a backup; own_uuid is then unused */
     uint32_t reserved3;
     /* The UUIDs of the queues from which this backup descends, oldest first. When the array is
-     * full, the oldest entry is dropped. The first open of a backup starts a new epoch, so if the
-     * last entry's epoch still equals `epoch`, the backup has not been opened yet. */
+     * full, the oldest entry is dropped. Opening a backup for the first time increases `epoch`, so
+     * a backup has never been opened if `epoch` still equals the epoch of the last entry. */
     struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS];
     struct mpq_rebuild_intent intent;
     uint8_t reserved[696];
@@ -443,9 +443,9 @@ _Static_assert(sizeof(struct mpq_cursor_slot) == MPQ_CURSOR_HEADER, "cursor head
 #define MPQ_BATCH_MAX 4096u /* maximum number of items in one claim */
 
 /* The number of slots for deduplication keys, both in the control file and in the `keys` file. Keys
- * are numbered consecutively, and a key's slot is its number modulo this value. Deduplication uses
- * the newest `window` keys. There are MPQ_BATCH_MAX extra slots, so that adding the keys of a batch
- * does not overwrite any key that was in use before the batch. */
+ * are numbered consecutively, and a key's slot is its number modulo this value. Only the newest
+ * `window` keys are in use. The MPQ_BATCH_MAX extra slots let a put write the keys of a whole batch
+ * without overwriting any key that is in use. */
 #define MPQ_DEDUP_SLOTS(window) ((uint64_t)(window) + MPQ_BATCH_MAX)
 
 /* The `keys` file is an array of MPQ_DEDUP_SLOTS key records, each with its own checksum. An unused
@@ -481,8 +481,8 @@ struct mpq_dedup_ring {
     _Atomic uint64_t saved; /* the `keys` file is up to date through this key number */
     _Atomic uint64_t corrupt; /* number of corrupt records that the last rebuild found */
     _Atomic uint64_t lost; /* number of keys released because their items were lost or purged */
-    /* The value of `lost` when released keys were last saved. If the two differ, the `keys` file
-     * does not yet record that the keys of some lost items were released. */
+    /* The value that `lost` had when the released keys were last written to the `keys` file. If
+     * `lost` is higher, some keys have been released since, and the file must be updated. */
     _Atomic uint64_t lost_saved;
     _Atomic uint64_t reserved[11];
 };
@@ -613,8 +613,8 @@ struct mpq_control {
     uint64_t epoch;
     uint64_t built_at; /* when this file was created, in ns since 1970 */
     uint64_t identity_hash; /* checksum of the preceding bytes, with seed 0 */
-    /* The value of mpq_files_stamp() after the last write to meta, or 0 if unknown. If that
-     * function later returns a different value, the files were restored from a copy. */
+    /* A fingerprint of meta and this file (mpq_files_stamp()), saved after each write to meta, or 0
+     * if unknown. If an open computes a different value, the files were restored from a copy. */
     _Atomic uint64_t files_stamp;
     uint8_t pad0[72];
 
@@ -687,14 +687,14 @@ struct mpq_control {
     _Atomic uint64_t dead_items; /* items moved to dead/; written only by the consumer */
     _Atomic uint64_t moved_items; /* items moved to the tail; written only by the consumer */
     /* Resolving a held item overwrites the attempt count in its frame. The count is first saved
-     * here, so that it can be restored if the consumer dies before it commits the change. The
-     * encoding is that of the attempts table. */
+     * here, encoded as in the attempts table. If the consumer dies before it commits the new mark,
+     * the item is still held, and the next consumer restores the count from this field. */
     _Atomic uint64_t held_attempts;
     _Atomic uint64_t unfinished_items; /* gauge: acked items that are still being processed */
-    /* An item that has failed repeatedly is demoted, which means that some unread items are
-     * delivered before it is retried (see ack/fairness.c). The unread items below this sequence
-     * number go first. The limit is stored here so that the next consumer can continue with it. If
-     * it is 0, the next consumer chooses a new limit. */
+    /* After a consumer restart, an item that has failed repeatedly waits until the unread items
+     * below this sequence number have been delivered (see ack/fairness.c). Later consumers reuse
+     * the number, because choosing a new one at each restart could keep the item waiting forever.
+     * If the field is 0, the next consumer chooses the number. */
     _Atomic uint64_t retry_turn_seq;
     _Alignas(MPQ_LINE) struct mpq_consumer_record consumer_record[2];
     _Alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* written only by the consumer */
@@ -773,9 +773,9 @@ struct mpq_control {
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;
     _Atomic uint32_t segment_waiting;
-    /* An upper bound on the generations of the segments into which a large body was written with
-     * pwrite(). Such a file is slow to flush (see producer/body.c), so the files up to this
-     * generation are reused only under the policy `none`. */
+    /* Segment files up to this generation may have received a large body through pwrite(). That
+     * makes a file slow to flush (see producer/body.c), so these files are reused only under the
+     * durability policy `none`. */
     _Atomic uint64_t large_body_generation;
     /* Fields that change only on rare events, such as a member joining. */
     _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */

@@ -44,7 +44,7 @@ typedef enum mpq_status {
     MPQ_SEALED = 12, /* the queue is sealed, or this handle was shut down */
     MPQ_TOO_LARGE = 13,
     MPQ_CONSUMER_BUSY = 14, /* process error->pid is already the consumer */
-    MPQ_STALE = 15, /* the delivery has ended; see also mpq_encryption_key_add */
+    MPQ_STALE = 15, /* the delivery has ended, or another encryption key was added first */
     MPQ_CORRUPT = 17, /* data is corrupt; the error says where, and how much was lost */
     MPQ_POISONED = 18, /* an earlier flush failed with error->os_errno */
     MPQ_FLUSH_FAILED = 19, /* it is unknown whether the data reached the disk */
@@ -230,9 +230,9 @@ MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
                                               const uint8_t dedup_mask[MPQ_DEDUP_MASK],
                                               const struct mpq_call *call, struct mpq_error *error);
 
-/* Makes this handle's consumer keep every acked segment whose `retain` period ends after wall_ns
- * (in ns since 1970), even once that period is over, unless producers need the space. A wall_ns of
- * 0 restores normal expiry. This may be called before the consumer is opened. */
+/* Stops the `retain` clock of this handle's consumer at wall_ns (ns since 1970). Acked segments
+ * that would expire later are kept, unless producers need the space. A wall_ns of 0 restores normal
+ * expiry. This may be called before the consumer is opened. */
 void mpq_limit_retention(struct mpq_queue *queue, uint64_t wall_ns);
 /* Makes this handle's consumer treat the `retain` option as at least `ns`. */
 void mpq_retain_at_least(struct mpq_queue *queue, uint64_t ns);
@@ -372,9 +372,9 @@ MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call 
                                  struct mpq_error *error);
 MPQ_CHECKED mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
                                       struct mpq_error *error);
-/* Configures this thread's next blocking put, for a caller that retries a put on a full queue. With
- * `repeat`, the put does not increment the `full` statistic again. With `yields`, it counts as
- * already waiting, so it leaves free space to a larger put (see producer/starvation.c). */
+/* Declares that this thread's next blocking put retries a put that found the queue full. `repeat`
+ * keeps the `full` statistic from counting the put twice. `yields` makes the put leave free space
+ * to a larger put that is also waiting (see producer/starvation.c). */
 void mpq_put_set_repeat(bool repeat, bool yields);
 /* Increments the `full` statistic. */
 void mpq_count_full(struct mpq_queue *queue);
@@ -454,15 +454,15 @@ MPQ_CHECKED mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mp
 /* Sets *seq to the sequence number that the next put will get. */
 MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
                                    struct mpq_error *error);
-/* Sets the statistic unfinished_items, the number of acked items that are still being processed.
- * Include an item in `count` before acking it, or other processes may briefly think it is done. */
+/* Sets the number of items that get() has already acked but that still await task_done(). Count an
+ * item before acking it, or join() in another process could return too early. */
 MPQ_CHECKED mpq_status mpq_set_unfinished(struct mpq_consumer *consumer, uint64_t count,
                                           struct mpq_error *error);
 /* Reserves up to `count` items, sets *taken to their number, and copies them into `buffer` if they
  * fit. Returns MPQ_OK if it reserved at least one. max_bytes, unless 0, limits the total size of
  * the bodies, but a batch's first item may exceed it. Set `continued` to extend a batch that an
- * earlier call began. Such a call returns MPQ_TOO_LARGE if the next item cannot join the batch,
- * because of its size or its earlier failures (see ack/fairness.c). */
+ * earlier call began. Such a call returns MPQ_TOO_LARGE if the next item would exceed max_bytes, or
+ * has failed so often that it must go in a separate batch (see ack/fairness.c). */
 MPQ_CHECKED mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer,
                                              struct mpq_buffer *buffer, struct mpq_item *items,
                                              uint32_t count, uint64_t max_bytes, bool continued,
@@ -493,9 +493,8 @@ bool mpq_grants_leases(const struct mpq_consumer *consumer);
 /* Returns the seq of an item whose lease has expired since the previous call, or 0. */
 uint64_t mpq_take_expiry(struct mpq_consumer *consumer);
 /* Returns the seq of the last suspect that was delivered, or 0, so that the caller can log a
- * warning. A suspect is an item that is retried alone to find out whether it caused a failure (see
- * retry/isolation.c). Once a call has returned a seq, all later calls return 0. The result is
- * always 0 after mpq_supervise or mpq_keep_order. */
+ * warning. A suspect is an item that is retried alone to find out whether it caused a failure. Only
+ * one suspect is reported per consumer, and none after mpq_supervise or mpq_keep_order. */
 uint64_t mpq_take_suspect(struct mpq_consumer *consumer);
 /* Returns true if an expired lease appears to have ended the delivery. Call this only for a
  * delivery that the application has not settled. The core does not always remember how a delivery
@@ -621,10 +620,10 @@ uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);
  * MPQ_FULL (no free segment) or MPQ_NO_SPACE, the item is still in flight. May block. */
 MPQ_CHECKED mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    struct mpq_error *error);
-/* Sets *ns to the time until the caller should reserve again. It is 0 if an item is ready or a
- * reserve has other work, such as skipping corrupt data. It is at most 100 ms while items wait for
- * one to be retried alone, and otherwise UINT64_MAX if no delay or lease is running. Returns the
- * status of mpq_consumer_peek, but MPQ_EMPTY, MPQ_AGAIN and MPQ_CORRUPT become MPQ_OK. */
+/* Sets *ns to the time until the next delay or lease ends, or to UINT64_MAX if there is none. *ns
+ * is 0 if an item is ready or a reserve has other work, such as skipping corrupt data. While an
+ * item is to be retried alone, *ns is at most 100 ms, so that the caller polls. Returns the status
+ * of mpq_consumer_peek, except that MPQ_EMPTY, MPQ_AGAIN and MPQ_CORRUPT become MPQ_OK. */
 MPQ_CHECKED mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns,
                                       struct mpq_error *error);
 /* Like mpq_nack, but does not count the delivery as an attempt. */
@@ -639,7 +638,8 @@ MPQ_CHECKED mpq_status mpq_release(struct mpq_consumer *consumer, uint64_t seq, 
  * delivery, even if it has no lease. Returns MPQ_STALE if the delivery has already ended. */
 MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         uint64_t ns, struct mpq_error *error);
-/* Returns true until the delivery ends, even if its lease expires. The consumer must be open. */
+/* Returns true until the delivery ends. An expired lease does not end the delivery until the item
+ * is redelivered or moved. The consumer must be open. */
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Returns true if the delivery is known to have been acked. The consumer may be closed. */
 bool mpq_delivery_is_acked(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
@@ -722,7 +722,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint32_t sealed, poison_errno, poison_stage, weak, fault, durability;
     uint32_t consumer_attached; /* set even if the consumer is not in the member table */
     uint32_t consumer_is_other; /* set if that consumer belongs to another handle */
-    uint32_t delays_unknown; /* an errno if ready_items, delayed_items, oldest_age_ns are invalid */
+    uint32_t delays_unknown; /* if nonzero, ignore ready_items, delayed_items, oldest_age_ns */
 };
 /* In a forked child, the first call on an inherited handle joins the queue as a new member. Joining
  * blocks while another process is opening the queue, and only a function that takes a struct
@@ -763,8 +763,8 @@ struct mpq_member_info {
     uint32_t role, alive, weak;
     char command[16];
 };
-/* Fills up to `max` entries and returns their number, at most max_members. The list has members
- * that died without closing, but not closed handles or those that the member table cannot hold. */
+/* Describes up to `max` members in `infos` and returns their number. Members that died without
+ * closing are included. Closed handles, and those that did not fit in the member table, are not. */
 uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uint32_t max);
 
 /* Events that the binding should log as warnings. */

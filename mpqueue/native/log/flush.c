@@ -46,8 +46,8 @@
 #include "log/watermark.h"
 
 #define LEADER_TIMEOUT_MIN_NS (50 * MPQ_MS)
-/* Once three or more concurrent producers are detected, this many further puts wait for a shared
- * flush instead of running their own. */
+/* After is_contended() has detected three or more concurrent producers, the next CONTENTION_PUTS
+ * puts wait for a shared flush instead of running their own. */
 #define CONTENTION_PUTS 64
 #define WRITE_AHEAD_BYTES (1u << 20)
 /* write_ahead() avoids filesystem journal commits by writing unused disk blocks early, so each
@@ -283,8 +283,8 @@ static mpq_status write_segment(struct mpq_queue *queue, struct mpq_segment *seg
 }
 
 /* Fails if the segment file was deleted, replaced or truncated, because the flushed data would then
- * be unreachable. A segment that the consumer has moved past is exempt, because it may have been
- * deleted normally. */
+ * be unreachable. The function does not fail for a segment that the consumer has moved past,
+ * because that file may simply have been reclaimed. */
 static mpq_status check_still_linked(struct mpq_queue *queue, const struct mpq_segment *segment,
                                      struct mpq_error *error)
 {
@@ -472,9 +472,10 @@ static bool is_contended(struct mpq_queue *queue)
         mpq_load(control->flush_last_waiters[1]) != me) {
         mpq_store(control->flush_last_waiters[mpq_load(control->flush_started) & 1], me);
         /* flush_last_waiters lists two handles that recently waited for a flush, and this handle
-         * was not among them. If this handle has waited before, other producers must have displaced
-         * it from the list, so at least three are probably active. If this is the handle's first
-         * wait, its absence from the list means nothing. */
+         * was not among them. If fork->flushed is set, this handle has waited before and was
+         * probably on the list then. Other producers have since displaced it, which suggests that
+         * at least three are active. On a handle's first wait, its absence from the list means
+         * nothing. */
         if (mpq_load(queue->fork->flushed)) {
             mpq_store(control->flush_contention, CONTENTION_PUTS);
             return true;
@@ -527,10 +528,10 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
         } else if (!contention) {
             status = flush_unless_done(queue, ticket, error);
         } else if (slept) {
-            /* This thread has woken up, but must keep waiting, so check for signals. The check is
-             * made only here, and not after every wakeup, because it has to acquire Python's global
-             * interpreter lock (GIL). That could delay a thread that is about to lead the next
-             * flush, and with it every put that waits for that flush. */
+            /* This thread has woken up, but must keep waiting, so check for signals. The check
+             * acquires Python's global interpreter lock (GIL), which can take a while. It is
+             * therefore skipped by a thread that wakes up to run the next flush, since delaying
+             * that thread would delay every waiting put. */
             slept = false;
             status = mpq_call_check(queue, call, error);
         } else {

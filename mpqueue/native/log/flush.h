@@ -22,8 +22,9 @@ void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to);
  * put. */
 uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after);
 
-/* Implements mpq_put_flush(). If `reported` is false, the application may never see the result, so
- * mpq_close() must still report a failure. */
+/* Implements mpq_put_flush(). Pass false for `reported` if the application may never see the
+ * result, as when the consumer copies items to the tail. If the queue turns out to be removed or
+ * poisoned, mpq_close() can then still report that. */
 mpq_status mpq_finish_put(struct mpq_queue *queue, uint64_t ticket, bool reported,
                           const struct mpq_call *call, struct mpq_error *error);
 

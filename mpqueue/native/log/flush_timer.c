@@ -5,10 +5,10 @@
  *
  * I1. A put returns without a flush only while a timer thread is responsible for its items.
  * I2. The timer's state is in a page that fork zeroes, so a forked child starts without a timer.
- * I3. SIGTERM is postponed briefly, so that the timer can flush before the process dies. If the
- *     process dies without flushing, as with SIGKILL, the consumer's cursor writer thread flushes
- *     the items that the process put. If there is no consumer, the next put, open or close in any
- *     process flushes them, and so does any process that exits with the queue open. */
+ * I3. SIGTERM is postponed briefly, so that the timer can flush before the process dies.
+ * I4. If a process dies without flushing, as with SIGKILL, the consumer's cursor writer thread
+ *     flushes that process's items. If there is no consumer, they are flushed as soon as any
+ *     process puts an item, opens or closes the queue, or exits with the queue open. */
 #include "log/flush_timer.h"
 
 #include <limits.h>

@@ -139,9 +139,9 @@ uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_s
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
 
 /* Returns the sequence number that the item had when it was first put. `seq` is the item's current
- * sequence number, and `ext` is its extension. The result is `seq`, unless the item has been moved
- * to the tail, as in a requeue. If the item was first put into another queue, the result is always
- * `seq`. */
+ * sequence number, and `ext` is its extension (the metadata in its frame). For example, if item 5
+ * was requeued as item 9, `seq` is 9 and the result is 5. The result is `seq` if the item was never
+ * moved, or if it was first put into another queue. */
 uint64_t mpq_original_seq(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
                           uint64_t seq);
 

@@ -24,11 +24,13 @@ uint64_t mpq_mark_held(uint16_t attempts, bool attributed, uint64_t due);
 uint64_t mpq_mark_resolved(uint64_t number);
 
 /* Returns true if the frame's state word shows that its item is held (unresolved). Use this only
- * for items below the window start. For those, a frame without a mark is resolved.
+ * for items below the window start. Every unresolved item there has a mark, so a frame without a
+ * mark is resolved.
  *
- * A resolved mark takes effect only once the consumer has committed the mark's number, so the item
- * is still held if that number exceeds `committed_mark_number`. Read `committed_mark_number` and
- * the window start from the same snapshot. */
+ * An MPQ_MARK_RESOLVED mark contains a serial number, and takes effect only once the consumer has
+ * committed that number. If the number exceeds `committed_mark_number`, the item is therefore still
+ * held. Read `committed_mark_number` and the window start from the same snapshot of the consumer
+ * record. */
 bool mpq_mark_is_held(uint64_t state, uint64_t committed_mark_number);
 
 /* A hole is a series of resolved frames whose disk blocks were freed. The state word of its first

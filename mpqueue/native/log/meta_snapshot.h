@@ -11,10 +11,11 @@ struct mpq_meta_snapshot {
 
 struct mpq_meta_snapshot mpq_meta_snapshot_of(const struct mpq_meta_slot *meta);
 
-/* Updates the copies of `meta` in the newest segments if they lack the current encryption keys. A
- * failed write is not an error, because the keys are already durable in `meta` and the next call
- * tries again. A failed sync is an error and poisons the queue, because the kernel may also have
- * discarded items in the same segment that were not on disk yet. */
+/* Updates the copies of `meta` in the newest segments if they lack the current encryption keys.
+ * - A failed write is ignored, because the keys are already durable in `meta` and the next call
+ *   tries again.
+ * - A failed sync returns an error and poisons the queue. The sync also covers the segment's
+ *   unflushed items, which the kernel may have discarded. */
 mpq_status mpq_meta_snapshot_refresh(struct mpq_queue *queue, struct mpq_error *error);
 
 #endif

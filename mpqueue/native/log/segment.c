@@ -296,10 +296,12 @@ void mpq_segments_evict_freed(struct mpq_queue *queue)
     }
 }
 
-/* Releases the pages of the least recently used mappings until the others fit in RESIDENT_BYTES, so
- * that the resident set does not grow with the backlog. The mappings stay valid. The pages of
- * `in_use`, of the tail's segment and of later segments are never released, because those segments
- * can be in use even if their `used_at` stamps show no recent use. */
+/* Keeps the process's memory use (its resident set) from growing with the backlog. Releases the
+ * pages of the least recently used mappings until the remaining ones fit in RESIDENT_BYTES. The
+ * mappings themselves stay valid.
+ *
+ * The pages of `in_use`, of the tail's segment and of later segments are never released. Puts
+ * access segments without updating `used_at`, so an old value does not show that they are idle. */
 static void limit_resident(struct mpq_queue *queue, const struct mpq_segment *in_use)
 {
     const uint64_t tail =
@@ -468,8 +470,9 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
         const int saved = errno;
         const bool has_items = queue->incarnation == 0 || may_contain_items(queue, generation);
         /* If the name is not a regular file, report MPQ_CORRUPT, so that the segment's items are
-         * counted as lost. However, if the name is a symbolic link (ELOOP) and the segment may have
-         * items, report a system error instead, because the link may point to the real segment. */
+         * counted as lost. The exception is a symbolic link (ELOOP) in place of a segment that may
+         * have items. The link may point to the real segment, whose items are not lost, so that
+         * case is reported as a system error. */
         if (saved == EISDIR || saved == ENXIO || (saved == ELOOP && !has_items)) {
             mpq_fail(error, MPQ_CORRUPT, "%s: %s is not a regular file", queue->path, name);
             if (error != NULL)

@@ -42,9 +42,9 @@ static inline struct mpq_segment *mpq_segment_mapped(struct mpq_queue *queue, ui
 void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint64_t to);
 void mpq_segments_evict_all(struct mpq_queue *queue);
 
-/* Drops the mappings of segments that were reclaimed and not kept for reuse. The mapping of a kept
- * file is dropped too if its segment is more than max_segments generations below
- * control->oldest_generation. The caller holds queue->mutex. */
+/* Drops the mappings of reclaimed segments. A mapping stays only if its file is kept for reuse and
+ * its generation is at most max_segments below control->oldest_generation. The caller holds
+ * queue->mutex. */
 void mpq_segments_evict_freed(struct mpq_queue *queue);
 uint64_t mpq_segment_header_hash(const struct mpq_segment_header *header, uint64_t hash_seed);
 mpq_status mpq_segment_header_check(struct mpq_queue *queue, const uint8_t *base, uint64_t bytes,

@@ -5,9 +5,10 @@
 #include "log/segment.h"
 
 /* Finds the epoch to use for a segment whose roll record, which stores the epoch, is corrupt. The
- * result is the epoch of the next segment with a valid record, or `newest` if there is none. It
- * must not exceed the epoch of any later segment, because the forwarder's destinations (sinks)
- * order items by epoch. A failure leaves *epoch unchanged. */
+ * result is the epoch of the next segment with a valid record, or `newest` if there is none. The
+ * result must not exceed the epoch of any later segment. The forwarder orders items by epoch, so
+ * this segment's items would otherwise appear newer than the ones that follow them. A failure
+ * leaves *epoch unchanged. */
 mpq_status mpq_segment_infer_epoch(struct mpq_queue *queue, uint64_t generation, uint64_t newest,
                                    uint64_t *epoch, struct mpq_error *error);
 

@@ -107,8 +107,9 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
 }
 
 /* Returns how much disk space a dead-letter queue must leave free when it creates a segment of
- * `bytes`. If dead letters filled the disk, they could not be redriven (returned to the main
- * queue). A redrive may need a new segment in the main queue before it can free any space.
+ * `bytes`. The space is needed to redrive dead letters (return them to the main queue). A redrive
+ * may have to create a segment in the main queue before it can delete the dead letters, which would
+ * be impossible if they had filled the disk.
  *
  * The result is enough to redrive the dead letter that is being stored, or any earlier one that
  * fits in segment_size. The formula must match for_dead_letter() in doctor/space.py. */
@@ -224,17 +225,20 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
         mpq_poison(queue, saved, MPQ_STAGE_DIRECTORY);
         return mpq_fail_flush(queue, "the directory", saved, error);
     }
-    /* Another program may have truncated the file to 0 bytes. Report a nonzero size anyway. To the
-     * caller, 0 means that no file was installed, so the put would try to create the segment
-     * forever. With a nonzero size, the put finds the corruption and skips the segment. */
+    /* Report a nonzero size even if another program has truncated the file to 0 bytes. The caller
+     * takes 0 to mean that no file was installed, so the put would keep trying to create the
+     * segment forever. With a nonzero size, the put finds that the file is corrupt and skips the
+     * segment. */
     *installed_bytes = mpq_max64((uint64_t)now.st_size, MPQ_PAGE);
     return MPQ_OK;
 }
 
 /* Raises the high-water marks in meta, if necessary, to cover a new segment's generation and the
- * sequence numbers of its items. Call this only after the segment file exists, because recovery
- * takes the raised values as proof that the file was created. If they were raised first, a crash in
- * between would make recovery report a false loss. */
+ * sequence numbers of its items.
+ *
+ * Call this only after the segment file exists, because recovery takes the raised values as proof
+ * that the file was created. If a crash occurred after raising them but before creating the file,
+ * recovery would report the loss of a segment that never existed. */
 static mpq_status raise_high_water_marks(struct mpq_queue *queue, uint64_t generation,
                                          const struct mpq_call *call, struct mpq_error *error)
 {

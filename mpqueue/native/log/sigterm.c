@@ -1,8 +1,8 @@
 /* sigterm.c - Let the interval policy's timers flush before SIGTERM kills the process.
  *
  * SIGTERM ends processes routinely: multiprocessing.Pool sends it to its idle workers at the end of
- * a `with` block. No exit handler runs then, so without a consumer, the items that the process put
- * could remain unflushed.
+ * a `with` block. A process that SIGTERM kills runs no exit handlers, so its latest items could
+ * remain unflushed unless a consumer is running and flushes them.
  *
  * I1. The handler is installed only if SIGTERM has its default action. After waiting for the
  *     timers, the handler still lets SIGTERM kill the process.

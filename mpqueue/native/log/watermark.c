@@ -5,8 +5,8 @@
  * only that item is lost. Above it, the cause may be a torn write, so the item's whole batch is
  * discarded. The cursor file also stores the watermark, but only a consumer updates that copy.
  *
- * I1. A watermark record is stored only after the flush that it describes has completed, so it is
- *     correct no matter when it reaches the disk.
+ * I1. A watermark record is stored only after the flush that it describes has completed. The kernel
+ *     can therefore write the record to disk at any time, and it never overstates what was flushed.
  * I2. A flush does not sync its record. Kernel writeback or closing the handle makes it durable.
  * I3. A missing, stale or invalid record only means that less data is known to be flushed. */
 #include "log/watermark.h"

@@ -16,9 +16,9 @@
 #define MPQ_BODY_PIECE_BYTES (1u << 20)
 #endif
 
-/* Stores an item's extension and body at `offset` in a segment, and returns the checksum of the
- * stored bytes. The caller has claimed that range, has armed a SIGBUS guard and does not hold the
- * header lock. */
+/* Stores an item's extension (its metadata) and body at `offset` in a segment, and returns the
+ * checksum of the stored bytes. The caller has claimed that range, has armed a SIGBUS guard and
+ * does not hold the header lock. */
 uint64_t mpq_body_store(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
                         const struct mpq_item_in *item, uint64_t seed);
 

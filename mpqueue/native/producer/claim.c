@@ -151,9 +151,9 @@ static MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue,
 /* Reads ahead a range that is about to be overwritten. Before the first store to a page of a reused
  * file, the kernel must read the page's obsolete contents from disk, unless they are cached.
  *
- * The last page of the file is never read ahead. A handle regards a segment file as never used if
- * lseek(SEEK_DATA) finds no data in its last page (see is_new_file in log/segment.c), and that call
- * would report a cached page as data. */
+ * The last page of the file is never read ahead, because that would make a new file look like a
+ * reused one. map_file() in log/segment.c recognizes a new file by using lseek(SEEK_DATA) to check
+ * that its last page has no data, and lseek() reports every cached page as data. */
 static void prefetch_for_write(const struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
 {
     if (segment->io->monotonic_ns(segment->io) >= segment->cached_until_ns)
@@ -184,10 +184,12 @@ static void touch(struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
                                  memory_order_relaxed);
 }
 
-/* Touches the pages at the tail before the header lock is acquired, to avoid page faults under the
- * lock. This is needed under the sync and group policies, where each flush write-protects the
- * tail's page. Under the other policies it is needed only for large claims, because
- * mpq_prefault_ahead has already faulted in the pages for small ones. */
+/* Touches the pages at the tail before the header lock is acquired, so that their page faults do
+ * not occur under the lock.
+ * - Under the policies `sync` and `group`, this is always needed. After each flush, the kernel
+ *   write-protects the tail's page, so the next store faults.
+ * - Under the other policies, it is needed only for large claims. mpq_prefault_ahead() has already
+ *   faulted in enough pages for small ones. */
 static MPQ_INLINE void prefault_tail(struct mpq_queue *queue, uint64_t bytes, uint32_t count)
 {
     if (!mpq_visible_is_durable(queue) && bytes <= MPQ_PREFAULT_BYTES / 2)
@@ -623,9 +625,10 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
         offset -= extent_of(&items[i]);
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
-        /* Publish a delayed item with the state MPQ_MARK_DELAYED instead of MPQ_READY. The consumer
-         * can move the ack window past an unresolved item only if its frame has such a mark, so
-         * setting the mark here saves the consumer a write. */
+        /* Publish a delayed item with the state MPQ_MARK_DELAYED instead of MPQ_READY. The item
+         * will probably still be waiting when the consumer moves the ack window past it, and its
+         * frame must then have a mark. Setting the mark now saves the consumer from writing it
+         * later. */
         const unsigned code = MPQ_UNLIKELY(items[i].delayed) ? MPQ_MARK_DELAYED : MPQ_READY;
         /* Memory ordering (publish): this release pairs with the acquire in load_header and
          * mpq_frame_read_fast. The operation is sequentially consistent, so that it happens before

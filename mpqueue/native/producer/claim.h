@@ -22,8 +22,9 @@ enum mpq_need {
 
 enum mpq_claim_kind {
     MPQ_CLAIM_PUT, /* a new item, to which all limits apply */
-    /* An item that moves to or from the dead-letter queue. The limits apply, but an empty queue
-     * accepts the item even if the metadata of the move makes it larger than max_bytes. */
+    /* An item that moves to or from the dead-letter queue. The limits apply, with one exception.
+     * The move adds metadata to the item, which can make it larger than max_bytes. Such an item is
+     * still accepted if the destination queue is empty. */
     MPQ_CLAIM_MOVE,
     /* Adds no items, but starts a new segment if the given items would not fit in the current one.
      * Success is reported as MPQ_EMPTY. */

@@ -284,9 +284,9 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
         if (found != FOUND_ITEM) {
             /* Another put of this key may be unfinished, so this put must wait for it.
              *
-             * If this loop has already found duplicates, postpone the wait to the next call, and
-             * leave the loop so that the duplicates are removed from new_items. Only this call can
-             * remove them, because later calls skip the keys that are flagged as duplicates. */
+             * If this loop has already found duplicates, they must first be removed from new_items,
+             * so leave the loop and let the next call request the wait. The removal cannot be left
+             * to the next call, because that call skips the keys that are flagged as duplicates. */
             if (claim->need == MPQ_NEED_SMALLER_BATCH)
                 break;
             keyed->wait_position = position;
@@ -439,8 +439,8 @@ void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 
 /* Releases key `number` if its item has a seq in [first, end), and increments dedup->lost so that
  * mpq_dedup_save_lost() saves the change. The counter is incremented even if the key is already
- * released, because an earlier consumer may have died after releasing the key but before
- * incrementing the counter. */
+ * released. An earlier consumer may have released the key and died before it incremented the
+ * counter, and the release might then never be saved. */
 static void release_if_within(struct mpq_queue *queue, uint64_t number, uint64_t first,
                               uint64_t end)
 {
@@ -500,10 +500,11 @@ void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost)
     mpq_dedup_release_range(queue, lost.seq, lost.seq + 1);
     if (!lost.moved)
         return;
-    /* The frame is corrupt, so its key or its original seq may be wrong. Use both: release the
-     * table entry that has the original seq here, and the entry that has the frame's key below. A
-     * wrong release at worst lets one other item be put twice. A missed release is worse, because a
-     * new put of the lost item would be discarded as a duplicate. */
+    /* If the frame's body checksum failed, either its key or its original seq may be wrong. Use
+     * both: release the table entry that has the original seq here, and the entry that has the
+     * frame's key below. Releasing the wrong entry at worst lets one other item be put twice.
+     * Missing the right entry is worse, because a new put of the lost item would be discarded as a
+     * duplicate. */
     if (lost.uncertain) {
         mpq_dedup_release_range(queue, lost.original_seq, lost.original_seq + 1);
         lost.original_seq = lost.seq;

@@ -39,9 +39,9 @@ uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], u
  * that recovery has flagged MPQ_DEDUP_DURABLE stays valid (see dedup.c). */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq);
 
-/* Identifies the deduplication key of the lost item `seq`. If the item was moved to the tail, the
- * table still lists its key under the seq of the original put, so `original_seq` and the key's
- * `hash` are needed too. */
+/* Identifies the deduplication key of the lost item `seq`. Normally `seq` is enough to find the key
+ * in the table. However, if item 5 was moved to the tail as item 9, the table still lists its key
+ * under 5. For such an item, `original_seq` (5) and the key's `hash` are needed too. */
 struct mpq_lost_key {
     uint64_t seq, original_seq, hash[2];
     bool moved; /* If false, only `seq` is set. */

@@ -4,7 +4,8 @@
  * I1. If a frame's key is among the newest key_window keys, the frame is reclaimed only after the
  *     key is durable in the file.
  * I2. Only the keys of items below the window start are written, and recovery ignores any others in
- *     the file. Otherwise a key could survive a power cut in which its item was lost.
+ *     the file. Otherwise a key could survive a power cut in which its item was lost, and a new put
+ *     of that item would be dropped as a duplicate.
  * I3. Each key record has its own checksum. A corrupt record loses only its own key, so one
  *     duplicate of that item may be accepted.
  * I4. When dead-lettering releases a key, the key is written at once with the flag

@@ -6,9 +6,10 @@
 
 #define MPQ_DEDUP_CHUNK 512 /* maximum number of records per read or write of the file */
 
-/* Durably saves the deduplication keys of the items below the window start, so that their segments
- * can be reclaimed. Keys older than the newest key_window keys need not be saved. The caller is the
- * consumer or has exclusive access to the queue. */
+/* Durably saves the deduplication keys of the items below the window start in the `keys` file.
+ * Until then, those keys are stored only in their items' segments, which therefore cannot be
+ * reclaimed. Only the newest key_window keys need to be saved. The caller is the consumer or has
+ * exclusive access to the queue. */
 mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Durably releases the deduplication key of the item at `seq`, so that the key can be put again.

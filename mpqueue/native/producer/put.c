@@ -275,9 +275,10 @@ static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
     return status == MPQ_NO_SPACE && mpq_segments_delete_kept(queue) ? MPQ_OK : status;
 }
 
-/* Records whether a put could allocate its segment, so that monitoring shows a full disk. `bytes`
- * is the size of that segment. If `counted_full` is true, a failure does not increment the `full`
- * statistic. */
+/* Records in the control file whether a put could allocate its segment of `bytes` bytes. A failure
+ * lets monitoring show that the disk is full (refused_bytes), and asks the consumer to free
+ * retained segments (wanted_bytes). A full disk also increments the `full` statistic, unless
+ * `counted_full` is true. */
 static void record_allocation(struct mpq_queue *queue, mpq_status status, uint64_t bytes,
                               bool counted_full, const struct mpq_error *error)
 {

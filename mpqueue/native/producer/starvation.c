@@ -3,8 +3,10 @@
  * Acks free space a little at a time. If small puts took that space at once, there would never be
  * enough for a large put. The control file therefore describes one waiting put, the "priority put".
  * Once the priority put has waited for one second, smaller puts that are also waiting leave the
- * free space to it. An asynchronous put retries through many separate calls to the core, so the
- * core recognizes the priority put by its numbers of items and bytes.
+ * free space to it.
+ *
+ * The core recognizes the priority put by its size, that is, its numbers of items and bytes. It
+ * cannot track a single call, because an asynchronous put makes a separate call for each retry.
  *
  * I1. A put's first attempt never yields to the priority put. Only puts that are already waiting
  *     for space do.

@@ -145,8 +145,8 @@ static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
     struct mpq_consumer *consumer;
     if (mpq_open(args, call, &queue, NULL) != MPQ_OK)
         return found;
-    /* Flush first. If the repair is interrupted, the next open can detect the loss of an item only
-     * if that item was flushed. */
+    /* Flush all items before the repair starts. If the repair is interrupted, the next open can
+     * detect that an item was lost only if the item had been flushed. */
     (void)mpq_flush_now(queue, NULL);
     found.torn_items = queue->event_info.torn_items;
     /* Keep all acked items that the `retain` option has preserved, because a forwarder that is not
@@ -208,8 +208,8 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
 }
 
 /* Checks that the main queue can be repaired, then repairs the dead-letter queue, and repairs the
- * main queue last. If either queue is open or has a file with a newer format, this order makes the
- * call fail before it has repaired the other one. */
+ * main queue last. With this order, neither queue is repaired if one of them is open or has a file
+ * with a newer format. */
 mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
                             const struct mpq_call *call, struct mpq_repair_report *report,
                             struct mpq_error *error)

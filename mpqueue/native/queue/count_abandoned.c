@@ -2,8 +2,9 @@
  *
  * An abandoned item is a gap, or part of a put that a dead producer did not finish. It counts
  * toward the depth until the consumer reaches it. Reading the whole backlog would be too slow, so
- * only two places are searched: the next items to be read, and the first unflushed items, among
- * which the put of a recently killed producer is normally found.
+ * only two places are searched:
+ * - The next items that the consumer will read.
+ * - The first unflushed items, where the put of a recently killed producer is normally found.
  *
  * I1. The result never includes an item that is resolved, deliverable or counted as delayed.
  * I2. Abandoned items do not count toward a search's limit. If there are fewer than SEARCH_ITEMS
@@ -30,8 +31,8 @@ static bool is_abandoned(struct mpq_queue *queue, const struct mpq_frame_iter *i
 }
 
 /* Searches the frames from `position` on, and increments *count for each abandoned item whose
- * sequence number is below `end`. Returns the position at which the search ended, or UINT64_MAX if
- * nothing is left to search. */
+ * sequence number is below `end`. Returns the position at which the search reached its limit of
+ * SEARCH_ITEMS, or UINT64_MAX if it ran out of frames or could not map a segment. */
 static uint64_t search(struct mpq_queue *queue, uint64_t position, uint64_t end, uint64_t *count)
 {
     const uint64_t tail = mpq_tail_position(queue->control);

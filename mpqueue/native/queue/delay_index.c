@@ -7,9 +7,9 @@
  * reads each frame only once. The index is divided into blocks, and a block is searched for items
  * that have become ready only after its earliest due time has passed.
  *
- * I1. The due times that the index covers do not change. Only a consumer changes a due time, and
- *     only in frames that it has already read. The index does not cover those frames. The index is
- *     discarded whenever a consumer opens, closes or dies.
+ * I1. The due times in the index cannot become outdated. Only a consumer changes a due time, and
+ *     only in frames that it has already read. The index omits the frames that the live consumer
+ *     has read, and is discarded whenever a consumer opens, closes or dies.
  * I2. The search for a ready item resumes at the position `ready_from`. Every unresolved frame that
  *     the index covers below that position is delayed. */
 #include "queue/delay_index.h"

@@ -450,9 +450,10 @@ static mpq_status open_and_attach(struct mpq_queue *queue, const struct mpq_open
         status = mpq_options_check_match(queue, args->given, &args->options, error);
     if (status == MPQ_OK)
         status = attach(queue, call, error);
-    /* After a SIGBUS on a full disk, mpq_fail_copy_on_write() reports MPQ_REMOVED or MPQ_SYSTEM,
-     * because an open handle would have to be reopened. A failed open leaves no handle, and the
-     * caller only has to free space and try again, so report MPQ_NO_SPACE instead. */
+    /* A full disk can cause a SIGBUS, which is reported as MPQ_REMOVED or MPQ_SYSTEM (see
+     * mpq_fail_copy_on_write()). Those statuses suit a handle that is already open, which must then
+     * be reopened. Here the open itself has failed, and the caller only has to free space and try
+     * again, so report MPQ_NO_SPACE instead. */
     if ((status == MPQ_REMOVED || status == MPQ_SYSTEM) && error->os_errno == ENOSPC)
         status = error->status = MPQ_NO_SPACE;
     if (status == MPQ_SYSTEM && directory_is_gone(queue))
@@ -542,10 +543,10 @@ static mpq_status last_flush(struct mpq_queue *queue, const struct mpq_call *cal
     return status == MPQ_INTERRUPTED ? MPQ_OK : status;
 }
 
-/* Returns true if an earlier call has told the application that the queue was removed. The flag
- * `removed` is normally set by a call that also reports the removal. However, the background flush
- * timer thread can set that flag without telling the application. While that thread has items to
- * flush, the result is therefore true only if `failure_reported` is set too. */
+/* Returns true if an earlier call has told the application that the queue was removed. Normally,
+ * the flag `removed` shows this, because the call that sets the flag also reports the removal.
+ * However, the background flush timer thread can set `removed` without telling the application. If
+ * that thread has items to flush, `failure_reported` must therefore be set too. */
 static bool removal_is_reported(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);

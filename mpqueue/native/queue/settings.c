@@ -6,8 +6,8 @@
  * I1. New settings are validated and written to meta before they take effect in the control file.
  * I2. The lock on meta is held until both files are updated, so concurrent changes reach both files
  *     in the same order.
- * I3. If the control file cannot be updated, meta is restored. A failed call would otherwise take
- *     effect after the next reboot.
+ * I3. If the control file cannot be updated, the previous settings are restored in meta. Otherwise
+ *     a change that was reported as failed would take effect after the next reboot.
  * I4. control->settings_pending is set whenever the two files may disagree. If the changing process
  *     dies, the next open or a waiting consumer finishes the change. */
 #include "queue/settings.h"

@@ -173,9 +173,10 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     /* Memory ordering (unfinished items): this acquire pairs with the release in
      * mpq_set_unfinished. unfinished_items counts the items that are acked but still being
-     * processed. Read it after the consumer record, which has the acks, and before the tail. If the
-     * processing of an item puts a new item and then finishes, this order ensures that the
-     * statistics count at least one of the two items. */
+     * processed. Read it after the consumer record, which has the acks, and before the tail.
+     * Suppose that the application puts item B while it processes item A, and then finishes A. This
+     * order ensures that the statistics count A, B or both, so the queue never appears to have no
+     * work left. */
     const uint64_t unfinished =
         atomic_load_explicit(&control->unfinished_items, memory_order_acquire);
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);

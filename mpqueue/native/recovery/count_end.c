@@ -35,11 +35,11 @@ static bool is_intact(struct mpq_rebuild_state *r, uint64_t generation)
 static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
 {
     uint64_t newest = MPQ_POSITION_GEN(r->scanned);
-    /* The scan may have ended at offset 0 of a generation that has no intact file. That is not a
-     * loss in itself, because a rebuild that finds no items places the window start in a generation
-     * that never gets a file. Examine the next generation instead. Creating that generation's file
-     * would have raised generation_high_water to the generation plus MPQ_GENERATION_BLOCK. If the
-     * field has any other value, no file is known to be missing. */
+    /* The scan may have ended at offset 0 of a generation that has no intact file. That alone is
+     * not a loss, because a rebuild that finds no items places the window start in a generation
+     * that never gets a file. Check instead whether the next generation, G, ever had a file.
+     * Creating that file would have set generation_high_water to exactly G + MPQ_GENERATION_BLOCK.
+     * If the field has any other value, no file is known to be missing. */
     if (MPQ_POSITION_OFF(r->scanned) == 0 && !is_intact(r, newest) &&
         ++newest + MPQ_GENERATION_BLOCK != meta->generation_high_water)
         return false;
@@ -55,8 +55,8 @@ static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq
            !is_intact(r, newest);
 }
 
-/* The last readable item may be followed by data that was flushed but is now unreadable. Saves that
- * data in corrupt/, because padding is about to replace it. Only the last flushed segment is
+/* Saves in corrupt/ any data after the last readable item that was flushed but is now unreadable.
+ * The rebuild is about to replace that data with padding. Only the last flushed segment is
  * examined. */
 static void quarantine_end(struct mpq_rebuild_state *r)
 {
@@ -81,8 +81,8 @@ static void quarantine_end(struct mpq_rebuild_state *r)
  * ever put, and this function subtracts the excess.
  *
  * The number of items ever put is the cursor's claimed_items, plus the items put since the cursor
- * was written. Every rebuild rewrites the cursor, so no range has been skipped since then, and each
- * later sequence number is one item. */
+ * was written. The latter can be counted by their sequence numbers, which have no skipped range:
+ * only a rebuild skips numbers, and every rebuild also rewrites the cursor. */
 static void discount_unissued(struct mpq_rebuild_state *r, uint64_t resolved)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];

@@ -50,8 +50,9 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
                 mpq_max64(r->committed_mark_number, mpq_mark_decode(header->state).number);
             r->next = r->window_start = mpq_max64(r->window_start, header->seq + 1);
         }
-        /* After a failed flush, the kernel may treat a modified item header as written although it
-         * is not. Make its pages dirty again, so that the next consumer's sync writes them. */
+        /* After a failed flush, the kernel may treat a page as written although the mark in this
+         * frame's header never reached the disk. Make the frame's pages dirty again, so that the
+         * next consumer's sync writes them. */
         if (r->options->poisoned && !r->options->dry_run && mpq_mark_code(header->state) != 0)
             mpq_redirty(segment, iter.offset, iter.next);
         if (!mpq_mark_is_held(header->state, committed_mark_number))

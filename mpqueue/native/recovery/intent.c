@@ -64,10 +64,10 @@ static mpq_status scan_and_discard(struct mpq_rebuild_state *r, const struct mpq
     r->report->items = r->report->gaps = 0;
     r->discarding = true;
     const mpq_status status = scan(r, found, meta, error);
-    /* Use the first scan's count of torn items, because the second scan's can be too high. In a
-     * torn batch, only the READY frames count as torn items. The first scan may have changed some
-     * frames from CLAIMED to READY before it found that their batch was torn, and the second scan
-     * counts those frames too. */
+    /* Use the first scan's count of torn items, because the second scan's can be too high. When a
+     * torn batch is discarded, only its published (READY) frames count as torn items. However, the
+     * first scan changes intact CLAIMED frames to READY before it knows whether their batch is
+     * torn. The second scan would mistake those frames for published ones. */
     r->torn = meta->intent.torn_items;
     return status;
 }
@@ -101,9 +101,9 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
     if (status == MPQ_OK && must_discard)
         status = scan_and_discard(r, found, meta, error);
     /* Put the item counts and r->bounds.position in the intent record, so that a crash cannot lose
-     * them. Their only other source may be the old control file, which becomes invalid when
-     * mpq_rebuild_commit() writes the new epoch to meta. The intent record is part of meta, so the
-     * same write saves these values.
+     * them. They may be stored nowhere else but in the old control file, which becomes invalid when
+     * mpq_rebuild_commit() writes the new epoch to meta. No write is needed here. The intent record
+     * is part of meta, so the write of the new epoch also saves the record.
      *
      * A later rebuild assumes that all data before the saved position is on disk. That assumption
      * is safe, because mpq_rebuild_commit() syncs the segments before it writes meta. */

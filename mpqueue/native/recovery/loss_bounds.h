@@ -9,9 +9,9 @@
 struct mpq_loss_bounds {
     uint64_t accepted; /* a lower bound on the number of items ever put, or 0 if unknown */
     uint64_t position; /* A power cut cannot have torn the data before this position. */
-    /* The control file's window start and the position of its frame. Only
-     * mpq_loss_bounds_load_acks() sets them. If they are 0, the rebuild uses the values from the
-     * cursor file. */
+    /* The window start according to the previous control file, and its position in the log. Only
+     * mpq_loss_bounds_load_acks() sets these two fields. If they are 0, the rebuild uses the values
+     * from the cursor file. */
     uint64_t window_start, window_position;
     uint64_t held_items, committed_mark_number; /* valid if window_start is not 0 */
     uint64_t resolved;

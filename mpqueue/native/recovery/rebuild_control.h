@@ -38,10 +38,10 @@ struct mpq_rebuild_state {
     int cursor_fd;
     uint64_t cursor_missing_bytes; /* the disk space that the cursor file still needs */
     uint64_t window_start, window_position, durable;
-    /* The seq that follows the last frame that a repair has kept. The repair records this seq as
-     * the end of the log. It has already counted the items that it discarded after that frame, and
-     * the consumer would otherwise count them as lost a second time. `next` cannot be used for this
-     * purpose, because it also advances past discarded items. */
+    /* The seq that follows the last frame that a repair has kept. For example, if a repair keeps
+     * item 7 and discards the corrupt items 8 and 9, kept_end is 8 while `next` is 10. The repair
+     * records kept_end as the end of the log. If it recorded `next`, the consumer would find items
+     * 8 and 9 missing and count them as lost a second time. */
     uint64_t kept_end;
     uint64_t next; /* seq expected next */
     uint64_t last_epoch; /* the epoch that this rebuild ends */
@@ -63,9 +63,10 @@ struct mpq_rebuild_state {
      * finding their frames or by counting them as missing. */
     uint64_t accounted;
     /* How many of the numbers in `accounted` may never have belonged to an item. Every rebuild
-     * skips a range of sequence numbers, which can look like missing items. If a series of missing
-     * numbers is longer than the ack window, it may be such a range. One of its numbers then counts
-     * as a certain loss, and the others are counted here (see ack/corruption.c). */
+     * skips a range of sequence numbers, which can look like missing items. A series of missing
+     * numbers that is longer than the ack window may be such a range. Of a series of N such
+     * numbers, one counts as a certain loss, and the other N - 1 are added to this field (see
+     * ack/corruption.c). */
     uint64_t uncertain;
     /* The number of items that are missing after the last frame. The consumer reports them as
      * lost. */
@@ -124,9 +125,10 @@ struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t genera
  * mapped. An error that may be transient is saved for mpq_rebuild_check() to report. */
 struct mpq_segment *mpq_rebuild_borrow(struct mpq_rebuild_state *r, uint64_t generation);
 
-/* If mpq_rebuild_borrow() has returned NULL because of an error that may be transient, such as
- * running out of memory, returns that error. Also returns any error that another step has saved in
- * r->map_error. Otherwise returns MPQ_OK. Call this before treating a segment as missing. */
+/* Returns the error that is saved in r->map_error, or MPQ_OK if there is none. Call this before
+ * treating a segment as missing, because mpq_rebuild_borrow() also returns NULL after an error that
+ * may be transient, such as running out of memory. Other steps save their errors in r->map_error
+ * too. */
 mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error *error);
 
 /* Turns the byte range [from, to) into padding by writing one frame header at `from`. Does nothing
@@ -163,10 +165,10 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
                                         const struct mpq_generations *found,
                                         struct mpq_meta_slot *meta, struct mpq_error *error);
 
-/* Frees the unused end of the last segment, which must already be padded and synced. Does so only
- * if the unresolved items span several segments and at least half of the last one is unused. If the
- * segment cannot be shortened, it keeps its size. The function fails only if the directory cannot
- * be synced. */
+/* Frees the unused end of the last segment, which must already be padded and synced. The function
+ * does so only if the unresolved items span several segments and at least half of the last one is
+ * unused. A failure to shorten the segment is ignored. An error is returned only if the directory
+ * cannot be synced. */
 mpq_status mpq_rebuild_shorten(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                struct mpq_error *error);
 

@@ -27,14 +27,14 @@
 struct key_entry {
     uint64_t hash[2], seq;
     bool released;
-    /* Set if the key may belong to an item that was imported and later requeued. That is assumed if
-     * the key was found only in a frame that has both an attempt count and an ID from another
-     * queue.
+    /* Set if the key may belong to an item that was imported from another queue and later requeued.
+     * That is assumed if the key was found only in a frame that has both an attempt count and an ID
+     * from another queue.
      *
-     * Such a key can be listed twice. A requeued item's key is normally listed under the original
-     * seq in the item's ID, but an imported item's ID has no seq of this queue. For example, the
-     * key of an item that was imported as seq 5 and requeued as seq 9 is listed under both seqs. If
-     * the entry for 5 is released, restore_key() releases the entry for 9 too. */
+     * Such a key can appear twice in the list. Suppose that an item was put as seq 5 and requeued
+     * as seq 9. Normally the item's ID still contains the 5, so both frames produce an entry for
+     * seq 5. An imported item's ID has no seq of this queue, so its frames produce one entry for 5
+     * and one for 9. If the entry for 5 is released, restore_key() releases the entry for 9 too. */
     bool imported;
 };
 

@@ -3,10 +3,12 @@
  * Each member (an open handle) locks one byte of a range in the meta file. The caller has locked
  * that whole range, so no other member is alive. The control file is current if it belongs to this
  * queue and this boot, its checksums are valid, and neither the segments nor the cursor file show
- * an item beyond its tail. The page cache then contains every write, and no scan is needed. If the
- * control file is not current, rebuild_control.c creates a new one. It also does so if the queue is
- * poisoned, was restored from a copy, or has an intent record from an interrupted rebuild (see
- * intent.c).
+ * an item beyond its tail.
+ *
+ * A current control file means that the machine has not rebooted, so no write was lost and the
+ * segments need no scan. rebuild_control.c creates a new control file if the old one is not
+ * current. It also does so if the queue is poisoned, was restored from a copy, or has an intent
+ * record from an interrupted rebuild (see intent.c).
  *
  * I1. The result of recovery is durable before any process joins the queue. */
 #include "recovery/reuse_control.h"
@@ -215,9 +217,9 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     /* The result becomes the new oldest_generation. Two rules limit how that value may change:
      * - It must not decrease, because the earlier segments were already reclaimed or detached.
      * - If items are held or retained, it must not increase either, because only the consumer can
-     *   tell which segments may be deleted. Items can be retained without the `retain` option (see
-     *   mpq_retain_at_least()). A nonzero freed_at detects that case, because it shows that the
-     *   oldest segment's retention period has started. */
+     *   tell which segments may be deleted. The `retain` option is not the only way to retain items
+     *   (see mpq_retain_at_least()), so also check the oldest segment's freed_at, which is nonzero
+     *   once that segment's retention period has started. */
     uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
     const bool keep_ring = *any_held || mpq_load(queue->control->retain_ns) != 0 ||
                            mpq_load(mpq_ring_at(queue, previous_oldest)->freed_at) != 0;
@@ -302,9 +304,9 @@ static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *er
             return MPQ_OK; /* The queue still opens. It can be read, but refuses puts. */
         }
     }
-    /* If the policy was `none` or `interval` earlier, the consumer may have read items that were
-     * not flushed, so the window start can be beyond the durable watermark. Advance the watermark
-     * to the window start, but only after the flush above, because the range between them can
+    /* Advance the durable watermark to the window start if it is behind. That can happen if the
+     * policy was `none` or `interval` earlier, because the consumer then reads unflushed items.
+     * This step must follow the flush above, because the range that the watermark passes can
      * contain held items that were not on disk. */
     mpq_atomic_max(&control->durable_position, window_start);
     return MPQ_OK;

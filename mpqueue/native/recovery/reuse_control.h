@@ -9,9 +9,8 @@
  * - The queue is not poisoned, and its files were not restored from a copy.
  * - No earlier rebuild or repair has left an intent record (see intent.c).
  *
- * If the queue is poisoned and the rebuild fails because the disk still cannot be flushed, the old
- * control file is used after all, provided that it is up to date. The items can then still be
- * read. */
+ * The rebuild of a poisoned queue can fail because the disk still cannot be flushed. If the old
+ * control file is up to date, it is then reused after all, so that the items can still be read. */
 mpq_status mpq_recover(struct mpq_queue *queue, struct mpq_error *error);
 
 #endif

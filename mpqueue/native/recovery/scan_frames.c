@@ -33,8 +33,9 @@ static bool is_trusted(const struct mpq_rebuild_state *r, uint64_t generation, u
     return !r->options->repair && MPQ_POSITION(generation, offset) < r->durable;
 }
 
-/* Returns true if a power cut cannot explain missing data at this position, so that the cause must
- * be corruption. That is so for data that was flushed, and for data written since the last boot. */
+/* Returns true if a power cut cannot have damaged the data at this position, because the data was
+ * flushed or the machine has not rebooted since it was written. Invalid data at such a position is
+ * corruption rather than a torn write. */
 static bool is_guaranteed(const struct mpq_rebuild_state *r, uint64_t generation, uint64_t offset)
 {
     return MPQ_POSITION(generation, offset) < mpq_max64(r->durable, r->bounds.position);
@@ -250,9 +251,10 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
         keep_batch(r, segment, upto);
     else
         drop_batch(r, segment);
-    /* If the corrupt bytes interrupt a batch, keep_batch() assumes that the frame after them can
-     * belong to the same, complete batch. Withdraw that assumption if the frame is unpublished or a
-     * power cut may have torn it, because it may then belong to another, incomplete batch. */
+    /* If the corrupt bytes interrupt a batch, keep_batch() has set r->batch_seq, so that the frame
+     * after them is accepted as the rest of that complete batch. Undo this if the frame is
+     * unpublished or a power cut may have torn it. Such a frame may belong to a different batch
+     * that is incomplete and must be discarded. */
     struct mpq_frame_info after;
     if (mpq_frame_read(r->queue, segment, to, upto, &after) == MPQ_FRAME_VALID &&
         (after.code == MPQ_CLAIMED || !is_guaranteed(r, segment->generation, to)))
@@ -320,8 +322,9 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
 }
 
 /* Returns the offset of a valid frame that lies within the frame `outer`, or 0 if there is none.
- * Frames can appear to overlap if a producer was killed during a claim: its header may remain, with
- * a length that covers items that other producers wrote later. */
+ * Frames can appear to overlap if a producer was killed after it wrote a header but before it
+ * advanced the tail. That header may remain, with a length that covers items that other producers
+ * wrote later. */
 static uint64_t find_nested_frame(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                                   uint64_t offset, const struct mpq_frame_info *outer)
 {

@@ -3,9 +3,11 @@
  * Every epoch starts a new segment. A backlog that grows by a few items in each boot would
  * therefore use one whole segment per boot, and soon reach max_segments. To prevent that, a rebuild
  * replaces the last segment with a shorter copy, and the queue may exceed max_segments by the space
- * saved (see mpq_ring_limit()). Truncating the file in place would be unsafe. The header records
- * the file's size, so a crash could leave a header that does not match the file. A reader may also
- * have the file mapped.
+ * saved (see mpq_ring_limit()).
+ *
+ * Truncating the file in place would be unsafe for two reasons. The header records the file's size,
+ * so a crash could leave a header that does not match the file. Also, a process that is inspecting
+ * the queue may have the file mapped.
  *
  * I1. The copy has the same items at the same offsets, and is durable before it replaces the file.
  * I2. No position that is stored on disk lies beyond the end of the copy.

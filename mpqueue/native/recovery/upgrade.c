@@ -1,10 +1,12 @@
 /* upgrade.c - Carry over the acks and attempts of a format 1 queue.
  *
  * Format 1 keeps acks and attempt counts in the control file. Its cursor slot has an earlier copy
- * of the acks, and lists the attempt counts of some retried items. Neither file counts the attempts
- * that an item had before it was moved to the tail, because those are stored in the item's frame.
- * The upgrade uses the control file if it was written since the last boot, and stores each count as
- * a mark in the item's frame.
+ * of the acks, and lists the attempt counts of some retried items. The upgrade prefers the control
+ * file if that file was written since the last boot.
+ *
+ * The attempts that an item had before it was moved to the tail are in neither file, but in the
+ * item's frame. The upgrade adds them to the count from the files, and stores the sum as a mark in
+ * the item's frame.
  *
  * I1. The marks are written only after meta has been upgraded. An older mpqueue refuses to open the
  *     queue from then on, so it never sees a mark.

@@ -257,8 +257,11 @@ static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq
 
 /* Adds the fully resolved segments below `oldest` to r->held, so that a rebuild does not delete
  * segments that the `retain` option should keep. They become detached segments, which the consumer
- * frees when their retention period has ended. If max_segments is too low for all of them, the
- * newest are kept. RETAIN_MARGIN segments are left free for new items and compaction. */
+ * frees when their retention period has ended.
+ *
+ * The queue must stay RETAIN_MARGIN segments below max_segments, to leave room for new items and
+ * compaction. If the resolved segments do not all fit within that limit, only the newest are
+ * kept. */
 static mpq_status retain_resolved(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                   uint64_t oldest, uint32_t max_segments, struct mpq_error *error)
 {

@@ -9,14 +9,13 @@
  * never depends on compaction. If a segment cannot be compacted, ack/trim.c frees the disk blocks
  * of its resolved frames instead.
  *
- * I1. Compaction cannot go on forever in an idle queue, by copying the same items from file to
- *     file. A file is compacted only if the copies of its items would take at most half of it. A
- *     file that receives copies can therefore be compacted itself only if the tail moves on to the
- *     next file while the receiving file is at least half empty. That happens only if a batch of
- *     copies does not fit, and thus needs more than half of the receiving file. The same batch
- *     takes at most half of its source file, so the receiving file must be smaller than the source.
- *     (Files can be smaller than segment_size.) Each batch thus leaves at most one more file to
- *     compact, and that file is smaller than the batch's source, so the process must end.
+ * I1. Compaction always ends in an idle queue, instead of copying the same items from file to file
+ *     forever. A file is compacted only if the copies of its items would take at most half of it.
+ *     Suppose that a batch is copied out of file A while the tail is in file B. This makes B a
+ *     candidate for compaction only if the batch does not fit in B, although B is at least half
+ *     empty. The batch is then larger than half of B but at most half of A, so B is smaller than A.
+ *     (Files can be smaller than segment_size.) Each batch thus adds at most one candidate, which
+ *     is smaller than the batch's source, so the process must end.
  * I2. There is space for the copies, because they may use spare segments that producers cannot use.
  * I3. If an item is ready or the reserve is non-blocking, compaction delays the reserve by at most
  *     one batch of moves for every BATCH_ITEMS items that the caller requested. */
@@ -103,9 +102,9 @@ struct copies {
     uint64_t deadlines[BATCH_ITEMS];
     uint64_t dues[BATCH_ITEMS]; /* in ns since 1970 */
     /* If limits[i] is not 0, copy i gets an attempt count below that value. limits[i] is
-     * max_attempts for an item whose last failure may have been caused by another item. Such an
-     * item must be delivered once more, but a copy whose count had reached max_attempts would be
-     * dead-lettered without another delivery. */
+     * max_attempts if the item's last failure may have been caused by another item, and 0
+     * otherwise. Such an item must be delivered once more before it can be dead-lettered, but a
+     * copy whose count has reached max_attempts is dead-lettered at once. */
     uint32_t limits[BATCH_ITEMS];
     struct mpq_item_copy *items[BATCH_ITEMS];
     struct mpq_item_in in[BATCH_ITEMS];
@@ -176,8 +175,9 @@ static bool build_copies(struct mpq_consumer *consumer, struct copies *copies)
     return complete;
 }
 
-/* Returns the items to the delay heap after their move has failed, and suspends compaction for
- * RETRY_NS. The heap has room for them unless other items were delayed in the meantime. */
+/* Called after a batch could not be moved. Makes its items delayed again, and suspends compaction
+ * for RETRY_NS. This needs more memory only if other items were added to the delay heap during the
+ * move. */
 static void abort_batch(struct mpq_consumer *consumer, const struct copies *copies)
 {
     mpq_io *io = consumer->queue->io;

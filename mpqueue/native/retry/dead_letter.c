@@ -11,9 +11,10 @@
  * I4. Moves to the dead-letter queue run only in calls that may sleep: mpq_reserve_wait(),
  *     mpq_checkpoint(), mpq_peek_many(), mpq_dead_letter() and mpq_dead_letter_if_exhausted(). A
  *     move holds dead->mutex, which is acquired before any other lock.
- * I5. The item's deduplication key is durably released before the dead letter exists, so code that
- *     reads the dead letter can put it again. If the move then fails, the key stays released, which
- *     can cause a duplicate but not a loss. */
+ * I5. The item's deduplication key is durably released before the dead letter exists. Code that
+ *     reads the dead letter can therefore put the item again with the same key, and the put is not
+ *     dropped as a duplicate. If the move then fails, the key stays released, which can cause a
+ *     duplicate but not a loss. */
 #include "retry/dead_letter.h"
 
 #include <errno.h>
@@ -345,9 +346,9 @@ static mpq_status schedule_if_exhausted(struct mpq_consumer *consumer, uint64_t 
     return status;
 }
 
-/* Makes the next reserve call retry any failed move to the dead-letter queue at once. To do so,
- * cancels the pause that normally follows such a failure, and wakes a thread that is waiting in a
- * reserve call. That call, or the next one, also reports the failure. */
+/* Makes a reserve retry any failed move to the dead-letter queue at once, and report the failure.
+ * To do so, cancels the pause that normally follows a failed move, and wakes a thread that is
+ * waiting in a reserve. */
 static mpq_status pass_to_reserve(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
@@ -407,9 +408,11 @@ static void schedule_retry(struct mpq_consumer *consumer, uint64_t seq,
         mpq_event_post(queue, MPQ_EVENT_DEAD_LETTER_FAILED);
 }
 
-/* If the consumer has called mpq_keep_order(), gives one more attempt to an item that could not be
- * dead-lettered, and returns true. The forwarder, which sends items to a sink, uses such a
- * consumer. If later items reached the sink first, the sink would mistake this item for a duplicate
+/* Called when an item could not be dead-lettered. If the consumer has called mpq_keep_order(),
+ * makes the item ready for one more attempt and returns true. Otherwise returns false.
+ *
+ * The forwarder, which sends items to a sink, uses such a consumer. It must not go on to later
+ * items, because once they had reached the sink, the sink would mistake this item for a duplicate
  * and discard it. */
 static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
 {

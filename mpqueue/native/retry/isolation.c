@@ -13,9 +13,10 @@
  *     queue would stall if the suspect is slow, or if the application needs a second item before it
  *     settles the first. After mpq_keep_order() there is no limit, because no item may overtake
  *     another.
- * I2. The time limit doubles with each attempt beyond max_attempts, up to a maximum. If a suspect
- *     runs for a long time and then crashes the consumer, the limit thus grows until the crash
- *     happens while the suspect is still alone.
+ * I2. The time limit of I1 doubles with each attempt beyond max_attempts, up to a maximum. For
+ *     example, a suspect that crashes the consumer after 30 seconds is alone for 10 seconds, then
+ *     for 20, then for 40. The third crash happens while it is still alone, and so identifies it as
+ *     the cause.
  * I3. Other items that were in flight during a crash keep waiting even after the time limit of I2
  *     has passed. They wait until the suspect is settled or isolation ends (I6). If one of them ran
  *     alongside the suspect and the consumer crashed again, the cause would still be unknown.
@@ -31,7 +32,8 @@
  *     (one minute at first). The remaining suspects are then delivered like other items, until the
  *     next shared failure. Without this limit, an application that collects 100 items before it
  *     acks any would wait 10 seconds for each of 100 suspects. A worker pool settles each item
- *     separately, so for a pool the isolation period restarts with each suspect. */
+ *     separately and does not have this problem, so for a pool this time limit restarts with each
+ *     suspect. */
 #include "retry/isolation.h"
 
 #include "shm/control.h"
@@ -141,10 +143,13 @@ void mpq_isolation_end_deferral(struct mpq_consumer *consumer)
         mpq_tree_set(&consumer->ready, entry, MPQ_RANK_INHERITED | entry->seq);
 }
 
-/* Returns true if other items should be delivered before the suspect `entry` (I4). Also switches
- * turns: if the suspects' turn began at least TURN_NS ago, it ends now, and the other items get a
- * turn of equal length. For example, if the suspects had 3 seconds, other items get the next 3
- * seconds. Their turn is shortened if the two turns together would exceed twice ISOLATION_NS. */
+/* Suspects and other items take turns at being delivered (I4). Returns true if it is the other
+ * items' turn, so that the suspect `entry` must wait.
+ *
+ * This function also switches turns. If the suspects' turn began at least TURN_NS ago, it ends now,
+ * and the other items get a turn of equal length. For example, if the suspects had 3 seconds, other
+ * items get the next 3 seconds. The second turn is shortened if the two together would exceed twice
+ * ISOLATION_NS. */
 static bool others_go_first(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     struct mpq_isolation *isolation = &consumer->isolation;

@@ -7,8 +7,9 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-/* Decides when to deliver a ready item that is a suspect (an item that must be retried alone), or
- * for which mpq_isolation_excludes() is true. The result is one of these:
+/* Decides when to deliver a ready item that may have caused a failure of several items. The item is
+ * either a suspect, which must be retried alone, or an item that must wait for a suspect (see
+ * mpq_isolation_excludes()). The result is one of these:
  * - MPQ_OK: Deliver the item now. Other items can still be in flight if a time limit has passed (I5
  *   and I6 in isolation.c).
  * - MPQ_EMPTY: Deliver nothing until the items in flight have finished or the wait times out.

@@ -27,8 +27,8 @@ struct mpq_item_copy {
     uint8_t bytes[];
 };
 
-/* A dead letter with this reason keeps its attempt count and failure history when it is
- * redriven. */
+/* A dead letter with this reason keeps its attempt count and failure history when it is returned to
+ * its original queue. */
 #define MPQ_REASON_PARKED "parked"
 
 /* Builds the copy in memory. The caller frees it with io->free. */

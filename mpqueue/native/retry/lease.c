@@ -7,10 +7,10 @@
  * I3. If several leases expire together, the application may have been stuck on one of the items
  *     and never started the others. The expiry therefore counts as a shared failure, for which no
  *     single item is blamed (see isolation.c and nack.c).
- * I4. Each time that an item is redelivered because its lease expired, its lease is twice as long.
- *     A slow job therefore gets enough time eventually. If a job hangs instead, each redelivery
- *     blocks one more application thread, and the doubling slows the rate at which threads become
- *     blocked. */
+ * I4. Each time that an item is redelivered because its lease expired, the new lease is twice as
+ *     long as the previous one. A slow job therefore gets enough time eventually. A job that hangs
+ *     blocks one more application thread with each redelivery, and the doubling makes those
+ *     redeliveries less and less frequent. */
 #include "retry/lease.h"
 
 #include "shm/handle.h"

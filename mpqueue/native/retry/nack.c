@@ -247,10 +247,9 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
             entry->token = 0; /* The lease has expired. Prevent a late ack. */
         } else if (!entry->prefetched) {
             /* A rewound item is redelivered at once for its first MPQ_BUSY_LOOP_ATTEMPTS attempts.
-             * After that, the backoff applies, starting from its first step. The first
-             * MPQ_BUSY_LOOP_ATTEMPTS attempts do not count toward the backoff, because a retry loop
-             * can make that many during a brief outage, and counting them would select the longest
-             * delay. */
+             * After that, the backoff applies, starting from its first step. The early attempts are
+             * subtracted because a retry loop can make that many during a brief outage. If they
+             * were counted, the item would go straight from no delay to the longest one. */
             const uint64_t delay_ns =
                 entry->attempts > MPQ_BUSY_LOOP_ATTEMPTS
                     ? mpq_backoff(consumer->queue, entry->attempts - MPQ_BUSY_LOOP_ATTEMPTS)

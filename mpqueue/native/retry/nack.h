@@ -16,9 +16,9 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
 mpq_status mpq_finish_pending_nacks(struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* Returns the retry delay, in ns, of an item whose lease expired together with other leases. The
- * delay is 0 if the item has had at most two attempts. Otherwise it is the queue's backoff, limited
- * to lease_timeout and shortened at random by up to half, so that the items are not delivered
- * together again. */
+ * delay is 0 if the item has had at most two attempts. Otherwise it is the queue's backoff or
+ * lease_timeout, whichever is shorter. It is then shortened at random by up to half, so that the
+ * items are not delivered together again. */
 uint64_t mpq_expiry_backoff(struct mpq_queue *queue, uint32_t attempts);
 
 /* Delays a ready item by a random backoff if it meets the conditions below, and returns whether it

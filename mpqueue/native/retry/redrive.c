@@ -25,9 +25,9 @@ static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
                        struct mpq_item_copy **out, struct mpq_error *error)
 {
     struct mpq_item item;
-    /* Count a corrupt item as lost only if it is first in the batch, because the caller reports
-     * errors only for the first item. A later corrupt item ends the batch and comes first in the
-     * next call. */
+    /* Count a corrupt item as lost only if it is first in the batch. The caller reports errors only
+     * for the first item, so the loss of a later item would go unreported. A later corrupt item
+     * ends the batch instead, and comes first in the next call. */
     const bool first = *bytes == 0;
     mpq_status status = mpq_item_reread(consumer, seq, token, first, &item, error);
     if (status != MPQ_OK)
@@ -108,8 +108,9 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
     mpq_exit(to);
     for (uint32_t i = 0; i < copies.count; i++)
         from->io->free(from->io, copies.items[i]);
-    /* Ack the dead letters that were copied. If an ack fails because the delivery has ended, that
-     * dead letter remains, and has the same item id as its copy. */
+    /* Ack the dead letters that were copied. An ack fails if the delivery has ended in the
+     * meantime, for example through a nack. The item then exists in both queues, with the same item
+     * id. */
     if (status == MPQ_OK)
         status = mpq_ack_many(consumer, seqs, tokens, *moved, NULL, error);
     else

@@ -145,9 +145,10 @@ mpq_status mpq_move_commit(struct mpq_consumer *consumer, const uint64_t *seqs, 
     for (uint32_t i = 0; i < count; i++) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seqs[i]);
         entry->token = 0; /* A later ack of this delivery must fail as stale. */
-        /* Count the move before acking the original. A change in moved_items makes the next cursor
-         * write flush the copy first, and that must happen even if this process dies right after
-         * the ack. */
+        /* Increment moved_items before acking the original. When a cursor write finds that
+         * moved_items has changed, it flushes the copies before it saves any ack. In the opposite
+         * order, this process could die between the two steps, and the ack could then reach the
+         * disk without the copy. */
         mpq_counter_add(consumer->queue->control->moved_items, 1);
         mpq_resolve(consumer, seqs[i], entry->extent, MPQ_RESOLVE_ACK);
     }

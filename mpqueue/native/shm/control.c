@@ -393,9 +393,10 @@ mpq_status mpq_fail_rebuilt(const struct mpq_queue *queue, struct mpq_error *err
 
 mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error)
 {
-    /* A forked child holds no lock until it joins. In the meantime, another process may have
-     * rebuilt the control file, which on a full disk overwrites the file that the child has mapped.
-     * The child must not write to that file. */
+    /* In a forked child that has not joined the queue yet, return without setting `fault`. Such a
+     * child holds no lock, so another process may have rebuilt the control file in the meantime. On
+     * a full disk, a rebuild overwrites the very file that the child has mapped, and setting
+     * `fault` would then break the rebuilt queue. */
     if (queue->incarnation != 0 && mpq_forked(queue))
         return mpq_fail_rebuilt(queue, error);
     /* Set the shared `fault` flag, which makes all puts fail until every process has closed the
@@ -435,8 +436,9 @@ void mpq_tail_write(struct mpq_queue *queue, const struct mpq_tail_snapshot *now
 
 bool mpq_tail_is_valid(const struct mpq_control *control)
 {
-    /* oldest_generation and durable_position have no checksum, so check them against the tail. If
-     * corruption moved either beyond the tail, flushes would skip data that is not on disk.
+    /* oldest_generation and durable_position have no checksum, so check that neither is beyond the
+     * tail. A flush skips everything before them, so a corrupt value that is too high would make it
+     * skip data that is not on disk yet.
      *
      * Read the tail last. If it were read first, a concurrent put and flush could advance
      * durable_position past that old tail, which would look like corruption. */

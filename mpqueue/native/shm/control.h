@@ -71,9 +71,10 @@ bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_s
 bool mpq_control_has_identity(const struct mpq_control *head, uint32_t version,
                               const uint8_t *uuid);
 
-/* Fails if the control file was truncated, or if its magic number or identity_hash has changed
- * since the file was mapped. Also fails if the file was overwritten with an older copy (see
- * progress.h). */
+/* Fails if any of the following has happened to the control file since it was mapped:
+ * - It was truncated.
+ * - Its magic number or identity_hash has changed.
+ * - It was overwritten with an older copy of itself (see progress.h). */
 mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_fail_rebuilt(const struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error);

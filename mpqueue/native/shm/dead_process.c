@@ -1,8 +1,8 @@
 /* dead_process.c - Detect that a member's process has died.
  *
- * A member is an open handle (see member.c). It holds a file lock that the kernel releases when its
- * process dies. Only after that may another process take over the header lock from the member, or
- * cancel its unfinished put.
+ * A member is an open handle (see member.c). Each member holds a file lock that the kernel releases
+ * when the member's process dies. Until that file lock is released, no other process may take over
+ * the header lock from the member or cancel the member's unfinished put.
  *
  * I1. A member whose file lock is released has closed or died, and will not write to shared memory
  *     again. The exception is a member with a weak lock, which an accidental close() can release.

@@ -8,9 +8,9 @@
  * assigned. Returns false if the member is alive or its lock cannot be tested. A member that was
  * reported dead never becomes alive again.
  *
- * A member normally counts as dead once its process has called exec(). However, if the member has a
- * weak lock (see file_lock.c) and its process belongs to another user, the exec() cannot be
- * detected. The member can then count as alive until its process exits. */
+ * A member normally counts as dead once its process has called exec(). The exception is a member
+ * that has a weak lock (see file_lock.c) and runs as another user. Its exec() cannot be detected,
+ * so it can count as alive until its process exits. */
 bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
 
 /* Returns the ID of a member's marker. A member with a weak lock creates a marker, which is a

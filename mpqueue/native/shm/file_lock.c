@@ -16,10 +16,10 @@
  * I4. A member with a weak lock also has a marker (see base/linux.h), which close() cannot remove.
  *     While that marker is visible, no other handle can acquire the exclusive lock. If the member
  *     is the consumer, no other handle can acquire the consumer role either.
- * I5. Locks on overlayfs are always weak, without trying a mapping first. A mapping there refers to
- *     a different open file description, so it does not keep the lock alive. The test in I1 could
- *     nevertheless pass, if a child that another thread has just started keeps the lock alive with
- *     its copy of the descriptor. I2 prevents that for fork(), but not vfork() or posix_spawn(). */
+ * I5. Locks on overlayfs are always weak. A mapping there does not keep a lock alive, because it
+ *     refers to a different open file description. The test in I1 cannot be trusted to detect that:
+ *     a child that another thread has just started with vfork() or posix_spawn() may briefly keep
+ *     the lock alive through an inherited descriptor. I2 covers only fork(). */
 #include "shm/file_lock.h"
 
 #include <errno.h>
@@ -131,8 +131,9 @@ static void weak_lock_release(struct mpq_file_lock *file_lock)
     struct mpq_weak_lock *weak = file_lock->weak;
     mpq_io *io = weak->io;
     pthread_rwlock_rdlock(&fork_lock);
-    /* A new child may not have closed its copy of the descriptor yet, and close() would then leave
-     * the lock in place. Unlock it explicitly, unless it belongs to the parent of this process. */
+    /* Unlock explicitly. close() alone would leave the lock in place if a child process that was
+     * just started still has a copy of the descriptor. Skip the unlock if this process is itself a
+     * forked child, because the lock then belongs to its parent. */
     const int fd = weak->holder == getpid() ? mpq_descriptor_get(io, &weak->file) : -1;
     if (fd >= 0)
         (void)io->lock(io, fd, F_UNLCK, 0, 0);

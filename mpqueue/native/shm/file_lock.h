@@ -29,10 +29,11 @@ void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_l
 
 /* Locks the byte at `offset` in the meta file, retrying until the call's deadline. If that byte is
  * the open lock (MPQ_BYTE_OPEN), the function retries for at least MPQ_GRACE_NS, even if the
- * deadline is earlier. Returns MPQ_TIMEOUT if another handle still holds the lock after that,
- * MPQ_CLOSED if this handle starts closing during the wait, or MPQ_REMOVED if the meta file was
- * deleted or replaced. Returns MPQ_INTERRUPTED if call->check asks to stop. `lock_name` is used in
- * error messages. */
+ * deadline is earlier. `lock_name` is used in error messages. The possible errors include:
+ * - MPQ_TIMEOUT: another handle still holds the lock when the time is up.
+ * - MPQ_CLOSED: this handle started closing during the wait.
+ * - MPQ_REMOVED: the meta file was deleted or replaced.
+ * - MPQ_INTERRUPTED: the callback call->check asked to stop waiting. */
 mpq_status mpq_file_lock_acquire(struct mpq_queue *queue, uint64_t offset,
                                  const struct mpq_call *call, struct mpq_file_lock *file_lock,
                                  const char *lock_name, struct mpq_error *error);

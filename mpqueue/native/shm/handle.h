@@ -70,10 +70,10 @@ struct mpq_queue {
      * be used to test any lock, including those of this handle. */
     struct mpq_descriptor meta_file;
     uint64_t meta_inode, meta_device;
-    /* The process's root directory when the queue was opened. After a chroot(), `path` may lead to
-     * another queue even though this queue was not replaced. mpq_detect_replacement() therefore
-     * reports a replacement only if the root directory is still the same. It never reports one if
-     * root_inode is 0. */
+    /* The process's root directory when the queue was opened. mpq_detect_replacement() checks
+     * whether `path` now leads to another queue. It ignores such a finding if the root directory
+     * has changed, because chroot() changes the meaning of `path`. If root_inode is 0, the check is
+     * disabled. */
     uint64_t root_inode, root_device;
     uint8_t uuid[16]; /* the UUID in the file headers, which a backup shares with its source */
     uint8_t own_uuid[16];
@@ -178,9 +178,9 @@ void mpq_event_post(struct mpq_queue *queue, uint32_t event);
  * and write permission. */
 mode_t mpq_file_mode(struct mpq_queue *queue);
 
-/* Returns true if the handle is not a member of the queue in this process. Usually it was inherited
- * through fork(), but the result is also true before the handle has joined and after it is
- * closed. */
+/* Returns true if the handle is not a member of the queue in this process. The usual reason is that
+ * the handle was inherited through fork() and has not been used since. The result is also true
+ * while the handle is being opened, and after it is closed. */
 static inline bool mpq_forked(const struct mpq_queue *queue)
 {
     return MPQ_UNLIKELY(mpq_load(queue->fork->incarnation) == 0);

@@ -16,9 +16,11 @@ struct mpq_segment {
     uint64_t inode, device; /* identify the file, so that a reused file can keep its mapping */
     _Atomic uint32_t references;
     /* Set once a flush through this mapping has succeeded. Until then, each flush first marks the
-     * unflushed pages as dirty, which forces the kernel to write them. That is necessary because a
-     * write of those pages may have failed before this mapping existed. The kernel would then treat
-     * the pages as clean, and would not report the failure to a flush through this mapping. */
+     * unflushed pages as dirty, which forces the kernel to write them.
+     *
+     * This guards against a disk write that failed before the mapping existed. After such a
+     * failure, the kernel treats the pages as clean, so a plain flush would skip them and report
+     * success. */
     bool flushed_before;
     /* True if the file appeared to be newly created when it was mapped: its last page had never
      * been written, and producers had not moved on to a later segment. */

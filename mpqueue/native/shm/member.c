@@ -270,11 +270,12 @@ static bool claim_join(struct join_attempt *attempt)
     return attempt->claimed;
 }
 
-/* Runs the call->check callback while a forked child waits to join the queue. The callback can run
- * a signal handler that uses the handle, and the handler's call then tries to join too. The lock
- * fork->joining is released during the callback, because the handler would otherwise wait forever
- * for its own thread to release it. Returns nonzero if the callback asks to stop, another call has
- * taken over the join, or a close has begun. */
+/* Runs the call->check callback while a forked child waits to join the queue. Returns nonzero if
+ * the callback asks to stop, another call has taken over the join, or a close has begun.
+ *
+ * The lock fork->joining is released during the callback. The callback can run a signal handler
+ * that uses the handle, and that use also tries to join the queue. If this thread kept the lock,
+ * the signal handler would deadlock waiting for it. */
 static int check_during_join(void *arg)
 {
     struct join_attempt *attempt = arg;
@@ -499,7 +500,8 @@ mpq_status mpq_call_check(struct mpq_queue *queue, const struct mpq_call *call,
         return MPQ_OK;
     mpq_status status = mpq_enter(queue, call, error);
     if (status == MPQ_OK)
-        mpq_exit(queue); /* Undo mpq_enter's increment; active_calls already includes this call. */
+        /* mpq_enter() was needed only to join. Do not count this call twice in active_calls. */
+        mpq_exit(queue);
     return status;
 }
 

@@ -112,9 +112,9 @@ static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *me
     return 0;
 }
 
-/* If the two slots have different write counters, the previous writer may have died before it
- * synced the newer slot. In that case, syncs the file, so that the older slot can safely be
- * overwritten (I2). */
+/* Syncs the meta file if its two slots have different write counters. The difference means that the
+ * previous writer may have died before it synced the newer slot. The older slot must not be
+ * overwritten until the newer one is on disk (I2). */
 static int sync_interrupted_write(mpq_io *io, int fd)
 {
     const uint64_t at = offsetof(struct mpq_meta_slot, number);

@@ -28,9 +28,9 @@ void mpq_options_default(struct mpq_options *options)
     options->ack_linger_ns = 10 * MPQ_MS;
     options->max_members = 1024;
     options->file_mode = 0600;
-    /* The first retry is immediate, which keeps the items in order after a transient failure. Later
-     * retries wait 1, 4, 16, 64 and then 256 seconds, so that a failing item does not block the
-     * others. */
+    /* The first retry is immediate, so that an item that fails just once is still processed in
+     * order. Later retries wait 1, 4, 16, 64 and then 256 seconds, so that an item that keeps
+     * failing does not block the others. */
     options->backoff_count = 6;
     for (uint32_t i = 1; i < options->backoff_count; i++)
         options->backoff_ns[i] = (1000 * MPQ_MS) << 2 * (i - 1);

@@ -6,8 +6,8 @@
  *
  * I1. control->consumer_select grows whenever a consumer opens, reads items or commits acks. The
  *     handle remembers the value that it last wrote, so a lower value reveals an older copy.
- * I2. A handle that has found a lower value never increases control->consumer_select. An increase
- *     could hide the replacement from later checks. */
+ * I2. Once control->consumer_select is below the remembered value, the handle no longer increases
+ *     it. Otherwise the counter could catch up, and later checks would miss the replacement. */
 #ifndef MPQ_SHM_PROGRESS_H
 #define MPQ_SHM_PROGRESS_H
 

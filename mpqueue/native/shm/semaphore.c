@@ -19,8 +19,11 @@ static bool set_or_match(_Atomic uint64_t *word, uint64_t mine)
 
 /* Returns false if the other members use a different semaphore from this handle's. The first member
  * records its semaphore's device and inode in the control file, and later members compare theirs
- * with it. If the first member dies after recording only the device, a later member with the same
- * device records the inode, so the two values always describe one semaphore. */
+ * with it.
+ *
+ * The two values are stored separately, and the first member may die after storing only the device.
+ * The next member then stores the inode, but only if its own device matches. The stored pair thus
+ * always describes one semaphore. */
 static bool semaphore_is_shared(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;

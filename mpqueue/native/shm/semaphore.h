@@ -4,9 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Closes the handle's semaphore if the other members use a different one. If the handle then has no
- * semaphore, it must wait on a futex, so this function also tells all members to wake that futex
- * when they release the header lock. */
+/* Closes the handle's semaphore if the other members use a different one. A handle without a
+ * semaphore waits for the header lock on a futex instead. For such a handle, this function sets
+ * control->futex_fallback, which makes every member also wake that futex when it wakes a waiter. */
 void mpq_semaphore_verify(struct mpq_queue *queue);
 
 #endif

@@ -101,8 +101,9 @@ void mpq_guard_unregister(struct mpq_queue *queue)
             atomic_store(&region->base, 0);
 }
 
-/* Initializes the zeroed memory that has replaced a truncated control mapping, so that it looks
- * like an empty queue. Zero is a valid value for all fields that are not set here. */
+/* Called after a truncated control mapping has been replaced with zeroed memory. Makes that memory
+ * look like the control file of an empty queue. Zero is a valid value for all fields that are not
+ * set here. */
 static void init_replacement(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
@@ -240,8 +241,8 @@ static bool same_action(const struct sigaction *one, const struct sigaction *oth
 }
 
 /* Finds or allocates the element of `entries` that forwards signals to the handler `outer`. Returns
- * its index, or ENTRIES if all are in use. This function takes no lock, because a mutex held during
- * a fork would stay locked in the child. */
+ * its index, or ENTRIES if all are in use. This function uses no mutex, because a mutex that
+ * another thread holds during fork() would stay locked forever in the child. */
 static unsigned entry_for(const struct sigaction *outer)
 {
     for (unsigned i = 0; i < ENTRIES; i++)

@@ -28,13 +28,15 @@ struct mpq_waiter mpq_wait_arm(_Atomic uint32_t *event, _Atomic uint32_t *flag);
  * instead of all of them. */
 struct mpq_waiter mpq_wait_arm_shared(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Returns MPQ_OK
- * after any sleep, even one that timed out, or MPQ_INTERRUPTED if call->check asks to stop. Returns
- * MPQ_TIMEOUT without sleeping if the deadline has already passed or `interval_ns` is 0. These
- * results leave *error unchanged.
+/* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. The result is one
+ * of the following, and *error is left unchanged:
+ * - MPQ_OK after any sleep, even one that timed out.
+ * - MPQ_INTERRUPTED if the callback call->check asks to stop.
+ * - MPQ_TIMEOUT, without sleeping, if the deadline has already passed or `interval_ns` is 0.
  *
- * call->check may run a signal handler that forks. The child then has to join the queue. If that
- * fails, the child returns the failure and fills in *error. */
+ * Other errors occur only if call->check runs a signal handler that forks. This call then continues
+ * in the child, which must join the queue. If the join fails, its error is returned and *error is
+ * filled in. */
 mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *waiter,
                           const struct mpq_call *call, uint64_t interval_ns,
                           struct mpq_error *error);

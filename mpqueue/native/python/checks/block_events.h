@@ -36,7 +36,8 @@ enum { BLOCK_INTERRUPTED = 1, BLOCK_CANCELED };
  * `before` holds the counters from the start of the block, and `signals` is the value that
  * `signals_handled` had at the delivery. */
 int block_is_unfinished(struct state *state, struct block_events before, unsigned signals);
-/* The number of Batch.append() calls and asynchronous puts that this process has started. */
+/* Counts the operations that this process has started and that must finish before an ack, such as
+ * Batch.append(), Outbox.add() and asynchronous puts. See mpqueue/_checks/uncommitted.py. */
 extern unsigned long long puts_started;
 /* Raises UnsettledItem and returns -1 if the caller has an unfinished put, such as one in an
  * uncommitted Batch. Otherwise returns 0. `before` is an earlier value of `puts_started`, and only

@@ -72,9 +72,9 @@ void interrupts_watch(void)
             atomic_store_explicit(&watching, true, memory_order_relaxed);
         Py_DECREF(module);
     }
-    /* If wrapping failed outside the main thread, it will always fail there, so do not let this
-     * thread try again. The main thread does try again on its next call, because its failure may
-     * have been caused by a signal. */
+    /* Only the main thread can wrap signal handlers, so do not let any other thread try again. A
+     * failure in the main thread may be temporary, as when Ctrl-C interrupts the import above, so
+     * the main thread does try again on its next call. */
     if (!atomic_load_explicit(&watching, memory_order_relaxed) && !is_main_thread())
         tried_in = process_key();
 }

@@ -23,12 +23,13 @@ unsigned interrupts_count(void);
  * `signals` is the value that `signals_handled` had at the delivery. Pass NULL as `error` for a
  * cancellation that the application caught. */
 bool is_shutdown_since(PyObject *error, unsigned signals);
-/* Returns true if a signal probably caused the cancellation `error`: the program has handled SIGINT
- * or SIGTERM since `signals_handled` had the value `signals`. Returns false for an Exception or
- * SystemExit. This runs no Python code. */
+/* Returns true if `error` is a task cancellation that SIGINT or SIGTERM probably caused. `signals`
+ * is the value that `signals_handled` had when the item was delivered, and only later signals
+ * count. Anything other than an Exception or SystemExit is taken to be a cancellation. This runs no
+ * Python code. */
 bool is_canceled_by_signal(PyObject *error, unsigned signals);
-/* Returns whether an uncaught KeyboardInterrupt has ended the main program. The result is always
- * false in the main thread and in an interactive interpreter. */
+/* Returns true if this is a background thread that is still running after an uncaught
+ * KeyboardInterrupt has ended the main program. Always false in an interactive interpreter. */
 bool is_exiting_after_ctrl_c(void);
 
 PyObject *module_is_exiting_after_ctrl_c(PyObject *module, PyObject *ignored);

@@ -7,11 +7,13 @@
  *
  * - Its key is the very object that `Item.key` last returned in this thread, for the same queue,
  *   and the queue still remembers that key.
- * - It duplicates the item that the caller is processing, and either has a delay or is made while
- *   the caller handles that item's failure (see suggests_retry() in _core/retries.py). In a worker,
- *   the item being processed is that of the running job. Elsewhere, it is the keyed item that the
- *   caller's thread or task read last, provided that the item is still in flight.
+ * - It has a delay, and duplicates the item that the caller is processing.
+ * - It is made while the caller handles an exception from processing an item, and duplicates that
+ *   item (see suggests_retry() in _core/retries.py).
  * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
+ *
+ * In a worker, the item being processed is that of the running job. Elsewhere, it is the last item
+ * with a key that the caller's thread or task read, provided that the item is still in flight.
  *
  * A put that may be either a retry or an ordinary duplicate is discarded with a warning. The cases
  * are:
@@ -20,9 +22,9 @@
  * - It has a delay, and this process has already read the original item or a later keyed item.
  * - Its key is the `Item.key` of an item in another queue, and that item is on its first attempt.
  *
- * I1. A refused put adds no items, with one exception: if one item of a batch with a delay is
- *     refused, the other items of the batch are put. The error message says whether that
- *     happened. */
+ * I1. A refused put adds no items, with one exception: retry_duplicate_check() runs after the put,
+ *     so if it refuses one item of a batch, the other items are already in the queue. The error
+ *     message says whether that happened. */
 #include "python/checks/put_retry.h"
 
 #include "python/support/error.h"
@@ -111,9 +113,10 @@ int retry_key_refuse(struct handle *handle, PyObject *key, PyObject *stored)
     return result;
 }
 
-/* The hash table handle->reads contains every Item that has a read_id. An Item is listed under its
- * current and original seqs, because a requeued or redriven item gets a new seq, while its
- * deduplication key still refers to the original one. */
+/* The hash table handle->reads finds the Item that a discarded put duplicates. It contains every
+ * Item that has a deduplication key and that the application has read. Each Item is listed under
+ * its current and original seqs. For example, if item 5 is requeued as item 9, a put with the same
+ * key is still reported as a duplicate of item 5. */
 #define READ_BUCKETS 16381u
 #define READ_LINKS 3
 

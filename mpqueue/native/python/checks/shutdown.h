@@ -15,11 +15,14 @@
 bool is_shutdown(PyObject *error);
 
 PyObject *module_is_shutdown(PyObject *module, PyObject *error);
-/* Returns true if the exception `error` may be ending the `with` blocks of several items, so that
- * it cannot be attributed to one of them. Never raises. */
+/* Returns true if the exception `error` may be ending the `with` blocks of several items at once,
+ * as when a TaskGroup cancels all its tasks. The failure then cannot be blamed on any one item.
+ * Never raises. */
 bool is_shared_failure(PyObject *error);
-/* Returns true if `error` comes from sys.exit(), and this thread has survived an earlier exit from
- * a `with` block of the item `seq`. Such an exit is a failure. Never raises. */
+/* Returns true if `error` is this thread's second sys.exit() in a `with` block of the item `seq`.
+ * The first exit evidently did not stop the thread, for example because an executor caught it. The
+ * second must therefore count as a failure, or the item would be retried in a busy loop. Never
+ * raises. */
 bool is_repeated_exit(struct role *role, uint64_t seq, PyObject *error);
 /* Logs a warning that an item was left unacked, if `error` comes from a call of sys.exit() with
  * status 0. Logs nothing if the program has received SIGINT or SIGTERM, or if the consumer is

@@ -3,8 +3,8 @@
  * This file is the fast path. The general path, mpqueue/_core/tasks.py, handles every case. When a
  * thread finishes its only item, tasks.py enables the fast path. The fast path then serves calls
  * that come from the same thread and from the same Python functions that last called get() and
- * task_done(). Any other call goes to the general path, which first disables the fast path and
- * takes over the fast path's unfinished item and counters.
+ * task_done(), as in a loop that calls the two in turn. Any other call goes to the general path,
+ * which first disables the fast path and takes over its unfinished item and counters.
  *
  * I1. While the fast path is enabled, `item` is the only unfinished item from get(), if there is
  *     one.
@@ -28,7 +28,9 @@
 struct tasks_object {
     PyObject_HEAD struct consumer_object *consumer; /* NULL while the fast path is disabled */
     struct state *state; /* NULL until the fast path is first enabled */
-    /* The code objects of the functions that may call get() and task_done(), respectively. */
+    /* The fast path serves get() only if it is called by the function whose code object is
+     * `caller`, and task_done() only if it is called by the function whose code object is
+     * `finisher`. */
     PyObject *caller, *finisher;
     PyObject *nowait; /* the code object of get_nowait() */
     PyObject *item, *value; /* the unfinished item and its value, or NULL */

@@ -51,10 +51,10 @@ int wait_for_items(struct consumer_object *self, uint64_t deadline)
     PyObject *sleep;
     if (greenlet_sleeper(self->state, deadline, &sleep) < 0)
         return -1;
-    /* Under gevent, the core must not sleep, so pass a deadline of 0. The core still does pending
-     * work then, such as dead-lettering and compaction. If the caller's own deadline has already
-     * passed, pass that deadline instead of 0. Unlike 0, an expired deadline also makes the core
-     * stop the pending work. */
+    /* Under gevent, a sleep in the core would block every greenlet, so pass a deadline of 0. With
+     * 0, the core does not sleep but still does pending work, such as dead-lettering and
+     * compaction. If the caller's deadline has already passed, pass that deadline instead, which
+     * tells the core to stop the pending work too. */
     struct mpq_call call = {.deadline_ns = sleep && mpq_monotonic_ns() < deadline ? 0 : deadline};
     struct mpq_error error;
     mpq_status status;
@@ -145,7 +145,6 @@ static int operation_wait(struct consumer_object *self, enum operation operation
 
 /* ---- reserving ------------------------------------------------------------------------------- */
 
-/* A small body is copied through a stack buffer, and a larger one directly into a bytes object. */
 inline PyObject *item_next(struct consumer_object *self, uint64_t timeout, struct mpq_range *range)
 {
     for (;;) {

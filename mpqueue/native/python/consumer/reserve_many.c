@@ -177,8 +177,9 @@ static int collector_run(struct consumer_object *self, struct collector *collect
             uint64_t end = deadline_after(linger);
             deadline = end < deadline ? end : deadline;
         }
-        /* Stop if a collected item is no longer in flight, for example after a rewind() in another
-         * thread. The next step could otherwise add that item to the batch again. */
+        /* Flag the collected items as prefetched, so that their leases cannot expire. That fails if
+         * an item is no longer in flight, for example after a rewind() in another thread. Stop in
+         * that case, because the next step could add the same item to the batch again. */
         if (role_check(self->role, NULL) == MPQ_OK && mpq_grants_leases(self->role->consumer) &&
             !collector_set_prefetched(self->role, collector, true))
             break;

@@ -6,8 +6,8 @@
  *
  * I1. Reference counts and flags change only while the GIL is held.
  * I2. Try calls may run with the GIL held. Calls that can sleep or sync release it.
- * I3. `closing` is set under the GIL before the core starts to close, and no try call starts
- *     afterward. A try call therefore never overlaps a close.
+ * I3. A handle's or role's `closing` flag is set under the GIL before the core starts to close it.
+ *     No try call starts once the flag is set, so a try call never overlaps a close.
  * I4. A core object is freed only with its last reference. A call that races with a close gets
  *     MPQ_CLOSED and never accesses freed memory. */
 #ifndef MPQ_PYTHON_HANDLE_OBJECTS_H
@@ -49,7 +49,7 @@ struct role {
     size_t users; /* the number of objects and calls that keep the consumer open; see role.c */
     bool auto_closed; /* role_auto_close() has made the acks durable and started the close */
     bool reported_reentry; /* item_report_reentry() has logged its warning */
-    bool reported_closed; /* role_report_closed() has run its report */
+    bool reported_closed; /* role_report_closed() has been called since the consumer closed */
     uint64_t loop_seq; /* the seq in the last warning about repeated releases, or 0 */
 };
 
@@ -77,8 +77,8 @@ struct consumer_object {
     char typed; /* whether the queue's Decoder converts bodies to values */
 };
 
-/* A snapshot of event counters. If one of them increases during a `with` block, the work of the
- * block may be unfinished. See python/checks/block_events.c. */
+/* Counters that a `with` block reads on entry and compares on exit. For example, if `interrupts`
+ * has increased, the block caught Ctrl-C and must not ack. See python/checks/block_events.c. */
 struct block_events {
     int cancellations; /* the value of Task.cancelling(), or 0 outside an asyncio task */
     unsigned interrupts; /* the value of interrupts_count() */
@@ -118,10 +118,12 @@ struct item_object {
      * - `puts` is the value of `puts_started` when the application first read the item. Until that
      *   read, it is the value when the item was delivered. */
     struct block_events entered;
-    unsigned signals; /* the value of `signals_handled` at the delivery */
+    unsigned signals; /* how often SIGINT or SIGTERM had been handled at the delivery */
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
-    char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
+    /* Set if a `with` block must not ack the item. The application has called extend_lease(0), or
+     * has tried to nack, release, requeue or dead-letter the item, perhaps without success. */
+    char rejected;
     /* Set once an ack has succeeded. A repeated ack then succeeds too, even if the core would
      * reject its token as stale. */
     char acked;

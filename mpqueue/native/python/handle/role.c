@@ -1,9 +1,13 @@
 /* role.c - The role: the core consumer that a Consumer shares with its items.
  *
- * A role has two counts. Its references keep it in memory, and its "users" keep the consumer open.
- * The Consumer object is a user, and so is each running call that can settle an item or batch.
- * After the Consumer is deallocated, each item or batch in flight is a user too. A settled item is
- * never a user, so keeping one in a variable does not keep the consumer open.
+ * A role has two counts. `references` keeps the role in memory, and `users` keeps the consumer
+ * open. These count as users:
+ * - The Consumer object.
+ * - Each running call that can settle an item or batch.
+ * - Once the Consumer is deallocated, each item or batch that is still in flight.
+ *
+ * For example, after `item = q.consumer().reserve()`, the consumer stays open until the item is
+ * settled. It then closes, even if a variable still refers to the item.
  *
  * I1. A role holds a reference to its handle, so the core queue outlives the core consumer.
  * I2. If `auto_closed` is set, all acks are durable, so a repeated ack has nothing to do. */
@@ -33,9 +37,10 @@ void role_auto_close(struct role *role)
     PyThreadState *thread = PyEval_SaveThread();
     const mpq_status status = mpq_consumer_sync(role->consumer, NULL);
     PyEval_RestoreThread(thread);
-    /* Do not close the consumer if the sync failed, so that a repeated ack can report the error. Do
-     * not close the consumer either if another thread started to use it during the sync. That
-     * thread closes the consumer when its own call ends. */
+    /* Leave the consumer open in two cases:
+     * - Another thread started to use the consumer during the sync. That thread closes it when its
+     *   own call ends.
+     * - The sync failed. If the application repeats its ack, that ack can then report the error. */
     if (--role->users != 0 || status != MPQ_OK)
         return;
     role->closing = role->auto_closed = true;

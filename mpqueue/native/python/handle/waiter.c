@@ -95,9 +95,9 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
     innermost = waiter->outer;
     if (waiter->handle)
         waiter->handle->waiters--;
-    /* Only the thread whose signal handler requested the close may perform it. In any other thread,
-     * the close would wait for the interrupted call. That could deadlock, because the signal
-     * handler may be waiting for the other thread to end. */
+    /* Only the thread whose signal handler called close() may perform the close. Suppose that the
+     * handler calls close() and then joins thread B. If B performed the close, B would wait for the
+     * call that the signal interrupted, which cannot continue until the handler returns. */
     if (close_is_deferred(waiter) && waiter->handle->close_deferred_by == thread_key() &&
         !waiter_is_active(waiter->handle))
         close_now(waiter->handle);
@@ -109,8 +109,8 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
 int greenlet_sleeper(struct state *state, uint64_t deadline_ns, PyObject **sleep)
 {
     *sleep = NULL;
-    /* Do not switch greenlets if the call does not wait, or if this thread is inside another core
-     * call (I3). */
+    /* Do not switch greenlets if the call does not wait. Do not switch either if a signal handler
+     * made this call during another core call, because that call is still in progress (I3). */
     if (deadline_ns == 0 || deadline_ns == MPQ_DEADLINE_UNCOUNTED || innermost)
         return 0;
     PyObject *monkey = PyImport_GetModule(state->gevent_name);

@@ -13,8 +13,8 @@
 
 #include <errno.h>
 
-/* Copies with mpq_copy_out(), because the segment file may have been truncated since the item was
- * verified. mpq_copy_out() catches the resulting SIGBUS, and body_copy_out() then raises
+/* The segment file may have been truncated since the item was verified, in which case memcpy()
+ * would crash with SIGBUS. mpq_copy_out() returns false instead, and this function raises
  * OSError. */
 int body_copy_out(void *to, const uint8_t *from, size_t length)
 {

@@ -67,15 +67,16 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
             error_ignore(); /* propagate the block's exception instead */
         self->settled = 1;
-        /* Dead-letter the item if this was its last attempt. Skip this if `rejected` is set,
-         * because item_nack(), which sets that flag, makes the same check. */
+        /* Dead-letter the item if this was its last attempt. If item_nack() was called above, it
+         * has already done so, and has set `rejected`. */
         if (failed && !self->rejected)
             item_dead_letter_if_exhausted(self);
         exit_report(self->role, value);
         Py_RETURN_FALSE;
     }
-    /* The block tried to nack, release, requeue or dead-letter the item, and that call failed or is
-     * still running in another thread. The item must not be acked. */
+    /* Do not ack if the block tried to nack, release, requeue or dead-letter the item. The item is
+     * still unsettled here if that call failed or is still running in another thread.
+     * extend_lease(0) also leads here. */
     if (UNLIKELY(self->rejected)) {
         (void)item_abandon(self, MPQ_CAUSE_ITEM);
         self->settled = 1;

@@ -284,11 +284,10 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     item_start(self, true);
     if (LIKELY(self->blocks++ == 0))
         self->entered = block_events(self->role->state);
-    /* The delivery may be stale because its lease expired and the item was redelivered. A stale
-     * item from reserve_many() still enters the block, because raising would abort the loop over
-     * the other items. A stale item that was reserved alone raises StaleItem instead. Such an item
-     * probably waited in a busy thread pool until its lease expired, and processing both deliveries
-     * would increase the pool's backlog. */
+    /* The lease may have expired and the item been redelivered. If the item was reserved alone,
+     * raise StaleItem: it probably waited in a busy thread pool, and processing both deliveries
+     * would make the pool's backlog worse. If the item came from reserve_many(), enter the block
+     * anyway, because raising would abort the application's loop over the other items. */
     if (LIKELY(item_in_flight(self)) || (item_is_lost(self) && !self->single)) {
         if (LIKELY(block_entry_check(self->role->state) == 0))
             return Py_NewRef(object);
@@ -409,11 +408,12 @@ static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
     if (!stored || stored == Py_None)
         return stored;
     PyObject *result = without_id(object, stored);
-    /* The application might try to retry the item by putting it again with this key, but that put
+    /* The application might retry the item with `q.put(item.value, key=item.key)`, but that put
      * would be discarded as a duplicate. Remember the key object, so that put_retry.c can refuse
      * such a put. This is unnecessary in two cases:
      * - The item was settled without an ack, as by a nack, so discarding the put loses nothing.
-     * - The item is stored under a different key, so the put would not be its duplicate. */
+     * - An import changed the stored key (see without_id()), so the put would not be a
+     *   duplicate. */
     if (result == stored && (!self->settled || self->acked)) {
         Py_DECREF(result);
         result = retry_key_remember(self, stored);

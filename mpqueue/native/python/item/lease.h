@@ -23,8 +23,8 @@ void item_report(struct role *role, const char *name, uint64_t seq);
  *   logged at most once per consumer, and never after mpq_supervise() or mpq_keep_order(). */
 void redelivery_report(struct role *role);
 
-/* Returns whether the delivery ended because its lease expired. Call this before setting
- * item->settled, because the core is not consulted once that flag is set. */
+/* Returns whether the delivery ended because its lease expired, and saves the answer in item->lost.
+ * Call this before setting item->settled. Afterward, it only returns the saved answer. */
 bool item_is_lost(struct item_object *item);
 PyObject *item_get_lost(PyObject *object, void *closure);
 /* Handles the error of a call that settles an item. If the delivery had ended because its lease

@@ -7,8 +7,9 @@
 
 #include "python/support/error.h"
 
-/* Returns 1 for a boolean of Python or numpy, 0 for any other object, or -1 on error. Older
- * versions of numpy convert their booleans to the indexes 0 and 1 without an error. */
+/* Returns 1 for a boolean of Python or numpy, 0 for any other object, or -1 on error. The check is
+ * needed because Python and older versions of numpy accept a boolean as the index 0 or 1, so the
+ * mask [True, False] would silently select items 1 and 0. */
 static int is_boolean(PyObject *object)
 {
     if (PyLong_Check(object) || !PyObject_HasAttrString(object, "item"))
@@ -39,8 +40,8 @@ static int index_of(size_t length, PyObject *object, Py_ssize_t *index)
                 length);
 }
 
-/* Raises TypeError if any value in the dict is False or numpy.False_. Iterating over the dict would
- * select all of its keys, including those that the caller meant to exclude. */
+/* Raises TypeError if any value in the dict is False or numpy.False_. Iterating over a dict yields
+ * its keys, so {0: True, 1: False} would select item 1 as well as item 0. */
 static int refuse_false_values(PyObject *dict)
 {
     PyObject *values = PyDict_Values(dict);

@@ -9,9 +9,9 @@
  * - During an orderly shutdown, every Item in flight.
  * - Otherwise, those whose processing never started or was canceled by a signal.
  *
- * If this thread is handling an exception and some Items were not released, the next consumer
- * treats the close as a crash (see mpq_consumer_set_failed()). This function also calls
- * reserved_refund(), which handles batches. */
+ * If this thread is handling an exception, any other Item in flight may have caused it. The next
+ * consumer then treats those items as if this one had crashed (see mpq_consumer_set_failed()).
+ * This function also calls reserved_refund(), which handles batches. */
 void items_refund(struct handle *handle);
 
 #endif

@@ -257,9 +257,9 @@ static size_t count_in_flight(const struct reserved_object *self, bool any)
     return held;
 }
 
-/* Returns true if the batch is not empty and none of its items is in flight. However, returns false
- * if a delivery in the batch ended because its lease expired. Settling such a batch must only log a
- * warning instead of raising. */
+/* Returns true if the batch has items but none is in flight any more, so that entering or nacking
+ * the batch must raise. A batch in which a lease has expired is not stale: even correct code can be
+ * too slow for a lease, so settling such a batch only logs a warning. */
 static bool is_stale(const struct reserved_object *self)
 {
     if (self->count == 0 || count_in_flight(self, true))
@@ -462,9 +462,9 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (refuse_settled(self, "enter"))
         return NULL;
     /* Read the event counters before calling block_entry_check(). That function may find a database
-     * transaction that must be committed before the ack, and records it as if it were an unfinished
-     * put. At the end of the block, only the puts that were recorded after the counters were read
-     * are checked, so reading the counters later would miss the transaction. */
+     * transaction that must be committed before the ack, and counts it in `puts_started`. At its
+     * end, the block looks for such a transaction only if `puts_started` has grown since this
+     * read. */
     const struct block_events events = block_events(self->role->state);
     if (block_entry_check(self->role->state) < 0)
         return block_fail(object, settle_on_exit);
@@ -475,9 +475,10 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 
 /* Returns true if the batch has an unsettled item that the application's loop did not reach.
  *
- * After a `break` or `return` at the batch's last item, it is unknown whether that item was
- * processed, so it counts as not reached. The application can show that it was processed by nacking
- * an empty slice or range, such as slice(3, None) in a batch of three items. */
+ * If `break` or `return` ends the loop at the batch's last item, that item may not have been
+ * processed, so it counts as not reached. The exception is an application that nacks the
+ * unprocessed rest of the batch, where that rest is empty. For example, on a batch of three items,
+ * nack(positions=slice(3, None)) shows that all three were processed. */
 static bool has_unread_item(const struct reserved_object *self)
 {
     size_t first = self->iterated ? self->reached : self->count;

@@ -39,7 +39,8 @@ static int key_bytes(PyObject *key, const char **bytes, size_t *length)
 }
 
 /* Validates a deduplication key and returns the bytes to store, which are encrypted if the handle
- * has a cipher. Returns NULL with an exception set on failure. */
+ * has a cipher. Returns NULL with an exception set on failure, which includes a put that tries to
+ * retry an item with `key=item.key` (see retry_key_refuse()). */
 static PyObject *key_stored(struct handle *handle, PyObject *key)
 {
     const char *bytes;

@@ -39,9 +39,9 @@ mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uin
                              ? -1
                              : greenlet_sleep(sleep, round, deadline_ns);
         if (more == 0 && status == MPQ_FULL && call_deadline_ns == MPQ_DEADLINE_REPEAT) {
-            /* The timeout has expired, so try once more as a non-blocking put. That attempt may
-             * succeed, because a non-blocking put can use the free space that waiting puts must
-             * leave for a larger waiting put. */
+            /* The timeout has expired, so try once more as a non-blocking put. The earlier attempts
+             * may have failed only because a waiting put must leave free space to a larger waiting
+             * put. A non-blocking put is allowed to use that space. */
             call_deadline_ns = MPQ_DEADLINE_UNCOUNTED;
             continue;
         }

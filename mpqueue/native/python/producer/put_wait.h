@@ -34,11 +34,11 @@ struct put_part put_next_part(struct queue_object *self, const struct mpq_item_i
                               uint32_t count, uint64_t deadline_ns, mpq_status previous,
                               bool needs_flush);
 
-/* Call this after a part has failed with *status. Returns true if the caller should retry with a
- * single item, which is allowed to wait. That is the case if the part failed only because
- * put_next_part() gave it an expired deadline. Before returning true, the function flushes the
- * earlier parts and clears *needs_flush. If that flush fails, it stores the flush's error in
- * *status and returns false. */
+/* Call this after a part of put_many(atomic=False) has failed with *status. If put_next_part() did
+ * not allow that part to wait and it failed only for that reason, this function flushes the earlier
+ * parts, clears *needs_flush and returns true. The caller should then retry with a single item,
+ * which may wait. Otherwise the result is false. If the flush fails, the result is false too, and
+ * *status receives the flush's error. */
 bool put_prepare_to_wait(struct queue_object *self, struct put_part part, bool *needs_flush,
                          uint64_t ticket, mpq_status *status, struct mpq_error *error);
 

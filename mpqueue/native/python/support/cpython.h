@@ -5,9 +5,11 @@
  *
  * On free-threaded Python, "the GIL" means the module lock, which free_threading.c adds to every
  * entry of a PyMethodDef, PyGetSetDef or PyType_Slot table. The lock protects the extension's own
- * fields. It does not protect a list, dict or bytearray that Python code can reach, so do not
- * borrow a reference or a pointer from one. Python reads and writes a PyMemberDef field without the
- * lock, so use a PyGetSetDef for a field that changes while the extension can use it.
+ * fields, with these limits:
+ * - Another thread can still change a list, dict or bytearray that Python code can reach. Do not
+ *   borrow a reference or a pointer from such an object.
+ * - Python accesses a PyMemberDef field without the lock. Use a PyGetSetDef instead for a field
+ *   that can change while the extension is using it.
  *
  * I1. Every file includes this header, directly or indirectly, before any system header. */
 #ifndef MPQ_PYTHON_SUPPORT_CPYTHON_H

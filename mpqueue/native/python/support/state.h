@@ -43,8 +43,9 @@ struct state {
     PyObject *raise, *drop; /* interned values of on_full */
     PyObject *free_list[FREE_LIST_MAX]; /* deallocated Items, kept for reuse */
     unsigned free_count;
-    /* The code object of the last function whose `with item:` blocks were found to need no check.
-     * The check is skipped while the same function enters further blocks. See
+    /* Entering `with item:` normally inspects the calling function for code that would ack too
+     * early, such as a `yield` inside the block. This is the code object of the last function that
+     * was found to need no inspection, so its blocks skip that step. See
      * python/checks/block_entry.c. */
     PyObject *plain_code;
     struct fast_state fast[FAST_METHODS];
