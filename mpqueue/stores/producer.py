@@ -462,8 +462,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 if len(given) > layout.BATCH_MAX or len(values) > capacity:
                     limit = "capacity" if len(values) > capacity else "the limit for a batch"
                     raise TooLarge(
-                        f"{self.path}: a batch of {len(given)} items can never fit: {limit} is "
-                        f"{capacity if len(values) > capacity else layout.BATCH_MAX}; split it"
+                        f"{self.path}: a batch of {count(len(given), 'item')} can never fit: "
+                        f"{limit} is {capacity if len(values) > capacity else layout.BATCH_MAX}; "
+                        "split it"
                     )
                 self._check(writes=True)
                 if not bounded:

@@ -406,7 +406,7 @@ static uint64_t window_generation(const struct mpq_consumer *consumer)
 /* The writer thread checks the delayed items at least this often, so that it notices a change of
  * the wall clock. */
 #define DELAY_CHECK_MAX_NS (1000 * MPQ_MS)
-#define FOREVER_NS (3600000 * MPQ_MS)
+#define IDLE_WAIT_NS (3600000 * MPQ_MS)
 
 /* Returns true if an earlier cleanup could not free all the disk space of resolved items, for
  * example because the `retain` option keeps them or a system call failed. */
@@ -450,7 +450,7 @@ static void writer_idle(struct mpq_consumer *consumer)
 {
     const bool unreclaimed = has_unreclaimed(consumer);
     uint64_t ns =
-        mpq_min64(unreclaimed ? RETRY_NS : FOREVER_NS, mpq_interval_check_ns(consumer->queue));
+        mpq_min64(unreclaimed ? RETRY_NS : IDLE_WAIT_NS, mpq_interval_check_ns(consumer->queue));
     consumer->writer_deadline = mpq_next_deadline(consumer);
     if (consumer->writer_deadline != UINT64_MAX) {
         const uint64_t now = mpq_now(consumer);

@@ -299,7 +299,7 @@ static inline bool mpq_entry_is_acked(const struct mpq_entry *entry, uint64_t se
 }
 
 /* Returns true if the consumer will receive no more items. That is so in two cases:
- * - mpq_shutdown() was called with `at_once`.
+ * - mpq_shutdown() was called with `immediate`.
  * - The queue is sealed or this handle was shut down, and no unresolved item remains. */
 bool mpq_drained(const struct mpq_consumer *consumer);
 

@@ -26,7 +26,7 @@
 #include "ack/inflight.h"
 #include "consumer/reserve_wait.h"
 
-#define FOREVER_NS (3600000 * MPQ_MS)
+#define IDLE_WAIT_NS (3600000 * MPQ_MS)
 
 /* Returns true if the descriptor should become readable, so that the application calls reserve.
  * That is so in these cases:
@@ -91,7 +91,7 @@ static void *notify_main(void *argument)
         }
         const uint32_t seen = mpq_load(consumer->notify_event);
         mpq_mutex_unlock(&consumer->mutex);
-        (void)io->futex_wait(io, &consumer->notify_event, seen, FOREVER_NS);
+        (void)io->futex_wait(io, &consumer->notify_event, seen, IDLE_WAIT_NS);
         mpq_mutex_lock(&consumer->mutex);
     }
     mpq_mutex_unlock(&consumer->mutex);

@@ -39,7 +39,7 @@ struct wanted {
 /* Returns true if the fast path can be used, which requires all of these conditions:
  * - The ready tree is empty, and no delayed item or dead letter is due.
  * - No error or nack is pending.
- * - Leases are off, and mpq_shutdown() was not called with `at_once`.
+ * - Leases are off, and mpq_shutdown() was not called with `immediate`.
  * - No item is alone in flight on its last attempt (consumer->sole_seq), and max_attempts is not 1.
  *   The fast path omits the bookkeeping that ack/attempts.c needs for a last attempt.
  * - The last scan did not stop at an unpublished frame, and the consumer has not been waiting for

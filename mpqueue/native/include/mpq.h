@@ -241,9 +241,9 @@ MPQ_CHECKED mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct
                                 struct mpq_error *error);
 /* Shuts down this handle: its puts return MPQ_SEALED, and its calls that are waiting for space or
  * for items are woken. The handle's consumer gets MPQ_SEALED once the queue is drained, or
- * immediately if `at_once` is set. No items are removed. The handle stays shut down in a forked
+ * immediately if `immediate` is set. No items are removed. The handle stays shut down in a forked
  * child. */
-MPQ_CHECKED mpq_status mpq_shutdown(struct mpq_queue *queue, bool at_once,
+MPQ_CHECKED mpq_status mpq_shutdown(struct mpq_queue *queue, bool immediate,
                                     const struct mpq_call *call, struct mpq_error *error);
 bool mpq_is_shut_down(const struct mpq_queue *queue);
 /* Returns true if a blocking put in any process has recently found the queue full. The result is
@@ -444,7 +444,7 @@ struct mpq_range {
  *   MPQ_EMPTY    No item is ready.
  *   MPQ_AGAIN    Blocking work is needed first. Call mpq_reserve_wait and retry.
  *   MPQ_SEALED   Every item is resolved, and the queue is sealed or this handle was shut down.
- *                After a shutdown with `at_once`, unresolved items may remain.
+ *                After a shutdown with `immediate`, unresolved items may remain.
  *   MPQ_CORRUPT  Corrupt data was skipped and counted as lost. Retry to continue.
  * If `range` is not NULL, only items in it are reserved, and range->first must be 0 or the `next`
  * of an earlier call. If `buffer` is not NULL and the item fits, the item is copied into it. */

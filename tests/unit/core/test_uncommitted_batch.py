@@ -285,7 +285,7 @@ def test_a_silent_exception_does_not_discard_a_batch_silently(
     spool: Path, error: BaseException
 ) -> None:
     with mpqueue.Queue(spool) as q:
-        warning = pytest.warns(RuntimeWarning, match="were not put")
+        warning = pytest.warns(RuntimeWarning, match="was not put")
         with warning, pytest.raises(type(error)), q.batch() as batch:
             batch.append(b"item")
             raise error

@@ -339,7 +339,7 @@ def test_each_outage_is_reported_once(
         assert q.join(30)
     assert capsys.readouterr().err.count("keeps failing with OSError") == 2
     assert listen(q, Silent(Stream())) == (3, 0)
-    assert capsys.readouterr().err.count("do that in emit() instead") == 1
+    assert capsys.readouterr().err.count("move that code into emit()") == 1
 
 
 def test_a_plain_buffering_handler_keeps_its_records(open_queue: OpenQueue) -> None:

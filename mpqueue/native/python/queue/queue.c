@@ -155,12 +155,12 @@ static PyObject *queue_unseal(PyObject *object, PyObject *Py_UNUSED(ignored))
     return queue_set_sealed(object, false);
 }
 
-static PyObject *queue_shutdown(PyObject *object, PyObject *at_once)
+static PyObject *queue_shutdown(PyObject *object, PyObject *immediate)
 {
     struct queue_object *self = (struct queue_object *)object;
     bool now = false;
     struct handle *handle = handle_if_open(self);
-    if (!handle || flag_parse(at_once, &now) < 0)
+    if (!handle || flag_parse(immediate, &now) < 0)
         return NULL;
     struct mpq_error error;
     struct waiter waiter;
