@@ -11,6 +11,7 @@ Each time that a thread or task begins to work on an item, it gets a unique *rea
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import os
@@ -51,8 +52,24 @@ _read_ids = itertools.count(1)
 # process has read. check_duplicate() uses it to tell whether an item was already delivered.
 _highest_read: dict[bytes | str, int] = {}
 JOB_VARIABLE = "MPQUEUE_EXEC_ITEMS"
-"""`mpqueue exec` passes describe_job() to its command in this variable. put_retry.c uses it too."""
-running_job: Callable[[], str] = lambda: os.environ.get(JOB_VARIABLE, "")  # noqa: E731
+"""The environment variable that describes the running job. put_retry.c uses it too.
+
+`mpqueue exec` sets it to the result of describe_job(). A worker of a pool sets it to the path of a
+file that holds that result, padded with spaces to JOB_FILE_SIZE bytes.
+"""
+JOB_FILE_SIZE = 80
+
+
+def _inherited_job() -> str:
+    value = os.environ.get(JOB_VARIABLE, "")
+    # The path is in /proc. If the worker has exited, it can lead to anything, such as a pipe.
+    if value.startswith("/") and os.path.isfile(value):
+        with contextlib.suppress(OSError), open(value, "rb") as file:
+            return file.read(JOB_FILE_SIZE).decode("latin-1")
+    return value
+
+
+running_job: Callable[[], str] = _inherited_job
 """Return describe_job() for the job that this process is running, or "" if there is none.
 
 A worker of a pool replaces this function.
@@ -60,7 +77,7 @@ A worker of a pool replaces this function.
 is_piped_job: Callable[[str, int], bool] = lambda uuid, seq: False  # noqa: E731
 """Return whether this process is reading the output of an item's job from a pipe.
 
-The arguments are the queue's UUID and one of key_seqs(). `mpqueue put` replaces this function.
+The arguments are the queue's UUID and one of key_seqs(). The CLI replaces this function.
 """
 
 

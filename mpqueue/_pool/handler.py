@@ -32,6 +32,7 @@ from mpqueue._pool import (
     subprocesses,
 )
 from mpqueue._pool.channel import Kind, Report, WorkerEnd
+from mpqueue._pool.job_file import JobFile
 from mpqueue._util.signals import TERMINATING, keep_exit_statuses, not_ignored
 from mpqueue._util.signatures import signature_of
 from mpqueue.codecs.registry import require_key
@@ -114,6 +115,10 @@ def _serve(
         # A forked worker inherits any exception that the supervisor was handling. Mark that
         # exception as old, so that it is not mistaken for the failure of a job.
         retries.begin_work()
+        # Create the file before the application's code runs, so that all of its subprocesses and
+        # all copies of its environment get the path.
+        keyed = application.queue.options.key_window
+        job_file = JobFile(application.queue.uuid) if keyed else None
         step = "run the initializer"
         try:
             # The initializer runs first, because importing the handler may depend on it.
@@ -143,9 +148,6 @@ def _serve(
         subprocesses.forget_ended()
         end.send(Report("ready"))
         pid = os.getpid()
-        retries.running_job = lambda: retries.describe_job(
-            application.queue.uuid, [(job.running[2], job.running[1])] if job.running else []
-        )
         stdlib_compat.pool_is_deadlocked = lambda queue, progress: (
             os.getpid() == pid
             and job.running is not None
@@ -153,7 +155,7 @@ def _serve(
             and end.is_deadlocked(progress)
         )
         try:
-            _run_jobs(end, application, handler, loop, files)
+            _run_jobs(end, application, handler, loop, files, job_file)
         except BaseException:
             if os.getpid() != pid:
                 raise
@@ -171,6 +173,7 @@ def _run_jobs(
     handler: Callable[..., Any],
     loop: _Loop,
     files: output.OpenFiles,
+    job_file: JobFile | None,
 ) -> None:
     queue = application.queue
     pid, reported, codec = os.getpid(), "", queue._bound_codec
@@ -193,6 +196,8 @@ def _run_jobs(
                     end.send(Report("undecodable", position, cause, cause))
                 continue
         job.running, report = fields, None
+        if job_file:
+            job_file.update()
         job.deadline = time.monotonic() + application.timeout
         stray_errors.errors.clear()
         earlier_failures = len(stray_errors.thread_failures)

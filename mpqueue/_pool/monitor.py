@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from mpqueue._core.consumer import Item
+from mpqueue._core.queue import Queue
 from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.summary import Summary
 from mpqueue._util import log
@@ -24,8 +25,8 @@ class OutputRelay:
 
     captures = False
     """Whether the supervisor must collect the stdout of each job."""
-    queue_uuid = ""
-    """The UUID of the queue that the jobs come from. The supervisor sets it."""
+    queue: Queue[Any]
+    """The queue that the jobs come from. The supervisor sets it."""
     poll_s = 0.01
     """The seconds between checks of whether stdout has been read. poll() has no event for that."""
 
@@ -49,8 +50,8 @@ class OutputRelay:
         `items` are the items of those jobs. take() returns them once all the output is delivered.
         """
 
-    def separates_keyed_jobs(self) -> bool:
-        """Return whether a job whose item has a deduplication key needs its own submit() call."""
+    def separates_jobs(self) -> bool:
+        """Return whether each job needs its own submit() call."""
         return False
 
     def take(self, signalled: bool) -> Sequence[Item[Any]]:

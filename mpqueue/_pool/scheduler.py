@@ -267,11 +267,10 @@ class Scheduler(Supervisor):
         if items := worker.take(end):
             # Pass on each job's output separately in two cases. First, a job is a retry, perhaps
             # because the next command in the shell pipeline rejected its output. Another rejection
-            # can then be traced to one job. Second, an item has a deduplication key, and the output
-            # relay requires such jobs to be submitted alone.
+            # can then be traced to one job. Second, the output relay requires it.
             retried = self.output.captures and any(item.attempts > 1 for item in items)
-            keyed = self.output.separates_keyed_jobs() and any(x.key is not None for x in items)
-            for part in [[item] for item in items] if retried or keyed else [items]:
+            separate = retried or self.output.separates_jobs()
+            for part in [[item] for item in items] if separate else [items]:
                 self.deliveries.ack(part, worker.outputs(len(part)))
 
     def _settle(self, worker: Worker, item: Any, report: Report) -> None:

@@ -81,7 +81,7 @@ class Supervisor(ABC):
         self.policy = policy
         self.monitor = monitor
         self.output = monitor.output_relay()
-        self.output.queue_uuid = self.queue.uuid
+        self.output.queue = self.queue
         self.shutdown = shutdown
         self.summary = Summary()
         self.stopping = False

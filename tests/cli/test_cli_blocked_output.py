@@ -178,6 +178,34 @@ def test_a_full_socket_truncates_no_output(spool: Path, command: str, job: str) 
     assert (process.returncode, size) == (0, 4_000_000)
 
 
+@pytest.mark.parametrize("command", ["exec -- cat", "work builtins:print"])
+@pytest.mark.extended
+def test_an_item_is_not_acked_if_its_output_stays_in_a_socket(spool: Path, command: str) -> None:
+    name, *rest = command.split()
+    argv = [*MPQUEUE, name, spool, "--until-empty", *rest]
+    writer, reader = socket.socketpair()
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"job")
+        with forked.Popen(argv, stdout=writer.fileno()) as process, reader:
+            writer.close()
+            reader.recv(1, socket.MSG_PEEK)
+        assert (process.returncode, len(queue)) == (141, 1)
+
+
+@pytest.mark.extended
+def test_the_journal_receives_the_output_of_a_failed_job(spool: Path) -> None:
+    with mpqueue.Queue(spool, max_attempts=1) as queue:
+        queue.put(b"echo started; exit 1")
+    writer, reader = socket.socketpair()
+    status = os.fstat(writer.fileno())
+    env = {**os.environ, "JOURNAL_STREAM": f"{status.st_dev}:{status.st_ino}"}
+    with reader:
+        with writer:
+            argv = [*MPQUEUE, "exec", spool, "--until-empty", "--", "sh"]
+            forked.run(argv, stdout=writer.fileno(), env=env)
+        assert reader.recv(100) == b"started\n"
+
+
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 @pytest.mark.extended
 def test_a_signal_does_not_truncate_unbuffered_job_output(

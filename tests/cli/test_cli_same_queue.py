@@ -1,8 +1,10 @@
-"""`get A | put A` ends even if the queue has little or no free space."""
+"""A pipeline from a queue back into itself ends even if the queue has little or no free space."""
 
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 import forked
 import mpqueue
@@ -23,6 +25,21 @@ def test_space_for_one_item_is_enough(spool: Path) -> None:
     assert forked.shell(script).returncode == 0
     with mpqueue.inspect(spool) as view:
         assert [(item.seq, item.body) for item in view.items()] == [(3, b"a"), (4, b"b")]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("limit", [{"capacity": 42}, {"max_bytes": 42 * 64}])
+@pytest.mark.parametrize("jobs", ["exec {} -j4 -- sed -n s/first/second/p", "work {} jobs:run"])
+def test_jobs_that_replace_their_items_need_little_space(
+    spool: Path, jobs: str, limit: dict[str, int]
+) -> None:
+    spool.with_name("jobs.py").write_text("def run(x): print(end='second\\n' * (x == b'first'))")
+    with mpqueue.Queue(spool, **limit) as queue:
+        queue.put_many([b"first"] * 40)
+        consumer = jobs.format(f"{spool} --until-empty")
+        script = f"{forked.MPQUEUE} {consumer} | {forked.MPQUEUE} put {spool}"
+        assert forked.shell(script, cwd=spool.parent).returncode == 0
+        assert (len(queue), queue.stats().items_enqueued) == (0, 80)
 
 
 def test_any_reader_can_reuse_the_space_of_the_item_that_it_has_read(spool: Path) -> None:

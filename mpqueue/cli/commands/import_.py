@@ -25,6 +25,7 @@ from mpqueue.cli.formats import export_format, framing, other_queues
 from mpqueue.cli.support import (
     arguments,
     exit_codes,
+    job_input,
     key_file,
     output,
     pipe_format,
@@ -139,6 +140,8 @@ def run(args: argparse.Namespace) -> int:
         else:
             batches = framing.decodable(batches, queue.options.codec, sys.stdin.fileno(), skip[0])
         piped = foreign is None and stdin_pipe.is_stream(sys.stdin.fileno())
+        if piped:
+            job_input.prepare(queue, may_retry=args.format != "u32")
         importer = _Importer(queue, skip, args.allow_plaintext, piped, args.stall_timeout)
         # Save time by collecting garbage less often. The many entries form no reference cycles, so
         # the collections would free nothing.
@@ -355,7 +358,7 @@ class _Importer:
             except MpqueueError:
                 raise
             except ValueError as error:
-                raise exit_codes.InvalidInput(
+                raise job_input.refusal(self._queue.path, error) or exit_codes.InvalidInput(
                     f"item {self.done + 1} cannot be put: {error}"
                     + framing.put_before(self.done + 1)
                 ) from None

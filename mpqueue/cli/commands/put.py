@@ -17,7 +17,7 @@ from typing import Any
 
 import mpqueue
 from mpqueue import _native
-from mpqueue._core import retries, stdlib_compat
+from mpqueue._core import stdlib_compat
 from mpqueue._model.extension import KEY_MAX
 from mpqueue._util import blocked_puts
 from mpqueue._util.paths import file_type
@@ -27,6 +27,7 @@ from mpqueue.cli.formats import framing
 from mpqueue.cli.support import (
     arguments,
     exit_codes,
+    job_input,
     key_file,
     output,
     pipe_format,
@@ -221,7 +222,6 @@ def run(args: argparse.Namespace) -> int:
         )
     key_file.require_key_in_job(args)
     stdlib_compat.pool_is_deadlocked = _is_deadlocked
-    retries.is_piped_job = functools.partial(pipe_format.carries_job, 0)
     headers = _headers(args.header)
     key_from, key = _keys(args)
     if key_from or key:
@@ -247,12 +247,8 @@ def run(args: argparse.Namespace) -> int:
     ):
         writer = _BatchWriter(queue, args, headers)
         max_size = queue.options.max_item
-        # A delayed put is refused if it has the deduplication key of the job that issued it. If
-        # stdin carries the output of `exec` or `work`, that check must know which job wrote each
-        # item, so ask for the output of one job at a time. With --jsonl, an item can have its own
-        # delay even without --delay.
-        if key_from and (args.delay or form == "jsonl"):
-            pipe_format.request_single_jobs(0, queue.uuid)
+        # With --jsonl, an item can have its own delay even without --delay.
+        job_input.prepare(queue, bool(key_from and (args.delay or form == "jsonl")))
         # With --key-from, reject items that come from this same queue, as in `get A | put A`. The
         # queue may remember the key from the item's first put, and would drop the item as a
         # duplicate. `--jsonl --key-from id` is allowed, because an ID is assigned by the first put
@@ -263,6 +259,7 @@ def run(args: argparse.Namespace) -> int:
         # Read the UUIDs of the dead-letter queue only when they are needed, because that queue may
         # be created after this command has started.
         dead = functools.cache(lambda: _uuids(Path(queue.dead.path)))
+        refusal = None
         try:
             if args.file is not None:
                 with open(args.file, "rb") as file, output.attribute_errors_to(args.file):
@@ -287,20 +284,16 @@ def run(args: argparse.Namespace) -> int:
         except BaseException as error:
             stored = queues.put_count(queue, writer.accepted)
             output.report(f"{count(stored, 'item', 'were')} put before stopping")
-            if isinstance(error, ValueError) and str(error).endswith(retries.ADVICE):
-                raise exit_codes.UsageError(
-                    f"{args.path}: an item was not put, because it has the deduplication key of "
-                    "a running job and would be discarded as a duplicate. To retry the job, "
-                    "exit with status 75, or put the item with a different key. To have the "
-                    "duplicate discarded, omit the delay"
-                ) from None
+            if refusal := job_input.refusal(args.path, error):
+                raise refusal from None
             raise
         finally:
             if writer.dropped:
                 dropped = count(writer.dropped, "item", "were")
                 output.report(f"{dropped} dropped: {args.path} was full")
             stored = queues.put_count(queue, writer.accepted)
-            if (key_from or key) and writer.accepted > stored:
+            # After a refusal, the number of duplicates would include the refused items.
+            if (key_from or key) and writer.accepted > stored and not refusal:
                 skipped = count(writer.accepted - stored, "item", "were")
                 output.report(
                     f"{skipped} skipped: {args.path} has already seen the deduplication key"

@@ -17,6 +17,7 @@ Locks at other offsets carry further announcements:
 - `export` announces that the pipe carries an export and, with `--frame u32`, the queue's codec.
 - `exec` and `work` announce that they cannot ack until the pipe is read; see announce_stall().
 - `exec` and `work` announce which job's output is in the pipe; see announce_job().
+- `put` and `import` announce their queue; see announce_destination().
 - `put` and `import` announce that a job's output is invalid; see announce_rejection().
 - `put` and `import` announce that they have only part of an item; see announce_incomplete().
 """
@@ -86,6 +87,7 @@ _CODEC_SLOTS = (1 << 32) + 2
 _SOURCES = 1 << 62
 _JOBS, _JOBS_LENGTH = _SOURCES + (1 << 60), 1 << 48
 _SINGLE_JOBS = _JOBS + _JOBS_LENGTH
+_DESTINATIONS = _SINGLE_JOBS + _JOBS_LENGTH
 
 
 def announce(descriptor: int, form: str) -> None:
@@ -125,14 +127,30 @@ def _job_offset(uuid: str, seq: int) -> int:
     return _JOBS + (int(uuid[:12], 16) + seq) % _JOBS_LENGTH
 
 
+def announce_destination(descriptor: int, uuid: str) -> None:
+    """Announce that this process puts the items from a pipe into the queue `uuid`."""
+    _announce_as_reader(descriptor, _DESTINATIONS + int(uuid[:12], 16))
+
+
+def leads_to(descriptor: int, uuid: str) -> bool:
+    """Return whether the pipe's reader has called announce_destination() for the queue `uuid`."""
+    return _locked(descriptor, _DESTINATIONS + int(uuid[:12], 16), 1)
+
+
+def _announce_as_reader(descriptor: int, offset: int) -> None:
+    # Never lock a regular file, because the lock could block the application that writes it.
+    with contextlib.suppress(OSError):  # With --file, stdin may be closed.
+        if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+            _lock(descriptor, offset, fcntl.LOCK_SH)
+
+
 def request_single_jobs(descriptor: int, uuid: str) -> None:
     """Ask the pipe's writer to keep the output of only one job in the pipe at a time.
 
     The request applies only to an `exec` or `work` that consumes the queue `uuid`. This process can
     then tell from carries_job() which job has produced the input that it is reading.
     """
-    if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
-        _lock(descriptor, _SINGLE_JOBS + int(uuid[:12], 16), fcntl.LOCK_SH)
+    _announce_as_reader(descriptor, _SINGLE_JOBS + int(uuid[:12], 16))
 
 
 def wants_single_jobs(descriptor: int, uuid: str) -> bool:

@@ -44,6 +44,7 @@ _REPORT_AFTER_S = 10.0
 _TURN_POLL_S = 0.001  # The polling interval while a job waits for the previous one to be read.
 _PENDING_BYTES = 1 << 20
 _PENDING_OUTPUTS = 1000
+_SMALLEST_FRAME = 64  # The bytes that an empty item counts toward max_bytes.
 _ORDINARY = "ordinary"
 
 
@@ -91,11 +92,10 @@ class StdoutRelay(OutputRelay):
         if self._blocked:
             yield self._reader.descriptor, select.POLLOUT, self._pump
 
-    def separates_keyed_jobs(self) -> bool:
-        # `put` calls request_single_jobs() before it removes any input from the pipe. Until the
-        # first output has been read, that request may still come, so assume that it will.
-        descriptor = self._reader.descriptor
-        return not self._acked or pipe_format.wants_single_jobs(descriptor, self.queue_uuid)
+    def separates_jobs(self) -> bool:
+        # If the output goes back into the jobs' queue, _announce_job() and _must_wait_for_acks()
+        # work on single jobs. Until the reader has read something, its queue may be unannounced.
+        return not self._acked or pipe_format.leads_to(self._reader.descriptor, self.queue.uuid)
 
     def submit(self, items: Items, outputs: Sequence[JobOutput]) -> None:
         for output in outputs:
@@ -155,6 +155,27 @@ class StdoutRelay(OutputRelay):
         self._pending_bytes, self._blocked = 0, False
         return awaiting
 
+    def _must_wait_for_acks(self, output: JobOutput) -> bool:
+        """Return whether earlier jobs must be acked before `output` is written.
+
+        `put` removes its input from the pipe only after it has stored all that it has seen there.
+        In `exec A | put A`, that input must therefore fit in A without the help of any ack, unless
+        it comes from a single job. To be safe, assume that every byte becomes an item.
+        """
+        queue, size = self.queue, self._written - self._acked + output.size
+        if not (self._sent and pipe_format.leads_to(self._reader.descriptor, queue.uuid)):
+            return False
+        options = queue.options
+        capacity, max_bytes = options.capacity, options.max_bytes
+        if not (capacity or max_bytes) or not any(earlier for _, earlier in self._sent):
+            return False
+        stats = queue._counter_stats()
+        free_items = (capacity or math.inf) - stats.depth
+        free_bytes = (max_bytes or math.inf) - stats.backlog_bytes
+        if must_wait := size > min(free_items, free_bytes / _SMALLEST_FRAME):
+            self.poll_s = _TURN_POLL_S
+        return must_wait
+
     def _announce_job(self) -> bool:
         """Tell the reader which job's output comes next; see `pipe_format.announce_job`.
 
@@ -162,7 +183,7 @@ class StdoutRelay(OutputRelay):
         an earlier job. Return False if the output must not be written yet, because the reader wants
         one job at a time and has not finished reading the previous one.
         """
-        descriptor, uuid = self._reader.descriptor, self.queue_uuid
+        descriptor, uuid = self._reader.descriptor, self.queue.uuid
         items = next((items for _, items in self._pending if items), ())
         keyed = [item for item in items if item.key is not None]
         if not (keyed or self._announced):
@@ -177,7 +198,7 @@ class StdoutRelay(OutputRelay):
 
     def _announce_seqs(self, seqs: list[int]) -> None:
         if seqs != self._announced:
-            pipe_format.announce_job(self._reader.descriptor, self.queue_uuid, seqs)
+            pipe_format.announce_job(self._reader.descriptor, self.queue.uuid, seqs)
             self._announced = seqs
 
     def _delivered(self) -> int:
@@ -220,7 +241,7 @@ class StdoutRelay(OutputRelay):
             #   acked.
             if not self._delivered() or any(item.attempts > 1 for item in neighbors):
                 return False
-        if not self._offset and not self._announce_job():
+        if not self._offset and (self._must_wait_for_acks(output) or not self._announce_job()):
             return False
         if self._form in ("u32", "full") and self._offset in (0, self._written):
             _check_frames(output)

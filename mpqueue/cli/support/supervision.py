@@ -74,6 +74,17 @@ def break_unwritable_stdout() -> None:
         )
 
 
+def _is_journal(descriptor: int) -> bool:
+    """Return whether jobs can write directly to `descriptor`, because it leads to systemd's log.
+
+    A log should show output at once, even if the job then fails. However, most programs lose output
+    if they write to a full, non-blocking socket. See JOURNAL_STREAM in systemd.exec(5).
+    """
+    status = os.fstat(descriptor)
+    is_log = os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
+    return is_log and os.get_blocking(descriptor)
+
+
 class ServiceMonitor(Monitor):
     """Reports the state of `exec` or `work` to systemd.
 
@@ -87,9 +98,8 @@ class ServiceMonitor(Monitor):
     def output_relay(self) -> OutputRelay:
         with contextlib.suppress(OSError, ValueError):  # stdout may have no descriptor.
             reader = stdout_pipe.Reader()
-            # Relay the output to a non-blocking socket too, because most programs fail or lose
-            # output if they write to one that is full.
-            if reader.is_pipe or (reader.exists and not os.get_blocking(reader.descriptor)):
+            # Treat a socket like a pipe, because Node.js and ksh build pipelines from sockets.
+            if reader.exists and not _is_journal(reader.descriptor):
                 return StdoutRelay(reader, self.report)
             # Treat /dev/full as a file on a full disk. The supervisor then gets the write errors,
             # and they do not count as failures of the jobs.

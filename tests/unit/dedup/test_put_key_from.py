@@ -7,6 +7,7 @@ import json
 import select
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -217,6 +218,43 @@ def test_a_job_that_duplicates_itself_is_noticed_among_others(keyed: Path) -> No
         job, put = f"exec {keyed} -j 8 --until-empty -- cat", f"put {keyed} --key-from : --delay 1h"
         forked.shell(f"{forked.MPQUEUE} {job} | {forked.MPQUEUE} {put}")
     assert b"own:x" in [item.body for item in mpqueue.inspect(keyed).items()]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("reader", ["put {} --jsonl --key-from key", "import {}"])
+def test_a_job_whose_copy_is_refused_becomes_a_dead_letter(keyed: Path, reader: str) -> None:
+    line = json.dumps({"body": "retry", "key": "own", "due_at": time.time() + 3600})
+    with mpqueue.Queue(keyed) as q:
+        q.put(line.encode(), key="own")
+        job = f"exec {keyed} --until-empty --max-attempts 1 -- cat"
+        script = f"{forked.MPQUEUE} {job} | {forked.MPQUEUE} {reader.format(keyed)}"
+        errors = forked.shell(script, stderr=subprocess.PIPE, text=True).stderr
+        assert (len(q), len(q.dead)) == (0, 1)
+    assert "exit with status 75" in errors
+
+
+@pytest.mark.extended
+def test_refused_copies_are_not_reported_as_skipped(keyed: Path) -> None:
+    with mpqueue.Queue(keyed) as q:
+        job = {"MPQUEUE_EXEC_ITEMS": f"{q.uuid} {q.put(b'1:x', key='1')}"}
+    done = run_cli("put", keyed, "--key-from=:", "--delay=1h", stdin=b"1:x\n2:x\n", env=job)
+    assert done.returncode == 2
+    assert b"skipped" not in done.stderr
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_a_subprocess_of_a_handler_cannot_duplicate_its_job(keyed: Path, method: str) -> None:
+    put = [sys.executable, "-m", "mpqueue", "put", str(keyed), "--key-from=:", "--delay=1h"]
+    keyed.with_name("jobs.py").write_text(
+        f"import subprocess\ndef run(line): subprocess.run({put}, input=line, check=True)"
+    )
+    with mpqueue.Queue(keyed) as q:
+        q.put_many([b"own:x", b"own:x"], keys=["other", "own"])
+        job = f"work {keyed} jobs:run -j1 --until-empty --max-attempts 1 --start-method {method}"
+        forked.shell(f"{forked.MPQUEUE} {job}", cwd=keyed.parent)
+        assert len(q) == 0
+        assert [letter.key for letter in q.dead] == [b"own"]
 
 
 @pytest.mark.extended

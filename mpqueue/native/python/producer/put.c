@@ -332,10 +332,16 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
             status = one_claim(self, &in, timeout, &seq, &ticket, &error);
         else if (in.length <= GIL_BYTES)
             status = mpq_put_try(self->handle->queue, &in, &seq, &ticket, &error);
-        if (duplicate && metadata != Py_None)
+        /* If an imported item has an origin (an ID), `mpqueue import` puts it again under another
+         * key. Any other duplicate is discarded, so check that it is not meant as a retry. */
+        const bool imported = metadata != Py_None;
+        const bool discarded =
+            duplicate && !(imported && PyObject_Length(PyTuple_GetItem(metadata, 0)) != 0);
+        const uint64_t original = duplicate ? seq : 0;
+        if (duplicate && imported)
             seq = 0;
-        if (duplicate && metadata == Py_None && (status == MPQ_OK || status == MPQ_FLUSH) &&
-            retry_duplicate_check(self->handle, seq, delay != 0, false) < 0)
+        if (discarded && (status == MPQ_OK || status == MPQ_FLUSH) &&
+            retry_duplicate_check(self->handle, original, in.delayed, false) < 0)
             result = NULL;
         else if (status == MPQ_OK)
             result = Py_BuildValue("(KO)", (unsigned long long)seq, Py_None);
