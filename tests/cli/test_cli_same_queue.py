@@ -29,17 +29,17 @@ def test_space_for_one_item_is_enough(spool: Path) -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("limit", [{"capacity": 42}, {"max_bytes": 42 * 64}])
-@pytest.mark.parametrize("jobs", ["exec {} -j4 -- sed -n s/first/second/p", "work {} jobs:run"])
+@pytest.mark.parametrize("jobs", ["exec {} -j4 -- sed -n s/^x//p", "work {} jobs:run"])
 def test_jobs_that_replace_their_items_need_little_space(
     spool: Path, jobs: str, limit: dict[str, int]
 ) -> None:
-    spool.with_name("jobs.py").write_text("def run(x): print(end='second\\n' * (x == b'first'))")
+    spool.with_name("jobs.py").write_text("def run(x): x[1:] and print(x[1:].decode())")
     with mpqueue.Queue(spool, **limit) as queue:
-        queue.put_many([b"first"] * 40)
+        queue.put_many([b"xxy"] * 40)
         consumer = jobs.format(f"{spool} --until-empty")
         script = f"{forked.MPQUEUE} {consumer} | {forked.MPQUEUE} put {spool}"
         assert forked.shell(script, cwd=spool.parent).returncode == 0
-        assert (len(queue), queue.stats().items_enqueued) == (0, 80)
+        assert (len(queue), queue.stats().items_enqueued) == (0, 120)
 
 
 def test_any_reader_can_reuse_the_space_of_the_item_that_it_has_read(spool: Path) -> None:

@@ -250,11 +250,11 @@ def test_a_subprocess_of_a_handler_cannot_duplicate_its_job(keyed: Path, method:
         f"import subprocess\ndef run(line): subprocess.run({put}, input=line, check=True)"
     )
     with mpqueue.Queue(keyed) as q:
-        q.put_many([b"own:x", b"own:x"], keys=["other", "own"])
+        _, own = q.put_many([b"own:x", b"own:x"], keys=["other", "own"])
         job = f"work {keyed} jobs:run -j1 --until-empty --max-attempts 1 --start-method {method}"
         forked.shell(f"{forked.MPQUEUE} {job}", cwd=keyed.parent)
         assert len(q) == 0
-        assert [letter.key for letter in q.dead] == [b"own"]
+        assert [letter.id.rpartition(":")[2] for letter in q.dead] == [str(own)]
 
 
 @pytest.mark.extended
