@@ -15,6 +15,7 @@ from uuid import UUID
 from psycopg import errors
 
 from mpqueue._model.offset import Offset
+from mpqueue.forward.postgres.row_security import select
 
 # The message recommends VACUUM FULL because it rebuilds the free space map. With the old map, older
 # versions of PostgreSQL keep trying to insert rows into a page that no longer exists.
@@ -70,7 +71,5 @@ def read_newest_row(session: Any, queue: UUID) -> Offset:
 
 def _newest(session: Any, query: str) -> Any:
     """Return the query's row with the highest offset, or None."""
-    cursor = session.execute(f"{FORCE_INDEX_SCAN}; {query} ORDER BY epoch DESC, seq DESC LIMIT 1")
-    for _ in _DISABLED:  # Skip the results of the SET statements.
-        cursor.nextset()
-    return cursor.fetchone()
+    newest = f"{FORCE_INDEX_SCAN}; {query} ORDER BY epoch DESC, seq DESC LIMIT 1"
+    return select(session, newest).fetchone()

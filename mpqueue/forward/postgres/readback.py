@@ -8,11 +8,12 @@ from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
-from psycopg import ClientCursor, errors
+from psycopg import errors
 
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.sql.database import text as as_text
 from mpqueue.forward.postgres.corruption import FORCE_INDEX_SCAN
+from mpqueue.forward.postgres.row_security import select
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused
 from mpqueue.forward.watchdog import Watchdog
@@ -62,9 +63,7 @@ def offsets(
         while True:
             values = [queue, *after, same_columns, _PAGE, _PAGE_BYTES]
             with watchdog.limit():
-                cursor = ClientCursor(session).execute(query, values)
-            while cursor.nextset():
-                pass
+                cursor = select(session, query, values)
             if not (rows := cursor.fetchall()):
                 return
             yield from (row[:2] for row in rows)
@@ -80,7 +79,7 @@ def has_rows(session: Any, queue: UUID, last: Offset, count: int) -> bool:
     if count <= _COUNT_MAX:
         query = f"SELECT count(*) FROM (SELECT DISTINCT epoch, seq {_IN_RANGE} LIMIT %s) AS found"
         with suppress(errors.InsufficientPrivilege):
-            return bool(session.execute(query, [queue, 0, 0, *last, count]).fetchone()[0] == count)
+            return bool(select(session, query, [queue, 0, 0, *last, count]).fetchone()[0] == count)
     return False
 
 
@@ -92,9 +91,9 @@ def compare(session: Any, queue: UUID, batch: Sequence[Record]) -> set[Offset]:
     """
     bounds = [queue, *batch[0].offset, *batch[-1].offset]
     # Read the payloads only if necessary, because the user may lack that privilege.
-    if not session.execute(f"SELECT {_IN_RANGE}", bounds).rowcount:
+    if not select(session, f"SELECT {_IN_RANGE}", bounds).rowcount:
         return set()
-    rows = session.execute(f"SELECT epoch, seq, {_VALUES} {_IN_RANGE}", bounds)
+    rows = select(session, f"SELECT epoch, seq, {_VALUES} {_IN_RANGE}", bounds)
     found = {row[:2]: row[2:] for row in rows}
     for offset, body, headers, enqueued_at in batch:
         if offset not in found:

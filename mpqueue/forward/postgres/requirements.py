@@ -25,6 +25,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.sql.database import text as as_text
 from mpqueue._sinks.sql.postgres import Postgres
 from mpqueue.forward.postgres.copy import COLUMNS, EPOCH_S, check_types
+from mpqueue.forward.postgres.row_security import MESSAGE_REFUSAL
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused
 
@@ -145,10 +146,7 @@ def check_access(session: Any, allow_weak: bool) -> None:
     """
     session.execute(f"EXPLAIN INSERT INTO {COLUMNS} VALUES (NULL, NULL, NULL, NULL, NULL, NULL)")
     if session.execute("SELECT 1 WHERE row_security_active('mpq_message')").rowcount:
-        raise SinkRefused(
-            "row-level security applies to this user on mpq_message, so PostgreSQL rejects "
-            "COPY; connect as the table's owner or as a role with BYPASSRLS"
-        )
+        raise SinkRefused(MESSAGE_REFUSAL)
     if not allow_weak:
         _require_select(session, "queue, epoch, seq", "count the rows that it writes")
 

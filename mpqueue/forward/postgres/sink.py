@@ -59,7 +59,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.sql.database import WeakDurability
 from mpqueue._sinks.sql.database import text as as_text
 from mpqueue._sinks.sql.postgres import Postgres
-from mpqueue.forward.postgres import last_write, readback, requirements, rows
+from mpqueue.forward.postgres import last_write, readback, requirements, row_security, rows
 from mpqueue.forward.postgres.connection_errors import one_line, to_sink_error
 from mpqueue.forward.postgres.copy import COLUMNS, Copy
 from mpqueue.forward.postgres.corruption import CORRUPT, is_corruption, read_newest_row
@@ -294,6 +294,7 @@ class PostgresTables(BaseSink):
                     with suppress(WeakDurability):
                         database.create(table, *reset, create)
             self._queue = self._claim(source)
+            row_security.check_source(self._session, self._queue)
             requirements.check_access(self._session, self._options.allow_weak)
             if self._checking and not self._options.allow_weak:
                 check_hash_partitions(self._session)
@@ -351,18 +352,17 @@ class PostgresTables(BaseSink):
 
         If the server seems to be a former primary, raise SinkUnavailable unless --acked applies.
         """
-        nonce = f"(SELECT host FROM mpq_source WHERE queue = '{self._repair_key}')"
-        where = f"{_IDENTITY}, concat({nonce}), {self._location_query()}, {_PARTITIONS}"
+        where = f"{_IDENTITY}, {self._location_query()}, {_PARTITIONS}"
         try:
-            *found, oldest = self._fetch_in_fixed_format(
+            *found, oldest = self._fetch_with_repair(
                 f"SELECT {where}, "
                 "(SELECT seq FROM mpq_message WHERE queue = %s ORDER BY epoch, seq LIMIT 1)",
                 [self._queue],
             )
         except errors.InsufficientPrivilege:  # allow_weak accepts a user who cannot read the table.
-            *found, oldest = self._fetch_in_fixed_format(f"SELECT {where}, 0")
+            *found, oldest = self._fetch_with_repair(f"SELECT {where}, 0")
         # A SQL_ASCII database returns text as bytes.
-        self._table, repair, self._location, listing = (
+        repair, self._table, self._location, listing = (
             v if isinstance(v, bytes) else v.encode() for v in found
         )
         identity = self._table + repair + self._server.cluster.encode()
@@ -411,7 +411,7 @@ class PostgresTables(BaseSink):
         matching = f"mpq_message WHERE queue = '{self._queue}' AND seq <= {until} AND ({bounds})"
         query = f"SELECT count(*) FROM (SELECT FROM {matching} LIMIT {ROWS_LIMIT}) AS found"
         try:
-            return int(self._session.execute(query).fetchone()[0])
+            return int(row_security.select(self._session, query).fetchone()[0])
         except errors.InsufficientPrivilege:
             return 0 if self._options.allow_weak else ROWS_LIMIT
 
@@ -420,12 +420,16 @@ class PostgresTables(BaseSink):
         # This key cannot collide with that of a source, because a source name has no parentheses.
         return uuid.uuid5(self._queue, "(repair)")
 
-    def _fetch_in_fixed_format(self, query: str, values: Sequence[object] | None = None) -> Any:
-        # The statements of one request form a transaction, which limits the scope of SET LOCAL.
-        cursor = psycopg.ClientCursor(self._session).execute(f"{_FIXED_FORMAT}; {query}", values)
+    def _fetch_with_repair(self, query: str, values: Sequence[object] | None = None) -> Any:
+        """Return the random value of the last repair, followed by the columns of `query`."""
+        # Read mpq_source first, because row-level security may apply to that table.
+        nonce = f"SELECT concat((SELECT host FROM mpq_source WHERE queue = '{self._repair_key}'))"
+        request = f"{nonce}; {row_security.UNFILTERED}; {_FIXED_FORMAT}; {query}"
+        cursor = row_security.execute(self._session, request, values)
+        repair = cursor.fetchone()
         while cursor.nextset():
             pass
-        return cursor.fetchone()
+        return repair + cursor.fetchone()
 
     def _location_query(self) -> str:
         return _LOCATION % (_PLAIN_FILE if self._plain else _ALL_FILES)
@@ -735,7 +739,7 @@ class PostgresTables(BaseSink):
             refusal = SinkRefused(f"{one_line(error)}; pass --create to create the tables")
             raise refusal._with_offset(None) from error
         except (errors.ProgrammingError, errors.IntegrityError) as error:
-            raise SinkRefused(one_line(error)) from error
+            raise SinkRefused(one_line(error) + row_security.remedy(error)) from error
         except psycopg.Error as error:
             if is_corruption(error):
                 # The call to _acked() makes the forwarder remember that rows may be lost, so that
