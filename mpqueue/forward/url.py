@@ -32,9 +32,8 @@ def check(url: str) -> None:
             "%40"
         )
     secret, at, _ = re.split(r"\?\w+=", rest)[0].rpartition("@")
-    if (at and ":" in secret and re.search("[/#]", secret)) or re.search(
-        "%(?![0-9a-fA-F]{2})", url
-    ):
+    has_password = at and re.search("(?i):|%3A", secret)
+    if (has_password and re.search("[/#]", secret)) or re.search("%(?![0-9a-fA-F]{2})", url):
         raise ValueError(_QUOTE)
     try:
         # The path of a Unix socket can have any encoding.

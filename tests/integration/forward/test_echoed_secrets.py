@@ -107,6 +107,37 @@ def test_an_echoed_login_is_hidden(assert_hidden: Any, url: str, echo: Echo, pas
         assert_hidden(url.format(quote(password, safe=""), address))
 
 
+def postgres_without_role(client: socket.socket) -> None:
+    while len(request := client.recv(1 << 16)) == 8:  # Decline encryption.
+        client.sendall(b"N")
+    fields = b"SFATAL\0C28000\0Mrejected %b\0\0" % request[8:].replace(b"\0", b" ")
+    client.sendall(b"E" + (len(fields) + 4).to_bytes(4) + fields)
+
+
+@pytest.mark.parametrize(
+    ("url", "echo"),
+    [
+        ("postgresql://me%3AHunter2@{}/db", postgres_without_role),
+        ("postgresql://me%3aHunter2:@{}", postgres_without_role),
+        ("postgresql://{}/db?user=me%3AHunter2", postgres_without_role),
+        ("redis://me%3AHunter2@{}", redis),
+        ("redis://{}?username=me%3AHunter2", redis),
+        ("nats://me%3AHunter2@{}", nats),
+    ],
+)
+def test_a_password_after_an_encoded_colon_is_hidden(
+    assert_hidden: Any, url: str, echo: Echo
+) -> None:
+    pytest.importorskip({nats: "nats", redis: "redis"}.get(echo, "psycopg"))
+    with serving(echo) as address:
+        assert_hidden(url.format(address))
+
+
+def test_a_user_name_with_a_colon_is_shown_if_the_url_has_a_password() -> None:
+    secrets = secrets_in("redis://app%3Aorders:Hunter2@host")
+    assert Redactor(secrets).redact("app:orders Hunter2") == "app:orders ..."
+
+
 @pytest.mark.parametrize(
     "error", [ValueError("rejected Hunter2"), UnicodeDecodeError("", b"", 0, 1, "rejected Hunter2")]
 )

@@ -76,6 +76,7 @@ __all__ = ["forward_once"]  # a fixture
         *[(f"{scheme}:/:secret@h", "followed by ://") for scheme in ("redis", "nats", "postgres")],
         ("file:a%00b", "does not name a local file"),
         *[(f"{scheme}://me:secret/1@h", "%2F") for scheme in ("redis", "nats", "postgres")],
+        *[(f"{scheme}://me%3Aa/secret@h", "%2F") for scheme in ("redis", "nats", "postgres")],
         *[(f"{scheme}://a..b", "invalid host") for scheme in ("redis", "nats", "postgres")],
     ],
 )
