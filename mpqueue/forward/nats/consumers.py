@@ -198,6 +198,7 @@ def load_baselines(text: str) -> dict[str, Baseline]:
         return {
             subject: Baseline({key: Progress(*each) for key, each in consumers.items()}, *rest)
             for subject, (consumers, *rest) in json.loads(text).items()
+            if subject != "postgres"  # The PostgreSQL sink adds this key and keeps the others.
         }
     except (ValueError, TypeError, AttributeError):
         return {}

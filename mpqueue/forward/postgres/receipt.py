@@ -126,14 +126,15 @@ def describe_storage(table: bytes, location: bytes) -> str:
     return f"mpq_message has new storage (fingerprint {_native.xxh64(table + files) >> 32:08x})"
 
 
-def is_former_primary(previous: int, receipt: int) -> bool:
+def is_former_primary(previous: int, receipt: int, same_cluster: bool) -> bool:
     """Return whether the server is an old primary, given the last and the current receipt.
 
-    A server is an old primary if it has the same table as before, but a lower timeline. The
-    timeline is a number that every promotion of a standby increases.
+    A server is an old primary if it has the same table or cluster as before, but a lower timeline.
+    The timeline is a number that every promotion of a standby increases. The table alone is not
+    enough, because a repair on the promoted server changes the table's identity only there.
     """
     before, now = Receipt.unpack(previous), Receipt.unpack(receipt)
-    return now.table == before.table and 0 < now.timeline < before.timeline
+    return (same_cluster or now.table == before.table) and 0 < now.timeline < before.timeline
 
 
 def has_new_partition(previous: int, receipt: int) -> bool:

@@ -41,6 +41,7 @@ own UUID. Each later name uses a UUID that is derived from the queue's UUID and 
 
 from __future__ import annotations
 
+import json
 import re
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -248,6 +249,13 @@ class PostgresTables(BaseSink):
         self._may_lack_rows = False
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
         self._newest_row: Offset = (0, 0)  # The highest offset in mpq_message at the last check.
+        # The contents of `Source.notes`. The key "postgres" has the system identifier of the
+        # cluster that `receipt` describes, because the receipt has no room for it.
+        self._noted: dict[str, object] = {}
+
+    @property
+    def _notes(self) -> str:
+        return json.dumps(self._noted)
 
     @property
     def unverified(self) -> list[str]:
@@ -274,6 +282,7 @@ class PostgresTables(BaseSink):
         self._decrypted, self._in_doubt = bool(source.decrypted_from), source.in_doubt
         self._has_sent, self._heartbeat = source.confirmed is not None, source.heartbeat
         self._count_sent = source.count_possible
+        self._noted |= json.loads(source.notes or "{}")
         prefix = f"mpqueue forward {(source.origin_uuid or source.uuid)[-12:]}"
         with concealing(self._url), self._errors(hidden=self._server_options):
             self._session = self._hosts.connect(f"{prefix} {source.name}", self._wanted)
@@ -369,14 +378,16 @@ class PostgresTables(BaseSink):
         timeline, empty = read_timeline(self._session), oldest is None
         checks = self._count_rows, partial(find_incomplete, self._session)
         receipt, changed = renew(self.receipt, identity, listing, last[1], empty, timeline, *checks)
-        if is_former_primary(self.receipt, receipt) and not self._acked(Doubt.FORMER_PRIMARY):
+        cluster = self._server.cluster
+        same = bool(cluster) and self._noted.get("postgres") == [cluster]
+        if is_former_primary(self.receipt, receipt, same) and not self._acked(Doubt.FORMER_PRIMARY):
             raise SinkUnavailable(
                 f"{self._server.address} is on an earlier timeline than the server that was used "
                 "last, so it may be a former primary whose rows will be discarded. Start the "
                 "promoted server and stop the former primary. To keep using the former primary "
                 "instead, pass --acked resend"
             )
-        self.receipt = receipt
+        self.receipt, self._noted["postgres"] = receipt, [cluster]
         return changed
 
     def _rejects_receipt(self, receipt: int) -> bool:

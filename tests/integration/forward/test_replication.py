@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -17,9 +18,9 @@ from brokers import spawn_server
 from clusters import PASSWORD, PostgresPair, RedisSentinel, hosts, poll
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
-from mpqueue.forward import forwarder
+from mpqueue.forward import Source, forwarder
 from mpqueue.forward.nats.receipt import Receipt, hash_servers
-from mpqueue.forward.sink import SinkChanged
+from mpqueue.forward.sink import SinkChanged, SinkOptions
 from test_final_checks import RedisPair, after_the_first_batch
 
 pytestmark = pytest.mark.exhaustive
@@ -225,6 +226,49 @@ def test_forwarding_does_not_return_to_a_former_primary(
     assert "1 item was missing" in text and "1 resent, 0 lost" in text
     forward_once(url)
     assert bodies(old, q) == [*reclaimed, b"2", b"3"]
+
+
+@pytest.mark.parametrize("then", ["return", "stay"])
+def test_a_former_primary_is_recognized_after_a_repair(
+    postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce, then: str
+) -> None:
+    q, old, new, url = open_queue(), postgres.leader(), postgres.nodes[0], postgres.url
+    q.put(b"1")
+    with replica_wait(3600):
+        forward_once(url, "--create")
+    old.kill()
+    postgres.fail_over(old)
+    q.put(b"2")
+    forward_once(url)
+    with new.client() as client:
+        client.execute("VACUUM FULL mpq_message")
+    forward_once(url, "--acked=skip")
+    new.kill()
+    old.start()
+    q.put(b"3")
+    assert "earlier timeline" in forward_once(url, code=74)
+    assert bodies(old, q) == [b"1"]
+    if then == "return":
+        old.kill()
+        new.start()
+        forward_once(url)
+    else:
+        assert "1 resent, 0 lost" in forward_once(url, "--acked=resend")
+        forward_once(url)
+    assert bodies(new if then == "return" else old, q) == [b"1", b"2", b"3"]
+
+
+def test_the_notes_of_other_sinks_survive_a_run_with_postgres(postgres: Any) -> None:
+    pytest.importorskip("nats")
+    from mpqueue.forward.nats.consumers import amend, load_baselines
+    from mpqueue.forward.postgres.sink import PostgresTables
+
+    notes = amend("mpq.spool", "")
+    with closing(PostgresTables(postgres.url, SinkOptions(create=True))) as sink:
+        sink.open(Source("0" * 32, "spool", "host", None)._replace(notes=notes))
+        sink.last_offset()
+    assert json.loads(sink._notes).keys() == {"mpq.spool", "postgres"}
+    assert load_baselines(sink._notes) == load_baselines(notes) != {}
 
 
 def test_nothing_is_sent_during_a_planned_sentinel_failover(
