@@ -202,6 +202,10 @@ _BODY_MAX = (1 << 30) - (1 << 20)
 
 _NON_ROW_ERRORS = re.compile("0[38ABFLPZ]|2200H|2[4568BD]|3[4BDF]|4[02]|5[3578]|72|F0|HV|XX")
 """SQLSTATEs for server, session, schema and sequence errors. Any other may be caused by a row."""
+_RAISED = (
+    "a trigger or function raised SQLSTATE %s, which can apply to every row, so the items stay "
+    "queued. To have an item dead-lettered instead, make it raise SQLSTATE P0001, the default"
+)
 _OVERFLOWS = ("22001", "22003", "22008")  # A string, number or time does not fit its type.
 
 
@@ -566,6 +570,8 @@ class PostgresTables(BaseSink):
                 except psycopg.Error as error:
                     self._conceal(error)
                     if not error.sqlstate or _NON_ROW_ERRORS.match(error.sqlstate):
+                        if error.diag.source_function == "exec_stmt_raise":
+                            error.args = (f"{one_line(error)}; {_RAISED % error.sqlstate}",)
                         raise
                     if isinstance(error, errors.UniqueViolation) and stored is None:
                         stored = self._stored_offsets(batch)

@@ -13,7 +13,7 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
 from mpqueue.cli import main
 from test_nats_removals import nats, server
-from test_refusals import Schema, postgres, schema
+from test_refusals import Schema, postgres, schema, trigger
 
 pytestmark = pytest.mark.exhaustive
 
@@ -212,3 +212,21 @@ def test_a_revoked_schema_is_not_mistaken_for_dropped_tables(
     assert "may lack" not in errors and "may be missing" not in errors
     client.execute(grant)
     assert "0 resent, 0 lost" in forward_once(url)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("condition", "code"), [("feature_not_supported", 74), ("insufficient_privilege", 7)]
+)
+def test_a_trigger_that_raises_a_server_error_is_reported_with_a_remedy(
+    schema: Schema, forward_once: ForwardOnce, condition: str, code: int
+) -> None:
+    q, url, client = schema
+    client.execute(trigger(f"RAISE {condition}"))
+    q.put_many([b"1", b"2", b"3"])
+    assert "SQLSTATE P0001" in forward_once(url, "--retry-timeout=1ms", code=code)
+    assert (len(q), len(q.dead)) == (3, 0)
+    client.execute("DROP FUNCTION no CASCADE; " + trigger("RAISE SQLSTATE 'P0001'"))
+    forward_once(url, code=9)
+    assert [letter.body for letter in q.dead] == [b"2"]
+    assert client.execute("SELECT seq FROM mpq_message ORDER BY 1").fetchall() == [(1,), (3,)]
