@@ -50,9 +50,9 @@ ABANDON_NAME = (
     "you can instead pass --acked skip to stop checking them"
 )
 BEFORE_RENAMING = (
-    "this error concerns the former name {}, and --acked skip cannot dismiss it during a change "
-    "of name. Either pass --acked resend, or first clear the error in a run with --name {} and "
-    "then change the name"
+    "this error concerns the former name {}, and the preceding advice applies only to a run with "
+    "--name {}. Either follow that advice first and then change the name, or pass --acked resend "
+    "to change the name now"
 )
 NOT_ANSWERED = (
     "This run did not apply --acked skip to this possible loss. Either no earlier run had reported "

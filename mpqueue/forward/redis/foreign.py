@@ -19,12 +19,13 @@ from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redis import scripts
+from mpqueue.forward.redis.primary import rename_command
 from mpqueue.forward.sink import SinkRefused
 
 _RECOVERY = (
-    "Make the other writers use another stream. Then RENAME this stream and run the forwarder "
-    "again, which resends the acked items. Alternatively, if the server has not lost any acked "
-    "items, run the forwarder with another --name and with --acked skip"
+    "Make the other writers use another stream. Then run {} and run the forwarder again, which "
+    "resends the acked items. Alternatively, if the server has not lost any acked items, run the "
+    "forwarder with another --name and with --acked skip"
 )
 
 
@@ -40,6 +41,7 @@ class LastWrite:
     def __init__(self, client: Any, stream: str, source: Source) -> None:
         self._client, self._stream, self._source = client, stream, source
         self._key = f"mpq-omitted:{{{stream}}}:last"
+        self._recovery = _RECOVERY.format(rename_command(stream))
         self.unverified: list[str] = []
         self._fields: dict[bytes, bytes] = {}  # The contents of the key at the last check.
         self.script_keys = [stream.encode(), self._key.encode()]
@@ -79,7 +81,7 @@ class LastWrite:
                 f"another writer has added {count(found[1] - written[1], 'item')} to "
                 f"{self._stream} under the IDs that the queue's next items need. If you restored "
                 "the added items from a copy of this stream, or an earlier version of mpqueue "
-                f"wrote them, run DEL {self._key}. Otherwise, do the following. {_RECOVERY}"
+                f"wrote them, run DEL {self._key}. Otherwise, do the following. {self._recovery}"
             )
         self.unverified = []
         if written != found:
@@ -89,7 +91,7 @@ class LastWrite:
             if found and self._is_unconfirmed(found[1], known):
                 raise SinkRefused(
                     f"cannot tell whether item {found[1]} was stored in {self._stream} or another "
-                    f"writer has added an entry under its ID, {reason}. {_RECOVERY}"
+                    f"writer has added an entry under its ID, {reason}. {self._recovery}"
                 )
             self.unverified.append(f"whether another client added entries, {reason}")
         return found
@@ -118,5 +120,5 @@ class LastWrite:
         if self._source.read_body(offset) not in (None, fields.get(b"d")):
             raise SinkRefused(
                 f"another writer has added the entry {entry_id.decode()} to {self._stream}, under "
-                f"the ID that item {offset[1]} needs. {_RECOVERY}"
+                f"the ID that item {offset[1]} needs. {self._recovery}"
             )

@@ -539,6 +539,12 @@ def _check_selectors(options: list[tuple[str, str]], **given: str | int | None) 
             raise ValueError(f"the URL names more than one {what}; remove the option {name}=")
 
 
+def rename_command(key: str) -> str:
+    """Return the command with which an operator can rename a stream to have its items resent."""
+    # The braces keep the key in its cluster slot. RENAME could overwrite an earlier stream.
+    return f"RENAMENX {key} {{{key}}}.old"
+
+
 def sink_error(error: BaseException, reached: bool, key: str = "the stream's key") -> SinkError:
     """Translate an exception of the client. `reached` is true if the URL has worked before."""
     if isinstance(error, errors.RedisClusterException) and error.__cause__:
@@ -558,8 +564,9 @@ def sink_error(error: BaseException, reached: bool, key: str = "the stream's key
         )
     if text.startswith("WRONGTYPE"):
         return SinkRefused(
-            f"another program has stored a value that is not a stream at {key} (WRONGTYPE); RENAME "
-            "or delete that key, and run the forwarder again to resend the acked items"
+            f"another program has stored a value that is not a stream at {key} (WRONGTYPE); run "
+            f"{rename_command(key)} or delete that key, and run the forwarder again to resend the "
+            "acked items"
         )
     if text.startswith("Authentication required"):
         return LoginFailed("the server requires a password; add :PASSWORD@ before the URL's host")

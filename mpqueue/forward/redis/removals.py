@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 from mpqueue._util.plural import count
 from mpqueue.forward.redis.groups import History
 from mpqueue.forward.redis.info import counters
+from mpqueue.forward.redis.primary import rename_command
 from mpqueue.forward.redis.receipt import MODULUS, Receipt
-from mpqueue.forward.sink import IN_DOUBT
+from mpqueue.forward.sink import IN_DOUBT, SinkRefused
 
 
 class Comparison(NamedTuple):
@@ -46,6 +47,24 @@ def compare(
         return Comparison(history, Receipt(), checked, moved, changed=True)
     changed = moved or (now.removed - known.removed) % MODULUS != 0
     return Comparison(history, known, checked, moved, changed)
+
+
+def refusal(key: str, problem: str) -> SinkRefused:
+    """Return the error for entries that may be missing from the stream `key`."""
+    return SinkRefused(
+        f"{problem}. To resend the acked items, run {rename_command(key)} and run the forwarder "
+        "again. To continue without them, pass --acked skip"
+    )
+
+
+def describe_unconfirmed(key: str, seq: int | None) -> str:
+    """Explain why the stream of a former UUID or name may lack items up to `seq`."""
+    return (
+        f"{key} may be an incomplete copy: Redis reports too few added entries to confirm that the "
+        f"stream received all items up to {seq}. After a restore of the queue, an intact stream "
+        "that was trimmed can also cause this error. In that case, if the stream was never "
+        "replaced and the original queue found no loss, pass --acked skip --trust-backup"
+    )
 
 
 def describe_extent(missing: int) -> str:

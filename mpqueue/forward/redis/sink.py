@@ -49,7 +49,14 @@ from mpqueue.forward.redis.info import (
 )
 from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
 from mpqueue.forward.redis.receipt import MODULUS, OUTGROWN, Receipt
-from mpqueue.forward.redis.removals import Comparison, compare, describe_extent, describe_loss
+from mpqueue.forward.redis.removals import (
+    Comparison,
+    compare,
+    describe_extent,
+    describe_loss,
+    describe_unconfirmed,
+    refusal,
+)
 from mpqueue.forward.sink import (
     ASYNC_FAILOVER,
     NO_RESPONSE,
@@ -74,10 +81,6 @@ _RECOUNT_MAX = 10_000  # After a restart, _deficit() reads at most this many ent
 _ACK_WAIT_S = 1.0  # How long a check waits for a reader to ack entries that it has just trimmed.
 _STRING = b"$%d\r\n%b\r\n"  # A bulk string in the Redis protocol.
 _ENTRY = 3 * _STRING
-_RECOVERY = (
-    "To resend the acked items, RENAME the stream and run the forwarder again. To continue without "
-    "them, pass --acked skip"
-)
 
 
 class RedisStream(BaseSink):
@@ -335,15 +338,12 @@ class RedisStream(BaseSink):
                 "this queue"
             )
         elif self._may_lack_inherited(stream, known):
-            problem = (
-                f"{self._key} may be an incomplete copy: Redis reports too few added entries to "
-                f"confirm that the stream received all items up to {self._ledger_end}"
-            )
+            problem = describe_unconfirmed(self._key, self._ledger_end)
         else:
             return
         # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
         if self._acked(Doubt.INCOMPLETE, describe_extent(absent)) != "skip":
-            raise SinkRefused(f"{problem}. {_RECOVERY}")
+            raise refusal(self._key, problem)
         # The operator has accepted the incomplete copy. Clear the flag, or _check_removals() would
         # require --acked again even if the consumer groups show no sign of a loss.
         self._in_doubt = False
@@ -375,7 +375,7 @@ class RedisStream(BaseSink):
         suspect = unread or ambiguous or (self._in_doubt and not intact)
         if suspect and self._acked(Doubt.UNREAD, describe_extent(unread)) != "skip":
             problem = describe_loss(self._key, unread, ambiguous, undone)
-            raise SinkRefused(f"{problem}. {_RECOVERY}")._with_offset(_offset(last_id_of(stream)))
+            raise refusal(self._key, problem)._with_offset(_offset(last_id_of(stream)))
         return groups, denied
 
     def _save_groups(

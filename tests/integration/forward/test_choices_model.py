@@ -93,7 +93,7 @@ class ChoicesWorld(NamesWorld):
                 self.rewrite()
                 gap = re.search(r"the stream (\w) may", text := str(error))
                 harmless = self.is_intact(gap[1]) if gap else "previous sink" not in text
-                acked = "skip" if harmless and "cannot dismiss" not in text else "resend"
+                acked = "skip" if harmless and "applies only to" not in text else "resend"
         else:
             pytest.fail("no choice lets the forwarder continue")
         self.lost += forwarder.lost

@@ -109,7 +109,7 @@ class StorageWorld(World):
                 is_new = "no earlier run had reported it" in str(error)
                 assert acked is None or is_new, "a choice did not resolve the refusal"
                 self.questions += 1
-                acked = "resend" if "cannot dismiss" in str(error) else answer
+                acked = "resend" if "applies only to" in str(error) else answer
                 if acked == "skip" and "has no items from this queue" in str(error) and self.moved:
                     # The operator starts over, even if the original of this queue used the server.
                     self.elsewhere[self.broker.server, self.name] = set(self.accepted)
