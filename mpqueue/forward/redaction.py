@@ -42,8 +42,9 @@ def secrets_in(url: str) -> set[str]:
             users.append(user)
         else:  # A lone user name is a token for NATS, and often a misplaced password for Redis.
             found.append(user)
-    if not any(found):  # A user name may be USER:PASSWORD that was percent-encoded as a whole.
-        found = [part for user in users for part in re.split("(?i):|%3A", user, maxsplit=1)[1:]]
+    if not re.search("://[^/:]*:[^/]+@|[?&]password=[^&]", url):
+        # There is no login password, so a user name may be a percent-encoded USER:PASSWORD.
+        found += [part for user in users for part in re.split("(?i):|%3A", user, maxsplit=1)[1:]]
     found = [each for each in found if unquote(each) not in map(unquote, users)]
     return {form for each in found for form in (each, unquote(each), unquote_plus(each))}
 

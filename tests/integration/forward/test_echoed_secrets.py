@@ -119,7 +119,7 @@ def postgres_without_role(client: socket.socket) -> None:
     [
         ("postgresql://me%3AHunter2@{}/db", postgres_without_role),
         ("postgresql://me%3aHunter2:@{}", postgres_without_role),
-        ("postgresql://{}/db?user=me%3AHunter2", postgres_without_role),
+        ("postgresql://{}/db?user=me%3AHunter2&sslpassword=other", postgres_without_role),
         ("redis://me%3AHunter2@{}", redis),
         ("redis://{}?username=me%3AHunter2", redis),
         ("nats://me%3AHunter2@{}", nats),
