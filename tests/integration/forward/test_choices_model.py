@@ -178,7 +178,7 @@ def test_a_false_alarm_can_be_dismissed_before_a_change_of_name() -> None:
         world.alarm("a")
         world.name = "b"
         for _ in range(2):
-            with pytest.raises(SinkRefused, match="clear the error in a run with --name a "):
+            with pytest.raises(SinkRefused, match=r"applies only to a run with --name a\."):
                 world.forwarder(acked="skip").run(once=True)
         for name in "ab":
             world.use(name, "skip")
