@@ -22,6 +22,8 @@ from mpqueue.forward import Source, forwarder
 from mpqueue.forward.nats.receipt import Receipt, hash_servers
 from mpqueue.forward.sink import SinkChanged, SinkOptions
 from test_final_checks import RedisPair, after_the_first_batch
+from test_missing_partitions import payloads
+from test_tables import add, partition
 
 pytestmark = pytest.mark.exhaustive
 
@@ -256,6 +258,33 @@ def test_a_former_primary_is_recognized_after_a_repair(
         assert " 0 lost" in forward_once(url, "--acked=resend")
         forward_once(url)
     assert bodies(new if then == "return" else old, q) == [b"1", b"2", b"3"]
+
+
+def test_a_partition_that_a_failover_lost_can_be_created_again(
+    postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q, old, new, url = open_queue(), postgres.leader(), postgres.nodes[0], postgres.url
+    with old.client() as client:
+        client.execute("DROP TABLE IF EXISTS mpq_message")  # It has an extra column.
+        forward_once(url, "--create")
+        partition(client, "seq", add("a", 0, 2))
+    q.put(b"1")
+    with replica_wait(3600):
+        forward_once(url)
+    with replica_wait(0), postgres.lagging(old):
+        with old.client() as client:
+            client.execute(add("b", 2, 9))
+        q.put(b"2")
+        forward_once(url)
+        old.kill()
+    postgres.fail_over(old)
+    assert "no partition" in forward_once(url, "--retry-timeout=1ms", code=74)
+    with new.client() as client:
+        client.execute(add("b", 2, 9))
+    forward_once(url, code=7)
+    assert " 0 lost" in forward_once(url, "--acked=skip")
+    with new.client() as client:
+        assert payloads(client) == [b"1", b"2"]
 
 
 def test_the_notes_of_other_sinks_survive_a_run_with_postgres(postgres: Any) -> None:
