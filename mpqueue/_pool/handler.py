@@ -261,6 +261,8 @@ def _run_jobs(
         elif _signaled_job is fields:
             end.send(Report("signaled", position))
         job.running = None
+        if job_file:
+            job_file.update()
 
 
 def _report(position: int, error: BaseException) -> Report:

@@ -10,6 +10,7 @@ the path of an in-memory file, and rewrites the file.
 
 from __future__ import annotations
 
+import mmap
 import os
 
 from mpqueue._core import retries
@@ -23,14 +24,20 @@ class JobFile:
     def __init__(self, uuid: str) -> None:
         self._uuid = uuid
         descriptors.reserve_standard_streams()
-        self._descriptor = linux.anonymous_file("mpqueue-job")
-        os.environ[retries.JOB_VARIABLE] = f"/proc/{os.getpid()}/fd/{self._descriptor}"
-        retries.running_job = self._describe
-
-    def _describe(self) -> str:
-        items = [(job.running[2], job.running[1])] if job.running else []
-        return retries.describe_job(self._uuid, items)
+        descriptor = linux.anonymous_file("mpqueue-job")
+        try:
+            os.ftruncate(descriptor, retries.JOB_FILE_SIZE)
+        except OSError:  # `ulimit -f 0` forbids it. Anonymous memory still reaches forked children.
+            os.close(descriptor)
+            descriptor = -1
+        else:
+            os.environ[retries.JOB_VARIABLE] = f"/proc/{os.getpid()}/fd/{descriptor}"
+        self._memory = mmap.mmap(descriptor, retries.JOB_FILE_SIZE)
+        retries.running_job = lambda: self._memory[:].decode()
 
     def update(self) -> None:
         """Write the description of `job.running` to the file."""
-        os.pwrite(self._descriptor, self._describe().encode().ljust(retries.JOB_FILE_SIZE), 0)
+        text = ""
+        if job.running:
+            text = retries.describe_job(self._uuid, [(job.running[2], job.running[1])])
+        self._memory[:] = text.encode().ljust(retries.JOB_FILE_SIZE)

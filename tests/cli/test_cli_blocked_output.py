@@ -193,6 +193,49 @@ def test_an_item_is_not_acked_if_its_output_stays_in_a_socket(spool: Path, comma
 
 
 @pytest.mark.extended
+def test_few_jobs_are_repeated_if_the_reader_of_a_socket_exits(spool: Path) -> None:
+    writer, reader = socket.socketpair()
+    argv = [*MPQUEUE, "exec", spool, "--until-empty", "--", "sh"]
+    done = spool.with_name("done")
+    os.mkfifo(done)
+    with mpqueue.Queue(spool) as queue:
+        queue.put_many([b"echo x"] * 150 + [b"echo >%b" % bytes(done)])
+        with forked.Popen(argv, stdout=writer.fileno()), reader:
+            writer.close()
+            reader.recv(2)
+            done.read_bytes()  # All the jobs have run, so all of their output is waiting.
+            for _ in range(99):
+                assert reader.recv(2) == b"x\n"
+        assert 50 <= len(queue) <= 50 + 32
+
+
+@pytest.mark.extended
+def test_a_datagram_of_a_job_is_not_split(spool: Path) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"x" * 10_000)
+    writer, reader = socket.socketpair(type=socket.SOCK_DGRAM)
+    with writer, reader:
+        argv = [*MPQUEUE, "exec", spool, "--until-empty", "--raw", "--", "dd", "bs=64k"]
+        with forked.Popen(argv, stdout=writer.fileno()):
+            sizes = [len(reader.recv(1 << 16))]
+            while sum(sizes) < 10_000:
+                sizes.append(len(reader.recv(1 << 16)))
+    assert sizes == [10_000]
+
+
+@pytest.mark.extended
+def test_a_signal_ends_a_run_whose_socket_is_full(spool: Path) -> None:
+    writer, reader = socket.socketpair()
+    argv = [*MPQUEUE, "exec", spool, "--", "sh", "-c", "cat; head -c 2000000 /dev/zero"]
+    with mpqueue.Queue(spool) as queue, writer, reader:
+        queue.put(b"job")
+        with forked.Popen(argv, stdout=writer.fileno()) as process:
+            reader.recv(1)
+            process.terminate()
+        assert (process.returncode, len(queue)) == (143, 1)
+
+
+@pytest.mark.extended
 def test_the_journal_receives_the_output_of_a_failed_job(spool: Path) -> None:
     with mpqueue.Queue(spool, max_attempts=1) as queue:
         queue.put(b"echo started; exit 1")

@@ -66,7 +66,10 @@ class Reader:
         """
         if not self._socket:
             return linux.unread_bytes(self.descriptor)
-        size = linux.unacknowledged_bytes(self.descriptor)
+        try:
+            size = linux.unacknowledged_bytes(self.descriptor)
+        except OSError:  # After a signal, the watchdog has replaced the stalled socket with a pipe.
+            return sys.maxsize
         # When the reader closes a socket, its unread data is discarded and the size drops to 0. The
         # kernel first sets POLLERR on this end, so treat POLLERR as unread output.
         return sys.maxsize if size or _events() & select.POLLERR else 0

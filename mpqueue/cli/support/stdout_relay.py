@@ -30,6 +30,7 @@ from typing import Any
 
 from mpqueue._core import retries
 from mpqueue._core.consumer import Item
+from mpqueue._core.queue import Queue
 from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.deliveries import Items
 from mpqueue._pool.monitor import OutputRelay
@@ -44,7 +45,8 @@ _REPORT_AFTER_S = 10.0
 _TURN_POLL_S = 0.001  # The polling interval while a job waits for the previous one to be read.
 _PENDING_BYTES = 1 << 20
 _PENDING_OUTPUTS = 1000
-_SMALLEST_FRAME = 64  # The bytes that an empty item counts toward max_bytes.
+_SOCKET_OUTPUTS = 32
+_FRAME_OVERHEAD = 128  # An upper bound for an item's header, due time and padding, in bytes.
 _ORDINARY = "ordinary"
 
 
@@ -68,6 +70,8 @@ class StdoutRelay(OutputRelay):
         # Each entry is (n, items). The items are acked once the reader has read n bytes in total.
         self._sent: deque[tuple[int, Items]] = deque()
         self._blocked = False
+        # The items and bytes that still fit in the queue, as estimated by _must_wait_for_acks().
+        self._room: tuple[float, float] = (0, 0)
         self._announced: list[int] = []  # The sequence numbers last passed to announce_job().
         # How many bytes the reader had read when it last reported invalid input.
         self._rejected_at: int | None = None
@@ -160,21 +164,25 @@ class StdoutRelay(OutputRelay):
 
         `put` removes its input from the pipe only after it has stored all that it has seen there.
         In `exec A | put A`, that input must therefore fit in A without the help of any ack, unless
-        it comes from a single job. To be safe, assume that every byte becomes an item.
+        it comes from a single job.
         """
-        queue, size = self.queue, self._written - self._acked + output.size
-        if not (self._sent and pipe_format.leads_to(self._reader.descriptor, queue.uuid)):
+        if not pipe_format.leads_to(self._reader.descriptor, self.queue.uuid):
             return False
-        options = queue.options
-        capacity, max_bytes = options.capacity, options.max_bytes
-        if not (capacity or max_bytes) or not any(earlier for _, earlier in self._sent):
+        if is_first := not any(earlier for _, earlier in self._sent):
+            self._room = _free_space(self.queue)
+        if self._room == (math.inf, math.inf):
             return False
-        stats = queue._counter_stats()
-        free_items = (capacity or math.inf) - stats.depth
-        free_bytes = (max_bytes or math.inf) - stats.backlog_bytes
-        if must_wait := size > min(free_items, free_bytes / _SMALLEST_FRAME):
+        # Estimate an upper bound for the space that the output needs. An item can store its text
+        # twice, as its body and as its deduplication key.
+        ending, items = pipe_format.ENDINGS.get(self._form or ""), output.size
+        if ending and output.size <= _PENDING_BYTES:
+            items = output.read(0, output.size).count(ending) + 1
+        room = self._room[0] - items, self._room[1] - 2 * output.size - items * _FRAME_OVERHEAD
+        if min(room) < 0 and not is_first:
             self.poll_s = _TURN_POLL_S
-        return must_wait
+            return True
+        self._room = room
+        return False
 
     def _announce_job(self) -> bool:
         """Tell the reader which job's output comes next; see `pipe_format.announce_job`.
@@ -228,9 +236,10 @@ class StdoutRelay(OutputRelay):
         """Continue to write `output`, and return whether that is complete."""
         if self._form is None:
             self._identify(output)
-        if not self._reader.is_pipe and len(self._sent) >= _PENDING_OUTPUTS:
-            # A socket does not reveal how much has been read, so items can be acked only when it is
-            # empty. Pause the writes, or a busy socket might never become empty.
+        if not self._reader.is_pipe and len(self._sent) >= _SOCKET_OUTPUTS:
+            # A socket reveals only whether all of its data has been read, so items are acked only
+            # when it is empty. Let it drain often, so that few jobs repeat if the reader exits.
+            self.poll_s = _TURN_POLL_S
             return False
         if self._sent and self._form != _ORDINARY:
             neighbors = (*self._sent[-1][1], *self._pending[0][1])
@@ -303,6 +312,15 @@ class StdoutRelay(OutputRelay):
         # A writable pipe accepts PIPE_BUF bytes without blocking.
         self._blocked = not readiness.writable(self._reader.descriptor, timeout=0)
         return not self._blocked
+
+
+def _free_space(queue: Queue[Any]) -> tuple[float, float]:
+    """Return how many more items and bytes the options `capacity` and `max_bytes` allow."""
+    options, stats = queue.options, queue._counter_stats()
+    return (
+        (options.capacity or math.inf) - stats.depth,
+        (options.max_bytes or math.inf) - stats.backlog_bytes,
+    )
 
 
 def _check_frames(output: JobOutput) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _socket
 import argparse
 import contextlib
 import os
@@ -74,15 +75,19 @@ def break_unwritable_stdout() -> None:
         )
 
 
-def _is_journal(descriptor: int) -> bool:
-    """Return whether jobs can write directly to `descriptor`, because it leads to systemd's log.
-
-    A log should show output at once, even if the job then fails. However, most programs lose output
-    if they write to a full, non-blocking socket. See JOURNAL_STREAM in systemd.exec(5).
-    """
+def _needs_relay(descriptor: int) -> bool:
+    """Return whether the output of jobs must be relayed to the socket `descriptor`."""
+    if not os.get_blocking(descriptor):  # Most programs lose output if such a socket is full.
+        return True
+    # The systemd journal must show output at once, even if the job then fails. See JOURNAL_STREAM
+    # in systemd.exec(5).
     status = os.fstat(descriptor)
-    is_log = os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
-    return is_log and os.get_blocking(descriptor)
+    if os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}":
+        return False
+    # Node.js and ksh build pipelines from Unix stream sockets, so treat those like pipes. A network
+    # socket cannot show whether its data was read, and relaying would split a datagram.
+    with contextlib.closing(_socket.socket(fileno=os.dup(descriptor))) as stream:
+        return (stream.family, stream.type) == (_socket.AF_UNIX, _socket.SOCK_STREAM)
 
 
 class ServiceMonitor(Monitor):
@@ -98,8 +103,7 @@ class ServiceMonitor(Monitor):
     def output_relay(self) -> OutputRelay:
         with contextlib.suppress(OSError, ValueError):  # stdout may have no descriptor.
             reader = stdout_pipe.Reader()
-            # Treat a socket like a pipe, because Node.js and ksh build pipelines from sockets.
-            if reader.exists and not _is_journal(reader.descriptor):
+            if reader.is_pipe or (reader.exists and _needs_relay(reader.descriptor)):
                 return StdoutRelay(reader, self.report)
             # Treat /dev/full as a file on a full disk. The supervisor then gets the write errors,
             # and they do not count as failures of the jobs.

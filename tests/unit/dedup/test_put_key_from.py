@@ -258,6 +258,26 @@ def test_a_subprocess_of_a_handler_cannot_duplicate_its_job(keyed: Path, method:
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("limit", ["", "resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))"])
+def test_a_helper_process_knows_each_job_of_its_worker(keyed: Path, limit: str) -> None:
+    keyed.with_name("jobs.py").write_text(f"""
+import multiprocessing, resource
+from mpqueue._core import retries
+def job_seqs(): return retries.running_job().split()[1:]
+def start():
+    global helper
+    helper = multiprocessing.get_context("fork").Pool(1)
+    {limit}
+def run(seq): assert helper.apply(job_seqs) == [seq.decode()]
+""")
+    with mpqueue.Queue(keyed) as q:
+        q.put_many([b"1", b"2"], keys=["a", "b"])
+        job = f"work {keyed} jobs:run --initializer jobs:start -j1 --until-empty --max-attempts 1"
+        forked.shell(f"{forked.MPQUEUE} {job}", cwd=keyed.parent)
+        assert (len(q), len(q.dead)) == (0, 0)
+
+
+@pytest.mark.extended
 def test_a_finished_job_does_not_cause_the_refusal_of_another_writer(keyed: Path) -> None:
     command = [sys.executable, "-m", "mpqueue", "exec", str(keyed), "--", "echo", "other:x"]
     with mpqueue.Queue(keyed) as q, forked.Popen(command, stdout=subprocess.PIPE) as consumer:
