@@ -15,14 +15,15 @@ Invariants:
         consistent.
     I3. `State.offered` is a durable upper bound on the records that were sent. It is increased and
         synced before a later record is sent. Other changes are synced only every SYNC_S seconds, so
-        after a power cut it may be unknown which records below the bound were sent. When a loss, a
-        rejection or a write conflict resets the bound, the ledger is synced with it.
+        after a power cut it may be unknown which records below the bound were sent. The forwarder
+        resets the bound to 0 after a loss, a rejected item or a write conflict, and syncs the
+        ledger at the same time.
     I4. `StateFile.incomplete` is true whenever the ledger may lack records that were sent.
     I5. The file `progress` receives a copy of each `State` of `forward`. If `forward` is replaced
         by an older copy, the newer `State` from `progress` is used, and the ledger is incomplete as
         in I4. However, if `progress` was written neither by this queue nor by a queue of which this
         one is a backup, only the count of unreported losses is taken from `progress`. If `forward`
-        is missing or corrupt, only the totals are taken.
+        is missing or corrupt, only the totals of sent, lost and missing items are taken.
     I6. Missing ledger entries are normally reconstructed by assuming that the sink confirmed every
         removed item. A purge breaks that assumption. So if a full disk keeps the ledger from being
         saved after a purge, the header (`State`) is the only record of which items the sink
@@ -107,7 +108,7 @@ class StateFile:
     """The open file that records which items have been forwarded. Only the consumer writes it.
 
     Attributes:
-        state: The current state. Changes take effect on disk at the next `save()`.
+        state: The file's current header. Changes take effect on disk at the next `save()`.
         ledger: The current ledger. Change its contents only through `apply()`.
         bases: The records that count as sent although the sink does not store them under this
             queue's current UUID and name. Change it only through `rebase()`.
@@ -120,7 +121,8 @@ class StateFile:
             `annotate()`.
         questions: Hashes of the possible losses for which the forwarder has requested --acked since
             its last successful connection. Change it only through `set_questions()`.
-        resent: The latest resend. Change it only through `set_resent()`.
+        resent: The time of the latest resend, and whether its count of items is exact. Change it
+            only through `set_resent()`.
         watches: The records that the sink still has under another name or UUID, although they may
             have been counted as lost. Change it only through `set_watches()`.
         retracted: The newest ranges (after, until] of records that were sent and then left the
@@ -133,10 +135,11 @@ class StateFile:
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
         purged: Whether a purge may have removed items since the ledger was last saved (I6).
-        synced: The older state from `forward` if a power cut left that file behind `progress`, and
-            otherwise None. It is set only if `progress` counts more confirmed records and the two
-            files agree on the `_SYNCED_FIELDS`. `state` then comes from `progress`, but the loaded
-            ledger matches `synced`, so `ledger_recovery` reconstructs the entries after `synced`.
+        synced: Normally None. A power cut can leave the header in `forward` older than its copy in
+            `progress`. `state` then comes from `progress`, and this attribute has the older header,
+            which matches the loaded ledger. `ledger_recovery` reconstructs the entries that came
+            after it. It is set only if `progress` counts more confirmed records and both headers
+            have the same `_SYNCED_FIELDS`.
     """
 
     def __init__(self, queue: Queue[Any], name: str = NAME) -> None:
@@ -202,9 +205,10 @@ class StateFile:
             # loaded from an incomplete journal and may be out of date. Discard it, because an
             # outdated list could make the forwarder skip items that the sink lacks.
             self.rebase(())
-        # Base the size at which the journal is rewritten on what a rewrite would keep, which is the
-        # newest MAX_SPANS ranges. If older ranges counted too, each restart would raise the
-        # threshold above the journal's size, so a series of short runs would never rewrite it.
+        # `_rewrite_at` is the journal size at which the file is compacted. Compute it from only the
+        # newest MAX_SPANS ranges, which are those that compacting keeps. If older ranges counted
+        # too, each restart would raise `_rewrite_at` above the journal's size, and a series of
+        # short runs would never compact the file.
         kept = Change(0, self.ledger.end, self.ledger.spans[-MAX_SPANS:])
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_entry(kept))
         self._unsaved = False  # Whether the file lacks a change because the disk was full.
@@ -266,7 +270,7 @@ class StateFile:
         self.ledger.apply(change)
 
     def rebase(self, bases: Bases) -> None:
-        """Set the ranges of items that count as sent, but not under the current UUID and name.
+        """Set the ranges that count as sent, but not under the queue's current UUID and name.
 
         The next `save()` writes them to the file.
         """
@@ -275,16 +279,20 @@ class StateFile:
             self.bases = bases
 
     def set_departures(self, departures: Departures) -> None:
-        """Replace the ranges of sent items that are remembered for earlier destinations.
+        """Replace `departures`, the saved `bases` of each destination that was used earlier.
 
-        The next `save()` writes them to the file.
+        They say where the earlier records are stored, in case the forwarder returns to that
+        destination. The next `save()` writes them to the file.
         """
         if departures or self.departures:
             self._pending.append(_departures_entry(departures))
             self.departures = departures
 
     def annotate(self, notes: str) -> None:
-        """Set the text that is kept for the sink's own use. The next `save()` writes it."""
+        """Set `notes`, the text in which the sink keeps extra data for detecting a loss.
+
+        The next `save()` writes it to the file.
+        """
         if notes != self.notes:
             self._pending.append(_named_entry(notes=notes))
             self.notes = notes
@@ -313,16 +321,20 @@ class StateFile:
             self.watches = watches
 
     def set_reboots(self, reboots: Reboots) -> None:
-        """Replace the list of reboots. The next `save()` writes it."""
+        """Replace the list of the machine's reboots at which items were still queued.
+
+        The next `save()` writes it to the file.
+        """
         if reboots != self.reboots:
             self._pending.append(_named_entry(reboots=reboots.confirmed))
             self.reboots = reboots
 
     def leave(self, last: LastReceipt) -> None:
-        """Remember the last receipt of a destination, for when the forwarder next uses it.
+        """Remember the receipt of the destination that the forwarder is switching away from.
 
-        A receipt is a value with which the sink can later detect that it has lost records. The next
-        `save()` writes it to the file.
+        A receipt is a value with which the sink can later detect that it has lost records. It is
+        needed if the forwarder returns to that destination. The next `save()` writes it to the
+        file.
         """
         self._pending.append(_named_entry(left=last))
         self.last_receipts[last.destination] = last
@@ -337,7 +349,10 @@ class StateFile:
             self.retracted += ranges
 
     def clear(self) -> None:
-        """Forget which records were sent, but keep the counters. The next `save()` commits this."""
+        """Forget the sink and which records were sent to it. The next `save()` commits this.
+
+        Only the totals `sent`, `lost`, `unreported` and `events` are kept in the header.
+        """
         self.apply(Change(0, self.ledger.end))
         self.rebase(())
         self.set_departures({})
@@ -354,7 +369,7 @@ class StateFile:
         return self._queue._counter_stats().loss_events - self.state.events
 
     def save(self, state: State) -> None:
-        """Write `state` to the file, with any unsaved changes to the ledger.
+        """Write the header `state` to the file, with any unsaved changes to the ledger.
 
         The file is synced if the last sync is at least SYNC_S seconds old. If the file cannot be
         extended, the changes stay in memory, and a later call tries to write them. Other write
@@ -409,7 +424,7 @@ class StateFile:
                 os.fsync(self._fileno())
 
     def _write_progress(self, header: bytes) -> None:
-        """Copy the state to the file `progress`, unless the disk is full.
+        """Copy `header` to the file `progress`, unless the disk is full.
 
         Skipping the write is harmless, because `progress` is used only if it is newer than
         `forward`.
@@ -467,12 +482,15 @@ class StateFile:
         temporary = self._directory / f"making-{os.urandom(8).hex()}"
         self._rewrite_at = _REWRITE_BYTES + 2 * self._size
         try:
-            self._queue._check_path()  # This raises a subclass of OSError.
+            # This raises an OSError if another queue has replaced this one.
+            self._queue._check_path()
             with contextlib.closing(descriptors.open_like(str(temporary), self._paths[1])) as file:
                 if os.pwrite(file.fileno(), data, 0) != len(data):
                     return
                 os.fdatasync(file.fileno())
-            self._saved = None  # If this call is interrupted, close() must not write to the file.
+            # After the rename, the open descriptor refers to the old file. If this call is
+            # interrupted before it reopens the file, None keeps close() from writing to it.
+            self._saved = None
             temporary.rename(self._paths[0])
         except OSError:
             return
@@ -494,7 +512,7 @@ class StateFile:
             self._changed = False
 
     def sync(self) -> None:
-        """Make the saved state durable."""
+        """Flush to disk everything that `save()` has written, and the file's directory entry."""
         self._flush()
         if not self._name_synced:
             with descriptors.directory(self._directory) as directory:
@@ -508,10 +526,10 @@ class StateFile:
     def _clear_losses(self, state: State) -> None:
         """Record that the losses in `state` have been reported.
 
-        The user learns of the losses from the exit status. If the process is killed between this
-        call and its exit, they are therefore never reported. To keep that interval short, this is
-        the last write to the file, and it is not flushed. At worst, a power cut undoes the write,
-        and the next run reports the same losses again.
+        The user learns of the losses from the exit status. If the process is killed after this call
+        but before it exits, the losses are therefore never reported. To keep that interval short,
+        this is the last write to the file, and it is not flushed. At worst, a power cut undoes the
+        write, and the next run reports the same losses again.
         """
         cleared = state._replace(unreported=0)
         with contextlib.suppress(MpqueueError):
@@ -563,8 +581,9 @@ def _named_entry(**fields: Any) -> bytes:
 
 
 def _departures_entry(departures: Departures) -> bytes:
-    # The field `position` is unused. It is still written because the checksum in `State.bases`
-    # covers it, so removing it would invalidate the checksums in existing files.
+    # The JSON key `position` is never used. It is still written because the checksum in
+    # `State.bases` is computed from this line, so removing the key would invalidate the checksums
+    # in existing files.
     return _named_entry(position=0, departures=[*departures.items()])
 
 

@@ -52,8 +52,8 @@ def complete(queue: Queue[Any], file: StateFile) -> None:
         sent = file.state.sent + ledger.advance(confirmed)
         epoch, seq = offset_of(ledger.confirmed)
         file.state = file.state._replace(epoch=epoch, seq=seq, sent=sent)
-    # Reset the obsolete field `since`, which only earlier versions of mpqueue set. The state file's
-    # header has a fixed size, and leaves only one digit for this field.
+    # Reset the obsolete field `since`, which only earlier versions of mpqueue set. A nonzero value
+    # takes up space in the state file's header, which must fit in one disk sector.
     file.state = file.state._replace(since=0)
 
 
@@ -68,8 +68,8 @@ def purging(queue: Queue[Any]) -> Iterator[None]:
     Errors are ignored. At worst, a purged item then counts as sent, which cannot hide the loss of
     another item. The caller must hold the consumer role.
     """
-    # Keep the state files open until the purge has freed disk space. Closing them then retries any
-    # save that failed because the disk was full.
+    # Keep the state files open until the purge has freed disk space. Closing a state file then
+    # retries any save that failed because the disk was full.
     with ExitStack() as stack:
         for name in forward_file.NAMES:
             with suppress(OSError, MpqueueError):
@@ -95,8 +95,9 @@ def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[S
     for roll in read_rolls(Path(queue.path)):
         if 0 < roll.previous_seq < roll.base_seq and offset_of(after)[1] < roll.base_seq:
             # Stop at a range of skipped numbers that lies beyond `until`. Also stop if the numbers
-            # were skipped in a later epoch than that of `until`. The queue's disk may have been
-            # rolled back, and items with those numbers may have been sent before the rollback.
+            # were skipped in a later epoch than that of `until`. In that case, the queue's disk may
+            # have been rolled back, and items with those numbers may have been sent before the
+            # rollback.
             if offset_of(until)[1] < roll.previous_seq or offset_of(until)[0] < roll.epoch:
                 break
             if offset_of(after)[1] < roll.previous_seq - 1:
@@ -136,8 +137,8 @@ def _confirmed_spans(
     stores then give a more exact answer in two cases:
 
     - An unacked item is changed to presumed sent (`Kind.PRESUMED`). This is not done for a delayed
-      item or an item that the sink may have rejected. Nor is it done for an item from an earlier
-      epoch, which may be unacked only because a power cut undid its ack.
+      item or an item that the sink may have rejected. Nor is it done for an item from before the
+      queue's current epoch, because a power cut may have undone that item's ack.
     - A delayed item is left out as never sent if it was copied to the end of the queue, or if it is
       still queued although a later item is acked.
     """
@@ -175,7 +176,8 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
       sends an item out of order.
 
     Returns:
-        The change that adds the unrecorded positions, and the last confirmed position.
+        The `Change` that adds the missing entries to the ledger, and the position of the last
+            record that the sink had confirmed.
     """
     if not (ledger.end or any(state.offered) or state.seq or state.since):
         return Change(0, 0), 0  # Nothing was sent, so avoid reading the queue's files.
@@ -198,7 +200,9 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     for roll in read_rolls(Path(queue.path)):
         if roll.epoch > epoch:
             unresolved = min(unresolved, position_of((epoch, roll.previous_seq)))
-        elif 0 < roll.previous_seq < roll.base_seq:  # Recovery skipped these sequence numbers.
+        # Recovery skipped the sequence numbers from `previous_seq` up to `base_seq`, so no item has
+        # them.
+        elif 0 < roll.previous_seq < roll.base_seq:
             spans += presumed.clip(start, position_of((epoch, roll.previous_seq - 1)))
             start = max(start, position_of((epoch, roll.base_seq - 1)))
     in_place, puts = resolved_in_place(queue, state.seq + 1, limit), UnfinishedPuts()

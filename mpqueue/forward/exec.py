@@ -202,7 +202,10 @@ class Command(BaseSink):
             code, unwritten = self._execute(self._reaper, source, pipe, data)
             os.set_blocking(read_fd, False)
             if code == 0 and self._reaper.was_terminated():
-                self.close()  # The signal stays pending in this reaper, so retry with a new one.
+                # The reaper (the helper process that kills orphaned commands) has received SIGTERM,
+                # so the command may have too. The signal stays pending in that reaper, so close it
+                # and let the retry start a new one.
+                self.close()
                 raise SinkUnavailable("SIGTERM may have interrupted the command")
             if code == 0 and (unread := unwritten + len(source.read() or b"")):
                 raise SinkRefused(
@@ -287,7 +290,8 @@ def _refuse_misuse(command: str) -> None:
         raise SinkRefused(
             "the whole command is quoted, and no program has that name; remove the quotes"
         )
-    # The shell would print the name of a program that it cannot find, with any secret in it.
+    # Refuse a program that is quoted together with its arguments, as in 'curl -u a:b'. The shell
+    # would fail to find that "program", and print its whole name, including any secret.
     for node in syntax.parse(command).walk():
         found = _QUOTED_WITH_ARGUMENTS.match(node.source.lstrip()) if not node.kind else None
         if found and not shutil.which(found[2]):

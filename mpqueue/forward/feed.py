@@ -121,6 +121,7 @@ class Feed:
 
 def _release(items: Iterable[Item[Any]]) -> None:
     for item in items:
-        with contextlib.suppress(MpqueueError):  # Do not mask the original error.
+        with contextlib.suppress(MpqueueError):
+            # An error in releasing an item must not hide the error that led to the release.
             if not item.settled:
                 item._unreserve()

@@ -82,8 +82,8 @@ class LinesFile(BaseSink):
         self._queue = self._decrypted_from = self._unsaved_omissions = ""
         self._is_backup = False
         self._acked: Callable[..., str | None]
-        # The offset of the last item written. It is set only if a check (`forward --check`) cannot
-        # find the output file.
+        # The offset of the last item that was written to an output file that has since vanished. It
+        # is set only during a check (`forward --check`), and is None if the file was found.
         self._vanished_at: Offset | None = None
 
     @property
@@ -119,7 +119,9 @@ class LinesFile(BaseSink):
         try:
             self._deletion.record()
             has_checkpoint = self._has_checkpoint()
-            self._deletion.watch_path(path)  # The writer may fail to open on a full disk.
+            # Do this first: opening the writer can fail on a full disk, and a later deletion of the
+            # file must still be noticed.
+            self._deletion.watch_path(path)
             kind = linux.filesystem(Path(path).parent)
             if kind in ("tmpfs", "ramfs", "devtmpfs") and not self._allow_weak:
                 raise SinkRefused(
@@ -191,7 +193,8 @@ class LinesFile(BaseSink):
             on_warning=self._warn,
         )
         self._deletion.release()
-        # While `checking` is set, the audit can raise FileVanished, which only open() handles.
+        # While `checking` is set, the audit raises FileVanished if the output file is gone. Only
+        # open() handles that exception, so clear the flag for later calls.
         self._audit.checking = False
         self._identity_at_open = self._audit.identity
         return self._file
@@ -230,7 +233,8 @@ class LinesFile(BaseSink):
 
         If items are missing, resend or skip them as --acked says, or raise SinkRefused if that
         option does not apply. Missing items that the operator has already skipped are accepted.
-        Finally, store `Audit.identity` in the receipt, so that a later restore is detected.
+        Finally, store `Audit.identity` in the receipt. That number changes whenever the files may
+        have been restored, so a later call can detect a restore.
         """
         skipped, identity = divmod(self.receipt, _IDENTITIES)
         # Decide whether the files may have been restored. If a receipt was saved, compare the

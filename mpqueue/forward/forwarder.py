@@ -153,13 +153,14 @@ class Forwarder:
     # `trust_backup` or `acked="resend"`.
     _restored = False
     _has_sent = False  # Whether check() found that this queue or its original has sent any item.
-    _unverified: tuple[str, ...] = ()  # What check() could not verify.
+    _unverified: tuple[str, ...] = ()  # Phrases that describe what check() could not verify.
     # The exception types that indicate a requested stop, such as SIGTERM. If one of them is raised,
-    # run() checks the sink once more and re-raises the exception. The caller must then show `lost`
-    # to the user, because run() marks those losses as reported in the state file. run() does the
-    # same for SinkLost. After any other exception, the losses are left for the next run to report.
+    # run() checks the sink once more and re-raises the exception. After these exceptions and after
+    # SinkLost, run() marks the lost records as reported in the state file, so the caller must show
+    # `lost` to the user. After any other exception, the next run reports those records.
     _reported_after: tuple[type[BaseException], ...] = ()
-    # Called just before run() collects its results and clears the counts that it reports.
+    # A hook that run() calls just before it computes the final value of `lost` and marks the lost
+    # records as reported in the state file.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
     # The time limit for the last check of the sink during a shutdown. The limit is extended if more
     # than 512 records are unconfirmed, or if connecting to the sink was slow.
@@ -172,8 +173,9 @@ class Forwarder:
     _connecting: _Limit = nullcontext
     _reported_lost = 0  # The number of lost items that earlier calls of run() have reported.
     _removed = 0  # How many `lost` records the sink deleted before its readers had processed them.
-    _reported_events = 0  # The number of corruption events that earlier calls have reported.
-    _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.
+    _reported_events = 0  # The part of `loss_events` that earlier calls of run() have reported.
+    # Whether item values must be bytes, because they are sent as record bodies.
+    _needs_bytes = True
 
     def __init__(
         self,
@@ -224,10 +226,13 @@ class Forwarder:
         self._backoff = Backoff()
         # Postpones SIGTERM until the current batch is acked. See `BaseSink._finishes_writes`.
         self._deferral = Deferral()
-        # Whether a connection has ever succeeded. By default, failures are retried only after that.
+        # Whether any connection has succeeded. Unless `retry_timeout` is set, an unavailable sink
+        # is retried only once this is true.
         self._reached = False
         self._connected = False  # Whether the current run has connected at least once.
-        self._check_progress = 0  # The sink's `_check_progress` at the last failure.
+        # The sink's progress counter for long checks, as of the last failure. If the counter has
+        # changed by the next failure, `retry_timeout` starts again.
+        self._check_progress = 0
         self._failing_since: float | None = None
         self._last_error = ""
         self._rejection = ""  # Why the sink last rejected an item permanently.
@@ -299,7 +304,8 @@ class Forwarder:
                     self._verified = True
                 except self._reported_after:
                     if self._connected:
-                        # The interrupt may have left the state in memory half updated.
+                        # The interrupt may have left the `StateFile` object half updated, so read
+                        # the file again.
                         counted = file.state.sent
                         file.close()
                         file = self._open_state()
@@ -483,8 +489,9 @@ class Forwarder:
                         try:
                             self._pump(feed, reconciler, once, interval)
                         except Exception:
-                            # Do not save after KeyboardInterrupt or SystemExit, because a signal
-                            # can leave the state half updated.
+                            # Save the state file and ack the confirmed items. Do not do so after
+                            # KeyboardInterrupt or SystemExit, which can leave the `StateFile`
+                            # object half updated.
                             self._save_and_ack(feed, reconciler)
                             raise
                         finally:
@@ -551,10 +558,11 @@ class Forwarder:
                 reconciler.verify_new_offsets(batch)
                 self._deferral.is_active = self._sink._finishes_writes
                 self._deliver(feed, reconciler, batch)
-                wait = min(timeout, SYNC_S)  # If no batch follows, wake soon to flush the state.
+                # If no batch follows, wake soon to sync the state file.
+                wait = min(timeout, SYNC_S)
                 continue
-            # Stop if a failed flush has poisoned the queue, because the queue cannot be recovered
-            # while this handle is open.
+            # Stop if a failed flush has poisoned the queue. Recovering the queue requires every
+            # handle, including this one, to be closed.
             if self._queue._counter_stats().poisoned:
                 self._queue.flush()  # Raises Poisoned with the reason.
             if once and not feed.sequencer.await_postponed():

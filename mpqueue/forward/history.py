@@ -127,11 +127,11 @@ def newest_resolved(queue: Queue[Any]) -> Position:
 
 
 def presumed_items(queue: Queue[Any], spans: Sequence[Span]) -> Iterator[Position]:
-    """Yield the positions of the real items in the spans whose kind is `Kind.PRESUMED`.
+    """Yield the positions of the items that were probably sent, according to `spans`.
 
-    Those spans were probably sent, but can include gaps and delayed items, which were not sent. A
-    position is therefore yielded only if the queue's files still have its item, and the item was
-    put without a delay.
+    `spans` are ledger entries, and only those of the kind `Kind.PRESUMED` are used. Such an entry
+    can include gaps and delayed items, which were not sent. A position is therefore yielded only if
+    the queue's files still have its item, and the item was put without a delay.
     """
     presumed = Ledger()
     presumed.spans = [span for span in spans if span.kind == Kind.PRESUMED]

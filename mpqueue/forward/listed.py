@@ -36,7 +36,7 @@ def combine(failures: Mapping[str, SinkError], summary: str, logged_in: bool) ->
 
 
 class Reporter:
-    """Reports the listed servers that a check could not query."""
+    """Reports the servers in a sink's URL that a check of the sink could not query."""
 
     def __init__(self, url: str, name: str, warn: Callable[[str], object]) -> None:
         """`name` is the sink's name, with which each warning begins."""

@@ -83,9 +83,9 @@ _COMPARED_RECORDS = 8  # This many consecutive records are compared with the end
 # consecutive records that logd wrote earlier, or if its last CHUNK bytes contain _COMPARED_RECORDS
 # such records. Fewer do not count, because another program's lines can equal a record by chance.
 _RESTORED_RECORDS = 2
-# The notes in the state file normally hold `LogWriter.style`, the name of the log's line format.
-_MIXED = "mixed"  # Replaces that name if the log may have lines in several formats.
-_SHARED = " shared"  # Is appended to the notes if another queue has also written to the log.
+# logd uses the state file's text field `notes` for the name of the log's line format (`style`).
+_MIXED = "mixed"  # Is stored in `notes` instead if the log may have lines in several formats.
+_SHARED = " shared"  # Is appended to `notes` if another queue has also written to the log.
 _OFFSET_AND_BODY, _BODY = itemgetter(0, 1), attrgetter("body")
 
 _UNIDENTIFIED = "that could not be rewritten, because the missing lines cannot be identified"
@@ -125,7 +125,7 @@ class LogFile(BaseSink):
         locate: Callable[[Offset, bytes, bool], Offset | None],
         recognize: Callable[[Offset], Offset],
     ) -> RotatingFile:
-        """Open and lock the file. The arguments are passed to `RotatingFile`."""
+        """Open and lock the log file. The callbacks are passed to `RotatingFile`."""
         self.release()
         options: dict[str, Any] = dict(self._options, resume=resume, rewind=rewind, locate=locate)
         with self._naming_errors():
@@ -163,9 +163,9 @@ class LogFile(BaseSink):
         try:
             self._file._require_checkpoint()
         except OSError as error:
-            # WriteConflict tells the forwarder that nothing was written. It must not infer that
-            # from the checkpoint's position. If the machine was reverted to a snapshot of its
-            # memory, the checkpoint can describe other records that have this batch's offsets.
+            # WriteConflict tells the forwarder that nothing was written. The checkpoint's position
+            # cannot show that: if the machine was reverted to a snapshot of its memory, the
+            # checkpoint can describe other records that have this batch's offsets.
             raise WriteConflict(error.strerror) from error
         # An empty body marks an item that could not be decoded. Write only the records before it.
         entries = list(map(_OFFSET_AND_BODY, takewhile(_BODY, batch)))
@@ -247,7 +247,7 @@ class _Ending:
 
 
 class LogWriter(Forwarder):
-    """Forward a queue with any codec to a `LogFile`. `line` formats an item."""
+    """Forward a queue to a `LogFile`. The function `line` converts each item to bytes to log."""
 
     undecodable = False
     """Whether an item could not be decoded."""
@@ -265,7 +265,7 @@ class LogWriter(Forwarder):
         self._line = line
         self._records = _Lines(queue, self._offsets, line)
         self._start_over = False
-        self._state_size: int | None = None  # The size of the file `logd`, if it existed.
+        self._state_size: int | None = None  # The size of logd's state file, if the file existed.
         self._resumed_at: Position = 0
         self._reached = True  # Also retry if the file changes during the first connection.
 
@@ -311,9 +311,9 @@ class LogWriter(Forwarder):
 
     def _pump(self, feed: Feed, reconciler: Reconciler, once: bool, interval: float) -> None:
         super()._pump(feed, reconciler, once, interval)
-        # A log is stale if its checkpoint file has changed or vanished. While the log's directory
-        # is missing, routine checks tolerate that, because the directory may reappear. The run must
-        # not end in that state, so raise an error that makes the forwarder reopen the log.
+        # The log is `stale` if its checkpoint file has changed or vanished. Periodic checks allow
+        # that while the log's directory is missing, because the directory may reappear. The run
+        # must not end with a stale log, so raise an error that makes the forwarder reopen it.
         if self._file.stale:
             raise SinkChanged(
                 "another program has changed, replaced or deleted the checkpoint file (.mark)"
@@ -371,9 +371,9 @@ class LogWriter(Forwarder):
             position = min(position, position_of((ancestors[uuid] + 1, 0)) - 1)
         related = uuid == self._queue.uuid or uuid in ancestors
         # A missing ledger is normal on the first run, so treat it as lost only if logd has run
-        # before. That is assumed if the state file is not empty. It is also assumed if the
-        # checkpoint comes from this queue or its original, unless the state file exists but is
-        # empty and the checkpoint has no position. Such a run was stopped before it wrote anything.
+        # before. A nonempty state file shows that. So does a checkpoint from this queue or its
+        # original, with one exception: if the state file is empty and the checkpoint has no
+        # position, the earlier run was stopped before it wrote anything.
         has_run = self._state_size or (related and (position or self._state_size is None))
         ledger_lost = bool(has_run) and not file.state.sink
         outdated = file.state.sink == address and not ledger.explains(position)
@@ -450,7 +450,7 @@ class LogWriter(Forwarder):
         """Add the acked items that a lost or outdated ledger lacks, marked as possibly written.
 
         `position` is the position in the log's checkpoint. Return the position after which to
-        resume writing. That is `position`, or the last item that was added if that is lower.
+        resume writing: the lower of `position` and that of the last item added, if any.
         """
         file, after = self._state, self._state.ledger.confirmed
         epoch, seq = offset_of(history.newest_resolved(self._queue))
@@ -484,9 +484,8 @@ class LogWriter(Forwarder):
 
     def _clear_ledger(self) -> None:
         file = self._state
-        # If logd was rewriting lost records, only the log's previous checkpoint showed which of
-        # them were already rewritten. That checkpoint is gone, so every confirmed record must be
-        # counted as lost.
+        # If logd was rewriting lost records, only the log's previous checkpoint showed how far it
+        # had got. That checkpoint is gone, so count every confirmed record as lost.
         lost = self._count_records(0, file.ledger.confirmed) if self._is_rewriting() else 0
         file.clear()
         self._count_as_lost(lost)
@@ -554,7 +553,7 @@ class LogWriter(Forwarder):
             return 0
         absent = sum(self._count_absent(after, until, delta))
         if self._state.notes.endswith(_SHARED):
-            # The lines that are gone may have come from another queue that shares the log.
+            # Another queue shares the log, so the lost lines may be its records. Count them too.
             absent = max(absent, missing - trailing)
         return min(missing, absent)
 
@@ -678,7 +677,7 @@ class LogWriter(Forwarder):
         for position, at, matched, _ in self._matches(log.ending):
             # In a tie, prefer the last record, so that a complete log is not written again.
             better = (at, matched) > best or ((at, matched) == best and position == end)
-            # `at` is a byte offset in a copy of `log.ending` that starts with an extra newline.
+            # Whether the match ends the file. `at` also counts a newline that `_Ending` prepends.
             is_last = at > log.ending.rfind(b"\n") + 1
             if better and matched >= (_RESTORED_RECORDS if is_last else _COMPARED_RECORDS):
                 best, found = (at, matched), position
@@ -687,9 +686,10 @@ class LogWriter(Forwarder):
         return self._resume_after(found, "the log was replaced by an older copy")
 
     def _resume_after(self, found: Position, why: str) -> Offset:
-        """Durably note that the log ends at the position `found`, and return that as an offset.
+        """Return the offset of the log's last record, at `found`, after which writing resumes.
 
-        `why` is the text of the warning to log.
+        Log the warning `why`. If confirmed records follow `found`, durably note that they are
+        missing.
         """
         self._warn(f"{self._file.name}: {why}")
         if found < self._state.ledger.confirmed:
@@ -722,8 +722,8 @@ class LogWriter(Forwarder):
         """Yield a tuple for each stored record that appears in the last bytes of a log.
 
         The tuple has four values: the record's position, the byte offset of the end of its text,
-        the number of consecutive records that match up to this one, and whether the match meets one
-        of the three conditions that `_find()` lists.
+        the number of consecutive records that match up to this one, and whether the match is
+        unlikely to be a deleted record with the same text (see the conditions in `_find()`).
         """
         ledger, log = self._state.ledger, _Ending(ending)
         recent: deque[bytes] = deque(maxlen=_COMPARED_RECORDS)
@@ -782,7 +782,7 @@ class LogWriter(Forwarder):
         self.undecodable, dead = True, self.dead
         try:
             super()._reject(feed, reconciler, item)
-        except SinkRefused:  # run() would mistake this error for a restored queue.
+        except SinkRefused:  # run() would take SinkRefused to mean that the queue was restored.
             path = os.path.realpath(self._queue.path)
             raise CodecError(
                 f"item {item.seq} cannot be decoded, and cannot be dead-lettered because {path} is "

@@ -41,23 +41,30 @@ from mpqueue.forward.sink import BaseSink
 
 
 class OmissionList:
-    """The forwarder's copy of a sink's list of omitted items."""
+    """An in-memory copy of a sink's list of the items that it lacks despite having later ones."""
 
     def __init__(self, queue: Queue[Any], sink: BaseSink, file: StateFile) -> None:
         self._queue, self._sink, self._file = queue, sink, file
-        self.is_kept = False  # Whether the sink keeps such a list.
-        self.saved = Omissions()  # The list for the UUID and name with which the sink is open.
-        self.ranges: set[Range] = set()  # The listed items, under all UUIDs and names of the queue.
-        # The ranges of items, under all UUIDs and names, that were unconfirmed when the queue's
-        # machine rebooted. The server may lack them, because it has not been written to since that
-        # reboot. Each range maps to the epoch of the server's last write.
+        self.is_kept = False  # Whether the open sink can store a list of omitted items.
+        # The sink's list for the queue UUID and queue name with which the sink is now open.
+        self.saved = Omissions()
+        # The ranges of items that the sink lists as omitted. A sink has one list for each UUID and
+        # name that this queue has used, and this set combines the lists that were read.
+        self.ranges: set[Range] = set()
+        # The ranges of items that the sink's current server may lack although it has later ones.
+        # These items were unconfirmed when the queue's machine rebooted, and the forwarder has not
+        # written to this server since then. Like `ranges`, this covers every UUID and name that the
+        # queue has used. Each value is the queue's epoch at the forwarder's last write to the
+        # server.
         self.diverged: dict[Range, int] = {}
         # The part of `ranges` that the sink certainly lacks. It excludes any old ranges that were
         # merged to save space, because a merged range can include items that the sink has.
         self._exact: set[Range] = set()
         self._is_unused = False  # Whether the sink had no record when it was opened.
-        self._written = 0  # The last epoch in which the open sink is known to have been written.
-        self._removals: tuple[int, ...] = ()  # The last result of `_count_removals()`.
+        self._written = 0  # The queue's epoch at the forwarder's last known write to the open sink.
+        # The last result of `_count_removals()`: counters that change whenever an item is rejected,
+        # dead-lettered, or removed from the queue without an ack.
+        self._removals: tuple[int, ...] = ()
         # From this sequence number on, every item that a batch passes over is a delayed item, and
         # need not be added to the sink's list.
         self._exempt_from = 0
@@ -67,33 +74,37 @@ class OmissionList:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether the sink's list must be saved again before the next write.
+        """Whether the sink's list of omitted items must be saved again before the next write.
 
-        The list must be saved if `Omissions.start` has changed, or if one of the list's ranges
-        extends above the sink offset.
+        That is so if the list's starting position (`Omissions.start`) has changed, or if one of the
+        list's ranges extends above the sink offset.
         """
         ahead = bool(self.saved.ranges) and self.saved.ranges[-1][1] > self._file.ledger.sink
         return ahead or (self.is_kept and self.saved.start != self._start)
 
     @property
     def _start(self) -> Position:
-        """The value to save in `Omissions.start`. The sink may lack any item up to it."""
+        """The position after which the sink's list of omitted items begins (`Omissions.start`).
+
+        The sink may lack any item up to this position, although the list does not name that item.
+        """
         return end_of(self._file.bases) if self._is_unused else self.saved.start
 
     @property
     def is_full(self) -> bool:
-        """Whether the next update of the sink's list may merge its oldest ranges."""
+        """Whether the sink's list of omitted items is so long that old ranges may be merged."""
         return len(self.saved.ranges) > MAX_OMISSIONS
 
     def clear(self) -> None:
-        """Forget the lists that were read from the sink."""
+        """Forget the ranges of omitted items that `load()` has collected, before a new probe."""
         self.ranges, self.diverged, self._exact = set(), {}, set()
 
     def load(self, saved: Omissions | None, share: Range, last: Position) -> None:
-        """Remember `saved`, the list that was read from a newly opened sink.
+        """Remember `saved`, the list of omitted items that was read from a newly opened sink.
 
-        `saved` is None if the sink keeps no list. `share` is the range of the records that were
-        sent under the UUID and name with which it was opened, and `last` is the sink offset.
+        `saved` is None if the sink keeps no list. The sink was opened with one of the queue's UUIDs
+        and names, and `share` is the range of positions that the queue sent under that UUID and
+        name. `last` is the sink offset, as a position.
         """
         self.is_kept, self.saved = saved is not None, saved or Omissions()
         after, until = share[0], min(share[1], last)
@@ -101,8 +112,9 @@ class OmissionList:
         if after < (start := min(self.saved.start, until)):
             self.ranges.add((after, start))
         self._is_unused = not last
-        # logd's list must not be added to `_exact`, because logd lists every record that it has
-        # written if it cannot identify the lost ones. `records_reboots` is false for logd.
+        # `_exact` holds only items that the sink certainly lacks, so leave out logd's list. If logd
+        # cannot identify the lost lines, it lists every record that it has written as omitted.
+        # `records_reboots` is false for logd.
         if self.records_reboots:
             exact = self.saved.ranges[self.is_full :]
             self._exact.update(Omissions(0, exact).between(after, until))
@@ -113,34 +125,37 @@ class OmissionList:
 
     @property
     def records_reboots(self) -> bool:
-        """Whether the sink's list also records the last reboot of the queue's machine.
+        """Whether the sink stores the epoch that began at the last reboot of the queue's machine.
 
-        That record, `Omissions.epoch`, is needed only if a failover can replace the sink with a
-        server that has received other items.
+        The sink stores that epoch with its list of omitted items, in `Omissions.epoch`. The epoch
+        is needed only if a failover can replace the sink with a server that has received other
+        items.
         """
         return self.is_kept and self._sink._can_fail_back
 
     def predates(self, epoch: int) -> bool:
-        """Return whether `record_reboot(epoch)` is needed.
+        """Return whether the sink has yet to be told of the reboot that began the queue's `epoch`.
 
-        It is needed if the sink records reboots and was last written in an earlier epoch.
+        That is so if the sink stores such epochs (`records_reboots`), and the forwarder last wrote
+        to it in an earlier epoch. The caller must then call `record_reboot(epoch)`.
         """
         return self.records_reboots and self._written < epoch
 
     def record_reboot(self, epoch: int) -> None:
-        """Store in the sink's list that the forwarder has accepted this server in `epoch`.
+        """Store the queue's `epoch` in the sink, to show that the forwarder has used this server.
 
-        `epoch` began with a reboot, which may have rolled the queue's disk back. Without this
-        entry, later connections would not trust the server to have the items that were unconfirmed
-        at that reboot.
+        `epoch` began with a reboot of the queue's machine, which may have rolled the queue's disk
+        back. Until a server stores that epoch, the forwarder does not trust it to have the items
+        that were unconfirmed at the reboot.
         """
         self._save(self.saved._replace(epoch=epoch))
 
     def restart(self) -> None:
-        """On a new connection, work out which items must be listed if a batch passes over them.
+        """On a new connection, work out which items the sink must list if a batch passes over them.
 
-        Those are the items that a consumer may already have resolved, held, passed over or
-        rejected. `_exempt_from` is set to a sequence number above all of them.
+        The sink's list of omitted items must include any such item that a consumer may already have
+        resolved, held, passed over or rejected. Set `_exempt_from` to a sequence number above all
+        of those items.
         """
         if self.is_kept:
             state = self._file.state
@@ -149,7 +164,8 @@ class OmissionList:
             self._exempt_from = max(untouched, state.passed + 1, state.rejected + 1)
 
     def _count_removals(self, stats: Stats) -> tuple[int, ...]:
-        unacked = stats.items_resolved - stats.items_acked  # Dead letters count as acked.
+        # Items that were resolved without an ack. A dead-lettered item counts as acked.
+        unacked = stats.items_resolved - stats.items_acked
         return unacked, stats.dead_items, stats.loss_events, self._file.state.rejected
 
     def count_forgotten(self) -> int:
@@ -221,7 +237,8 @@ class OmissionList:
     def note_lost_lines(self, position: Position) -> None:
         """If logd has counted a new loss, list every record up to `position` as possibly missing.
 
-        Lines have no IDs, so logd can count lost lines without knowing which records they were.
+        The records are saved in the log's list of omitted items. All of them are listed because
+        lines have no IDs, so logd can count lost lines without knowing which records they were.
         """
         if self._file.name != NAME and (lost := self._file.state.lost) > self.saved.lost:
             self._save(Omissions(lost, [(0, position)], start=self.saved.start))

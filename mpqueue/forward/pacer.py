@@ -32,8 +32,9 @@ from mpqueue.forward.record import Record
 from mpqueue.forward.sink import BaseSink, SinkUnavailable
 
 _SLOW_S = 1.0  # A write that fails after this long may have reached another program's timeout.
-# A failure can divide the write size by this factor. The factor also multiplies the timeout of a
-# single record, and the number of successful writes before a failed size is tried again.
+# After a failure, the write size may be divided by this factor. Two other values are multiplied by
+# it: the timeout of a single record that has timed out, and the number of writes that must succeed
+# before a size that keeps failing is tried again.
 _STEP = 4
 # The maximum interval, in successful writes, before a size that has failed is tried again. If the
 # sink really has a size limit, about one write in this many fails.
@@ -42,7 +43,8 @@ _MAX_SUCCESSES_NEEDED = 64
 # succeeded before. With backoff, the failures take up to 13 seconds, which outlasts most rate
 # limits.
 _PROVEN_FAILURES = 8
-_SIMILAR = 0.75  # Two sizes are similar if the smaller exceeds this fraction of the larger.
+# Two write sizes count as the same if the smaller exceeds this fraction of the larger.
+_SIMILAR = 0.75
 # The lowest transfer rate that a working connection is assumed to have. The timeout for a large
 # record is extended to at most its size divided by this rate, so that a stalled write still fails.
 _MIN_BYTES_PER_S = 1000
@@ -56,14 +58,18 @@ class Pacer:
         self._sink = sink
         self._timeout_s = sink.write_timeout
         self._limit = math.inf  # The maximum size of a write, in bytes.
-        # The size of the largest failed write. Once `_limit` reaches it, writes are unlimited
-        # again.
+        # The size in bytes of the largest write that failed. Once `_limit` has grown back to this
+        # size, the limit is removed.
         self._failed_size = 0
-        # A size that has failed and has not succeeded since then, or infinity if there is none.
+        # The smallest write size, in bytes, that has failed and has not succeeded since then. It
+        # may exceed a limit of the sink. It is infinity if there is no such size.
         self._suspect_size = math.inf
         self._successes = 0  # The number of successful writes since the size was last reduced.
-        self._successes_needed = 1  # The value of `_successes` at which `_suspect_size` is tried.
-        self._extended_s = 0.0  # The timeout for a single large record.
+        # The number of writes that must succeed before the failed size `_suspect_size` is tried
+        # again.
+        self._successes_needed = 1
+        # The longer timeout to use for a single record, after such a write has timed out, or 0.
+        self._extended_s = 0.0
         self._failures = 0  # The number of writes that have failed since the last success.
         self._proven = 0  # The most records that one write has stored.
 
@@ -73,7 +79,10 @@ class Pacer:
         return self._limit < math.inf
 
     def write(self, records: Sequence[Record]) -> int:
-        """Call `Sink.write` with one or more leading records, and return its result."""
+        """Pass as many leading records to `Sink.write` as the current size limit allows.
+
+        At least one record is passed. Return the number that the sink has stored.
+        """
         timeout_s = self._timeout_s
         if self.is_limiting:
             sizes = list(accumulate(map(_size, records)))

@@ -79,7 +79,7 @@ _Rewind = Callable[[Callable[[Iterator[Offset]], Position], Iterator[Record]], P
 
 
 def address_of(sink: BaseSink) -> str:
-    """Return the value that identifies a sink in the state file."""
+    """Return a hash of the sink's address, which identifies the sink in the state file."""
     destination = sink.name if sink.address is None else sink.address
     return f"{_native.xxh64(destination.encode(errors='surrogateescape')):016x}"
 
@@ -123,32 +123,35 @@ class Prober:
         self._ledger = run.file.ledger
         self._omissions, self._require_resendable = omissions, require_resendable
         self._questions = Questions(skippable=run.file.questions if run.file.name == NAME else None)
-        # The positions that were sent under the UUID and name with which the sink is now open. A
-        # loss that the sink reports concerns only this range. It is empty for a new destination.
+        # The range of positions that the queue sent under the UUID and name with which the sink is
+        # now open. A loss that the sink reports concerns only this range. The range is empty while
+        # the state file still describes a different sink address or queue name.
         self._sent_range = (0, 0)
-        self._sink_problem = ""  # The last possible loss that the open sink has reported.
-        self._is_elsewhere = False  # Whether the sink is known to differ from the last run's.
+        # The one-line summary of the last possible loss that the open sink has reported.
+        self._sink_problem = ""
+        # Whether this run's sink is known to be a different database from the last run's.
+        self._is_elsewhere = False
         self._opened_at: Position | None = None  # The sink offset when it was opened, if known.
-        # For each UUID and name, the number of records that the sink deleted before its readers had
-        # processed them, and that are not yet counted as lost.
+        # The number of records that the sink deleted before its readers had processed them, and
+        # that are not yet counted as lost. Each key is a UUID and a name that the queue has used.
         self._removed_unread: dict[tuple[str, str], int] = {}
-        # The ranges sent under a former UUID or name that count as missing, although the sink may
-        # still have some of their records.
+        # The ranges of positions that the queue sent under a former UUID or name and that count as
+        # missing, although the sink may still have some of their records.
         self._inexact_gaps: set[Range] = set()
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
-        """Returns the context, such as a time limit, in which the sink is opened and first read."""
+        """Returns a context manager, such as a time limit, that surrounds opening the sink."""
         self.unverified: dict[str, None] = {}
         """Phrases that describe what the sink could not verify. The dict is an ordered set."""
 
     @property
     def target(self) -> tuple[str, str]:
-        """The address and the name that this run uses."""
+        """This run's destination: the hash of the sink's address, and the queue's name there."""
         name = self._run.name or self._file.state.name or name_of(self._queue.path)
         return address_of(self._sink), name
 
     @property
     def questions(self) -> Questions:
-        """The current value of --acked, and the facts that decide which questions it answers."""
+        """The value of --acked, and the data that decides which possible losses it applies to."""
         return self._questions._replace(acked=self._run.acked(), target=self.target)
 
     @questions.setter
@@ -157,7 +160,7 @@ class Prober:
 
     @property
     def facts(self) -> Facts:
-        """The current contents of the state file."""
+        """The ledger and the other data from the state file that `reconciliation.decide()` uses."""
         file, unlisted = self._file, partial(possibly_sent, self._queue)
         facts = Facts(file.state, file.ledger, unlisted, file.bases, file.bases_lost)
         return facts._replace(
@@ -174,14 +177,16 @@ class Prober:
         self.unverified, self._removed_unread, self._is_elsewhere = {}, {}, False
         queue, found = self._queue, self._destination()
         if found.unused and self.questions.acked is None:
-            return found  # Which records to check depends on --acked, so the run must stop here.
+            # The new destination has none of this queue's records. The records that it should have
+            # depend on --acked, which was not passed, so there is nothing more to check.
+            return found
         state = own = found.state
         watches = *self._file.watches, *(watch for watch, _ in found.watched)
         watches += tuple(self._watch_forgotten(state))
         watched = [self._check_watch(found, watch) for watch in watches]
         saved, bases, gaps = self._check_bases(state, found.bases)
-        # If --acked skip has just ended the checks of a former name, also drop the watches (the
-        # other ranges that are still checked) for that name.
+        # If --acked skip has just told the forwarder to stop checking one of the queue's former
+        # names, also drop every `Watch` (another kind of checked range) under that name.
         abandoned = _places(found.bases) - _places(saved)
         watched = [(each, end) for each, end in watched if (each.uuid, each.name) not in abandoned]
         if not (has_sent := position_of(state.offset) > end_of(saved)):
@@ -190,11 +195,10 @@ class Prober:
         ends = {until for _, until in gaps}
         gone = [base for base in saved if base.name and base.position in ends]
         if last and saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
-            # An earlier run switched to a sink that lacked the early items, and --acked skip
-            # declared that they need not be sent there. The open sink ends with one of those items,
-            # so the forwarder must have returned to a sink that it used before that switch. This
-            # sink is expected to have the early items, so check it again as if they had not been
-            # skipped.
+            # An earlier run switched from sink A to sink B, and --acked skip declared that B does
+            # not need the items sent so far. The open sink ends with one of those early items, so
+            # the forwarder must have returned to a sink like A. Such a sink should have the early
+            # items, so check it again as if they had not been skipped.
             _, bases, gaps = self._check_bases(state, without_skips(saved))
             last = self._open(queue.uuid, own, (end_of(bases), _NO_END))
         stats = queue._counter_stats()
@@ -218,7 +222,9 @@ class Prober:
             watched=[(each, position_of(last) if end is None else end) for each, end in watched],
         )
         if not reconciliation.is_foreign(self.facts, found):
-            return found  # Avoid reading the queue's items.
+            # The remaining fields are slow to read from the queue. They are needed only if the sink
+            # ends with an item that this queue is not known to have sent.
+            return found
         delayed = history.is_delayed(queue, position_of(last))
         return found._replace(oldest_queued=history.oldest_queued(queue), last_is_delayed=delayed)
 
@@ -254,10 +260,11 @@ class Prober:
         return history.newest_resolved(self._queue) if needed else 0
 
     def _check_watch(self, found: Probe, watch: Watch) -> tuple[Watch, Position | None]:
-        """Check that the sink still has a range of records under a former name or UUID.
+        """Check that the sink still has records that the queue sent under a former name or UUID.
 
-        Return `watch`, which describes the range, with the sink's current receipt. Also return the
-        position up to which the sink has the records. That position has two special values:
+        `watch` describes the range of those records. Return a pair: `watch` updated with the sink's
+        current receipt, and the position up to which the sink has the records. That position has
+        two special values:
 
         - None: The range is stored together with the records of the current UUID and name, so the
           caller must use the current sink offset.
@@ -280,7 +287,9 @@ class Prober:
         state = found.state
         skipped = any(not base.uuid and base.position >= watch.until for base in found.bases)
         if skipped and watch.sink != state.sink:
-            return watch, watch.until  # This sink is not expected to have the records.
+            # The records were sent to another sink, and --acked skip declared that this sink does
+            # not need them. Report the whole range as present.
+            return watch, watch.until
         if (watch.uuid, watch.name) == (self._queue.uuid, state.name) or (
             self._sink._shared_with_backups
         ):
@@ -291,7 +300,9 @@ class Prober:
         unknown.spans = [Span(1, watch.until, seq, Kind.SUMMARY)]
         sent = partial(unknown.between_seqs, 0, watch.until)
         fields = {"sent": sent, "notes": self._file.notes, "inherited": True, "in_doubt": False}
-        fields["write_off"] = lambda _: False  # Make the sink refuse, even with --allow-weak.
+        # If the sink has deleted unread records, make it raise SinkRefused even with --allow-weak,
+        # so that the watched range counts as gone.
+        fields["write_off"] = lambda _: False
         try:
             last = self._open(watch.uuid, inherited, (0, 0), watch.name, acked=answer, **fields)
         except SinkUnavailable as error:
@@ -304,16 +315,18 @@ class Prober:
         return watch._replace(receipt=self._sink.receipt or 0), position_of(last)
 
     def _require_skip(self, error: SinkError, state: State, problem: str) -> None:
-        """Raise `error`, which occurred under a former name or UUID, unless --acked skip applies.
+        """Raise `error`, unless --acked skip applies to it.
 
-        `problem` is the summary under which the error is saved, so that --acked skip can dismiss it
-        in the next run. If the sink has reported a possible loss of its own (`error._problem`), the
-        error is always raised.
+        `error` occurred when the sink was opened under one of the queue's former names or UUIDs.
+        `problem` is a one-line summary of it. The state file records that summary, so that --acked
+        skip can dismiss the error in the next run. If the sink has reported a possible loss of its
+        own (`error._problem`), the error is always raised.
         """
         if error._problem:
             raise error
-        # Try the current name too. If that also fails, the whole sink is down. Let the new error
-        # propagate, so that --acked skip does not abandon the former name by mistake.
+        # Open the sink under the queue's current name too. If that also fails, the whole sink is
+        # down. Let that second error propagate, so that --acked skip does not mistake an outage for
+        # a missing former name and stop checking that name.
         self._open(self._queue.uuid, unconfirmed(state))
         error._problem = problem
         if self.questions.acked != "skip" or not self._choice(problem):
@@ -339,9 +352,10 @@ class Prober:
         def examine(base: Base) -> tuple[Position, int]:
             epoch, seq = offset_of(base.position)
             if self._sink._shared_with_backups and not base.name:
-                # The original queue and this restored one write to the same file. Make the sink
-                # look for the newest confirmed record, and not only for the original's last one. If
-                # the newest is missing, the original's records may be missing too.
+                # The original queue and this restored one write to the same file. Make the file
+                # sink look for the newest record that either queue has had confirmed, and not only
+                # for the original's last one. If that newest record is missing, the original's
+                # records may be missing too.
                 epoch, seq = state.epoch, state.seq
             inherited = unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
             share = end_of(saved[: saved.index(base)]), base.position
@@ -353,7 +367,8 @@ class Prober:
                 if error._problem:  # The sink's message already says which --acked values apply.
                     advice = messages.BEFORE_RENAMING if renaming else messages.FORMER_NAME
                 elif isinstance(error, SinkUnavailable) and not _is_deleted(error):
-                    advice = messages.FORMER_NAME  # The error may be temporary.
+                    # The error may be temporary, so do not advise giving up on the former name.
+                    advice = messages.FORMER_NAME
                 else:
                     advice = messages.ABANDON_NAME
                 error.args = (f"{error} ({advice.format(base.name, self._file.state.name)})",)
@@ -377,10 +392,11 @@ class Prober:
         return saved, bases, gaps
 
     def _destination(self) -> Probe:
-        """Adapt the saved state to the current sink, queue name and queue UUID.
+        """Return the initial `Probe` for this run's sink address, queue name and queue UUID.
 
-        The result has the adapted state, and the ranges of records that were sent to a former sink
-        or under a former name or UUID. Those ranges are not checked yet.
+        Its `state` is a copy of the state file's header, updated for that destination. Its `bases`
+        are the ranges of records that were sent to a former sink or under a former name or UUID.
+        The caller must still check that the sink has those ranges.
         """
         before, bases, confirmed = self._file.state, self._file.bases, self._ledger.confirmed
         (address, name), offsets = self.target, self._run.offsets
@@ -392,18 +408,19 @@ class Prober:
         return _probe_for(plan) if before.target == state.target else self._switch(plan)
 
     def _switch(self, plan: Plan) -> Probe:
-        """Find out what the new destination has, after the address or the name has changed.
+        """Return the initial `Probe` after the sink's address or the queue's name has changed.
 
-        The result is as for `_destination()`.
+        Look for this queue's records at the new destination, and choose where to resume. If it has
+        none, --acked decides whether the acked items are resent or skipped.
         """
         before, state, rejects = self._file.state, plan.state, self._sink._rejects_receipt
         self.questions = self.questions._replace(switching=bool(before.sink))
         switch = Switch.begin(before, plan, self._ledger, self._queue.uuid)
         found = {uuid: self._look_up(uuid, state) for uuid in switch.uuids}
         switch = switch.observing(found)
-        # If the sink does not recognize the last run's receipt, it is a different database. That
-        # test is valid only if the name and UUID are unchanged, because a receipt depends on them
-        # too.
+        # If the sink does not recognize the last run's receipt, the sink is a different database.
+        # That test is valid only if the queue's name and UUID are unchanged, because a receipt also
+        # depends on those two values.
         if before.name == state.name and not plan.bases and before.receipt > 0:
             self._is_elsewhere = rejects(before.receipt)
         if any(found.values()):
@@ -419,11 +436,15 @@ class Prober:
         plan = switch.skip(history.next_to_send(self._queue, state.rejected), self._has_records)
         if acked == "skip":
             return _probe_for(plan)
-        # The run will stop and ask for --acked. Check the former name, so that it reports any loss.
+        # The run will stop and ask for --acked. First check the records under the queue's former
+        # name, so that the error can also report any of them that the sink has lost.
         return Probe(state, (), gaps=self._check_bases(plan.state, plan.bases)[2], unused=True)
 
     def _look_up(self, uuid: str, state: State) -> Position:
-        """Return the sink's position for a UUID. A former UUID need not have a stream there."""
+        """Return the position of the sink's last record under the queue UUID `uuid`, or 0.
+
+        A missing stream or table is an error only for the queue's current UUID.
+        """
         try:
             return position_of(self._open(uuid, unconfirmed(state)))
         except SinkUnavailable as error:
@@ -444,25 +465,34 @@ class Prober:
         try:
             last = position_of(self._open(uuid, unconfirmed(state), former_name=before.name))
         except SinkError as error:
-            # Handle only a temporary error here. If the stream is missing or access is denied, the
-            # check of the old name's records in the ledger reports that.
+            # Handle only a temporary error here. A missing stream or denied access is reported by
+            # `_check_bases()`, when it checks the records that the ledger lists under the former
+            # name.
             temporary = isinstance(error, SinkUnavailable) and not _is_deleted(error)
             if temporary and before.sink == state.sink:
                 error.args = (f"{error} ({messages.FORMER_NAME.format(before.name)})",)
                 self._require_skip(error, state, messages.UNREADABLE.format(before.name))
             return []
-        # A rollback begins a new epoch. If the sink's last record has the current epoch, it was
-        # therefore not sent before a rollback, and must come from another writer.
+        # Rolling back the queue's disk begins a new epoch, so the forgotten records cannot have the
+        # queue's current epoch. If the sink's last record has it, that record must come from
+        # another writer.
         epoch, current = offset_of(last)[0], self._queue._counter_stats().epoch
         if last <= after or epoch == current:
             return []
         records = count_possible(possibly_sent(self._queue, after, last))
-        if epoch > current:  # Leave the queue's new items out of the range.
+        if epoch > current:
+            # The rollback has returned the queue to a lower epoch than that of the sink's last
+            # record. Start the range in the record's epoch, so that it excludes the queue's new
+            # items.
             after = position_of((epoch, offset_of(after)[1]))
         return [Watch(after, last, records, state.sink, uuid, before.name)]
 
     def _departures(self) -> Departures:
-        """Return the bases of every destination used so far, including that of the last run."""
+        """Return the saved `Base` ranges of each destination used so far, including the last run's.
+
+        A base is a range of sent records that a destination does not store under the queue's
+        current UUID and name.
+        """
         return depart(self._file.departures, *self._file.state.target, self._file.bases)
 
     def leave(self) -> None:
@@ -478,15 +508,17 @@ class Prober:
             file.leave(LastReceipt(self._key(before.target), receipt, position_of(before.offset)))
 
     def save_doubt(self) -> int:
-        """After a refusal, arrange for the sink's report of a possible loss to be remembered.
+        """After the sink is refused, make the next run remember any possible loss that it reported.
 
-        Return the value that the caller must merge into `State.in_doubt`:
+        Return the value that the caller must merge into `State.in_doubt`, the field of the state
+        file that makes the next run require --acked:
 
         - If the sink has reported no possible loss, return 0.
         - If this run's sink is known to be a different database from the last run's, return 0,
           because `State.in_doubt` describes the last run's sink. Instead, durably erase the saved
           receipt of this run's sink, so that the next run that uses it requires --acked again.
-        - Otherwise, return the value that identifies the affected names.
+        - Otherwise, return a value that identifies which of the queue's UUIDs and names the
+          possible loss affects.
         """
         if not (self._is_elsewhere and self.questions.doubt):
             return self.questions.doubt
@@ -496,7 +528,10 @@ class Prober:
         return 0
 
     def _key(self, target: tuple[str, str]) -> str:
-        """Return the value of `LastReceipt.destination` for an address and a name."""
+        """Return the key under which the state file saves the receipt of a former destination.
+
+        `target` is the hash of the sink's address and the queue's name in that sink.
+        """
         return " ".join([*target, self._queue.uuid])
 
     def _has_records(self, state: State, base: Base) -> bool:
@@ -547,8 +582,8 @@ class Prober:
         has_ledger = bool(self._file.state.sink) and not self._file.bases_lost
         self._sink_problem = doubt.summary(name, uuid, extent)
         self.questions, choice = self.questions.ask_for_sink(doubt, uuid, name, has_ledger, extent)
-        # If --strict forbids the resend because some items are gone, raise before the sink forgets
-        # its progress.
+        # The sink resets its offset as soon as this method returns "resend". If --strict forbids
+        # the resend because the queue no longer has some of the items, raise before that happens.
         if choice == "resend" and rewind:
             verify = partial(history.verified_until, self._queue, self._ledger)
             records = self._records_between(0, self._ledger.confirmed)
@@ -558,7 +593,7 @@ class Prober:
         return choice
 
     def accept(self) -> None:
-        """Make `count_missing_after()` apply to the records sent under the current name and UUID.
+        """Make `count_missing_after()` count the records under the queue's current name and UUID.
 
         Call this method after the state file has been updated to describe the open sink.
         """
@@ -575,8 +610,8 @@ class Prober:
     def count_missing_after(self, error: SinkError) -> int:
         """Return how many confirmed records the sink lacks, according to the offset in `error`.
 
-        Return 0 if `error` has no offset, or if the sink has every record that was sent under the
-        UUID and name with which it was opened.
+        Return 0 if `error` has no offset, or if the sink has every record that the queue sent under
+        the UUID and name with which the sink was opened.
         """
         position = max(position_of(error._kept), self._sent_range[0])
         concerned = error._kept and position < self._sent_range[1]
@@ -585,13 +620,14 @@ class Prober:
     def questions_in(self, error: SinkError) -> set[int]:
         """Return the hashes of the possible losses that --acked skip may dismiss in the next run.
 
-        The result covers the possible loss that caused `error`. If the ledger is missing, it also
-        covers the possible losses that follow from that, and this method adds them to the error's
-        message. The operator thus sees everything that "skip" will dismiss. If "skip" cannot
-        dismiss `error`, the result is empty.
+        The result includes the possible loss that caused `error`. If the ledger is missing, the
+        result also includes the possible losses that the missing ledger causes, and this method
+        adds their summaries to the error's message. The operator thus sees everything that "skip"
+        will dismiss. If "skip" cannot dismiss `error`, the result is empty.
         """
         questions, state = self.questions, self._file.state
-        # "skip" never dismisses a loss that the sink reports during a switch to an unused name.
+        # If the sink reports a loss in a run that changes --name to a name that the sink has no
+        # records for, --acked skip never dismisses that loss.
         if not error._problem or (questions.renaming and questions.doubt):
             return set()
         if questions.acked and not questions.answer(error._problem):
@@ -630,8 +666,9 @@ class Prober:
             heartbeat=self._run.heartbeat,
             notes=self._file.notes if any(share) else "",
             annotate=self._annotate,
-            # If this call only looks up the offset, ignore the sink's reports of removed records.
-            # The sink receives no `notes` in that case, so it would report old removals again.
+            # If this call only looks up the sink offset, ignore the sink's reports that it deleted
+            # unread records. Such a call passes no `Source.notes`, where the sink keeps track of
+            # the deletions that it has already reported, so the sink would report those again.
             write_off=partial(self._note_removed, (uuid, name)) if any(share) else lambda _: True,
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self._ledger.between_seqs, *share),
@@ -645,8 +682,9 @@ class Prober:
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
         saved = self._file.state
-        # `offered` is the offset of the last item that may have been sent. It is reset to zero
-        # after a loss, rejection or conflict. Then assume that every item may have been sent.
+        # Set `sent_until`, an upper bound on the sequence numbers sent so far. The state file
+        # normally has that bound in `offered`, but a loss, rejection or write conflict resets
+        # `offered` to zero. In that case, assume that every item in the queue may have been sent.
         if not source.inherited:
             sent_until = (
                 saved.offered[1] if saved.offered_seq else queue._counter_stats().next_seq - 1
@@ -672,7 +710,7 @@ class Prober:
         return last
 
     def _read_body(self, offset: Offset) -> bytes | None:
-        """Implement `Source.read_body`."""
+        """Return the body of the sent record at `offset`, or None if the queue no longer has it."""
         position = position_of(offset)
         return next((record.body for record in self._records_between(position - 1, position)), None)
 
@@ -683,7 +721,11 @@ class Prober:
         return history.missing_records(self._queue, part, self._file.state.offered_time)
 
     def _note_removed(self, key: tuple[str, str], records: int) -> bool:
-        """Implement `Source.write_off`."""
+        """Note that the sink deleted `records` unread records, and return whether it may continue.
+
+        This implements `Source.write_off`. `key` is the queue UUID and name with which the sink is
+        open. With --strict, nothing is noted and the result is False.
+        """
         if not self._run.strict:
             self._removed_unread[key] = records
         return not self._run.strict
@@ -706,16 +748,17 @@ class Prober:
             ) from None
 
     def _count_received(self, spans: Sequence[Span]) -> int:
-        """Implement `Source.count_received`."""
+        """Return a lower bound on the items in the ledger entries `spans` that the sink has."""
         if (omissions := self._load_omissions()) is None:
             # Count only the items that were certainly sent. An item that is only presumed sent may
             # have been dead-lettered instead, and this sink keeps no list that would show it.
             return count_certain(spans)
         presumed = history.presumed_items(self._queue, spans)
         stored = sum(not omissions.between(each - 1, each) for each in presumed)
-        # After a rollback to a snapshot, the ledger can list an unconfirmed item that the sink
-        # later rejected. Subtract such items. Never subtract confirmed items, because a merged
-        # range in `omissions` can include items that the sink has.
+        # After the queue is rolled back to a snapshot, the ledger can list an unconfirmed item that
+        # the sink later rejected. Subtract the unconfirmed items that the sink lists as omitted.
+        # Never subtract confirmed items, because a merged range in that list can include items that
+        # the sink has.
         omitted = omissions.between(self._ledger.confirmed, _NO_END)
         rejected = (part for span in spans for each in omitted for part in span.clip(*each))
         return stored + count_certain(spans) - count_certain(rejected)
@@ -732,5 +775,5 @@ def _is_deleted(error: SinkError) -> bool:
 
 
 def _places(bases: Bases) -> set[tuple[str, str]]:
-    """Return the UUIDs and names under which the sink is expected to have earlier records."""
+    """Return the queue's former (UUID, name) pairs under which the sink should have records."""
     return {(base.uuid, base.name) for base in checked(bases)}

@@ -76,7 +76,8 @@ class Reconciler:
         self.prober = Prober(run, self._omissions, self._require_resendable)
         self.ledger = file.ledger
         self.report = Report(exact=file.resent.exact, total_exact=not file.state.unreported)
-        self.has_connected = False  # Whether the state file is known to describe this sink.
+        # Whether connect() has succeeded, so that the state file describes this run's sink.
+        self.has_connected = False
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
@@ -107,8 +108,8 @@ class Reconciler:
         self._checked_seq = self._queue._counter_stats().next_seq
         outcome = self._decide(observed := self._observe(), checking=False)
         found, unproven = outcome.found, list(self._find_unproven(observed))
-        # Reset `doubt`. If the sink reported a possible loss, --acked has answered that report, or
-        # the sink would have been refused.
+        # Forget any possible loss that the sink has reported (`doubt`). The operator has answered
+        # that report with --acked, because `_decide()` would otherwise have raised.
         self.prober.questions = outcome.questions._replace(doubt=0)
         for each in outcome.doubted:
             file.apply(ledger.weaken(*each, Kind.PRESUMED))
@@ -142,17 +143,18 @@ class Reconciler:
         offset, 7, then wrongly implies that the server has item 6.
 
         This method first arranges for such queued items to be sent under new offsets. It then
-        stores the epoch in the server, which tells later connections that the first step is done
-        for this server. `_model.forwarding.omissions.Reboots` has the details.
+        stores the epoch in the server, so that later connections to this server do not repeat that
+        work. `_model.forwarding.omissions.Reboots` explains the rule.
 
         Return a copy of `found` whose `state` is the one to save in the state file.
         """
         file, state, epoch = self._file, found.state, self._queue._counter_stats().epoch
         reboots = file.reboots
         for (_, until), written in self._omissions.diverged.items():
-            # The server may lack the items in this range, which end at `until`. Storing the epoch
-            # in the server settles that question only for the current name and UUID. For a former
-            # name or UUID, record in the state file instead that the range needs no further check.
+            # The server may lack the items in this range, which end at `until`. Storing the queue's
+            # epoch in the server ends that doubt only for the queue's current name and UUID. If the
+            # range was sent under a former name or UUID, record in the state file instead that the
+            # range needs no further check.
             if until <= end_of(found.bases):
                 reboots = reboots.trusting(written, until)
         if state.reboot < epoch and offset_of(history.oldest_queued(self._queue))[0] < epoch:
@@ -187,7 +189,10 @@ class Reconciler:
             file.sync_or_discard_journal()
 
     def _decide(self, found: Probe, *, checking: bool = True) -> Outcome:
-        """Pass `found` to `reconciliation.decide()`, and return the outcome or raise SinkRefused.
+        """Decide how to proceed, given the result `found` of a probe of the sink.
+
+        Return the outcome of `reconciliation.decide()`, or raise SinkRefused if it refuses the
+        sink.
 
         `checking` is true if the sink is only being checked, and nothing will be sent.
         """
@@ -206,7 +211,7 @@ class Reconciler:
         return error
 
     def _observe(self) -> Probe:
-        """Open and examine the sink."""
+        """Probe the sink, and note whether a failover has made the loss count inexact."""
         self.report, before = self.report._replace(rejected=0), self._omissions.saved
         found = self.prober.probe()
         # The sink stores a copy of the forwarder's count of lost records. If that copy has
@@ -220,27 +225,29 @@ class Reconciler:
         return found
 
     def check(self, *, renew: bool) -> tuple[Probe, int]:
-        """Probe the sink, and return the result and the number of acked items that the sink lacks.
+        """Probe the sink, and return the `Probe` and the number of acked items that the sink lacks.
 
-        If the last run used the same address and name, also update the state file:
+        If the last run used the same sink address and queue name, also update the state file:
 
         - Save the number of missing items. The next run then knows of the loss even if it uses
           another sink, or if other clients have since written to the sink and so hidden the loss.
-        - If `renew` is true and nothing is missing, save the sink's current receipt for every name
-          and UUID.
+        - If `renew` is true and nothing is missing, save the sink's current receipts. There is one
+          for each name and UUID under which the queue has sent records.
         """
         current = self._file.state.target == self.prober.target
         with self.saving_evidence() if current else nullcontext():
             found = self._decide(self.prober.probe()).found
         missing = found.count_missing(self.ledger, self._possibly_sent) + found.forgotten
         if current:
-            # Read the state only now, because logd can add to its loss count during the probe.
+            # Read `State` only after the probe, during which logd can add to its count of lost
+            # records.
             saved = self._file.state
             self._omissions.note_lost_lines(found.position)
             behind = found.position < position_of(saved.offset)
             receipt = invalidated(saved.receipt) if behind else saved.receipt
             if renew and not (missing or behind or found.gaps):
-                # Save the new receipts, so that the next run detects changes since this check.
+                # Save the sink's new receipts for the queue's former names and UUIDs, so that the
+                # next run detects changes since this check.
                 self._file.rebase(found.bases)
                 self._file.set_watches(found.review_watches(self.ledger)[1])
                 if found.position == position_of(saved.offset):
@@ -283,8 +290,9 @@ class Reconciler:
                     raise self._refusal(Problem(Reason.NEVER_SENT, offset_of(position)))
         # The sink offset normally proves that the sink has the record at that offset. There are two
         # exceptions. If `_offset_is_exact` is false, the sink may only be repeating the offset that
-        # the forwarder gave it. If `has_list` is true, this code runs only because the table has a
-        # new partition, and that partition may have lost the record.
+        # the forwarder gave it. If the sink stores a list of omitted items (`has_list`), this code
+        # runs only because the table has a new partition, and that partition may have lost the
+        # record.
         stored = {found.position} if self._sink._offset_is_exact and not has_list else set()
         for offset in self._sink._read_back(offset_of(end + 1)):
             stored.add(position_of(offset))
@@ -306,8 +314,9 @@ class Reconciler:
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
         """
-        # Check the open connection before reconnecting under other names. It remembers the server's
-        # earlier state, and so can reveal changes that a new connection cannot.
+        # Check the open connection first, because checking the queue's former names replaces it.
+        # The open connection has seen the server earlier, so it can notice changes that a new one
+        # cannot.
         self._verify_connection()
         if checked(self._file.bases) or self._file.watches:
             self._verify_all_names()
@@ -344,11 +353,12 @@ class Reconciler:
             file.save(file.state._replace(receipt=receipt))
 
     def _copy_notes(self) -> bool:
-        """Copy the sink's notes (its data for detecting a loss) to the in-memory state.
+        """Copy the text that the sink keeps for detecting a loss (`_notes`) to the `StateFile`.
 
-        The sink's last check may have found that records were removed before its readers had
+        The sink's last check may also have found that records were deleted before its readers had
         processed them. Count those records as lost now, because no later check finds them again.
-        Return whether the state has changed.
+
+        Return whether the text or the count has changed. The caller must save the state file.
         """
         file, before = self._file, self._file.notes
         if (notes := self._sink._notes) is not None:
@@ -375,7 +385,9 @@ class Reconciler:
                     position = position_of(self._sink.last_offset()) or end_of(file.bases)
         finally:
             state = file.state._replace(missing=self.ledger.count_missing(position or 0))
-            # Record the loss in the saved receipt, because the sink might not detect it again.
+            # Flag the saved receipt to say that the sink has lost confirmed records. The sink gets
+            # that receipt at the next connection, and might not detect the loss again without the
+            # flag.
             if position is not None and state.missing:
                 state = state._replace(receipt=invalidated(state.receipt))
             file.save(state)
@@ -394,7 +406,10 @@ class Reconciler:
             self._verify_all_names()
 
     def _verify_all_names(self) -> None:
-        """Check the sink under each name and UUID, and save its new data for detecting a loss."""
+        """Check the sink under each name and UUID that the queue has used, and save its receipts.
+
+        Raise SinkUnavailable if records are missing, or if the sink offset has changed.
+        """
         file, found = self._file, self._decide(self.prober.probe()).found
         lost, watches = found.review_watches(self.ledger)
         if lost or found.forgotten or found.gaps or found.position != self.ledger.sink:
@@ -414,10 +429,10 @@ class Reconciler:
 
     @contextmanager
     def saving_evidence(self) -> Iterator[None]:
-        """If the block raises SinkError, save what the error has revealed, for the next run.
+        """If the block raises SinkError, save any sign of a loss in the state file, and re-raise.
 
-        This includes the number of missing records, and the possible losses that `--acked skip` may
-        dismiss in that run.
+        The next run needs the number of missing records, the possible losses that `--acked skip`
+        may dismiss, and whether the saved receipts can still be trusted.
         """
         try:
             yield
@@ -480,8 +495,9 @@ class Reconciler:
             position = position_of((record := records[number]).offset)
             if position > self.ledger.sink:
                 return number
-            # If the queue's data was rolled back but its state file was not, new items reuse old
-            # positions. Only their enqueue times show that they were never sent.
+            # If the queue's segments were rolled back to a snapshot but the forwarder's state file
+            # was not, new items reuse positions that the ledger lists as sent. Only their enqueue
+            # times show that they were never sent.
             if not self.ledger.was_sent(position) or record.enqueued_at > latest > 0:
                 raise self._refusal(Problem(Reason.NEVER_SENT, record.offset))
         return len(records)
@@ -547,8 +563,9 @@ class Reconciler:
                 file.sync()
             return
         # Save `offered`, the offset of the last item that may have been sent. Set it ahead of this
-        # batch, so that later batches need no sync, but not beyond the newest existing item.
-        # Otherwise a restored copy of the queue would treat its own new items as possibly sent.
+        # batch, so that later batches need no sync. Do not set it beyond the newest existing item,
+        # because a queue restored from a backup would then treat its own new items as possibly
+        # sent.
         stats = self._queue._counter_stats()
         end = stats.next_seq if epoch == stats.epoch else history.recovered_end(self._queue)
         seq = max(seq, min(seq + _LOOKAHEAD, end - 1))
@@ -571,7 +588,7 @@ class Reconciler:
             self.save()
 
     def save(self) -> None:
-        """Write the current state to the state file."""
+        """Write the state file, including any confirmation left by `confirm(save=False)`."""
         self._file.save(self._file.state)
 
     def confirm_interrupted(self, found: Probe) -> None:
@@ -606,9 +623,10 @@ class Reconciler:
 
     @property
     def extent(self) -> tuple[Position, int]:
-        """A pair: the ledger's end, and the highest sequence number that a batch passed over.
+        """The two values that `withdraw_batch()` needs in order to undo a call of `offer()`.
 
-        Read this value before `offer()`, and pass it to `withdraw_batch()` to undo that call.
+        They are the position of the ledger's last item, and the highest sequence number that a
+        batch has passed over. Read them before calling `offer()`.
         """
         return self.ledger.end, self._file.state.passed
 
@@ -619,8 +637,9 @@ class Reconciler:
         """
         if end < self.ledger.end:
             self._file.apply(Change(end, self.ledger.end))
-            # Reset `offered` as withdraw() does. If a power cut or a full disk leaves the ledger
-            # incomplete, its reconstruction would otherwise presume that the batch was sent.
+            # Reset `offered`, the offset of the last item that may have been sent, to zero
+            # (unknown). If a power cut or a full disk leaves the ledger incomplete, the next run
+            # presumes that all items up to `offered` were sent, which would include this batch.
             state, self._permitted = self._file.state._replace(passed=passed), (0, 0)
             self._file.save(state._replace(offered_epoch=0, offered_seq=0))
             self._file.sync_or_discard_journal()
@@ -666,7 +685,8 @@ class Reconciler:
             raise error._with_offset(offset_of(after))
 
     def _note_undecodable(self, error: CodecError) -> None:
-        # Show the cause's message only for KeyMismatch. Other messages could quote the item.
+        # Quote the underlying exception only if it is KeyMismatch, because the message of any other
+        # exception could contain the item's data.
         cause = error.__cause__
         reason = cause if isinstance(cause, KeyMismatch) else type(cause).__name__
         advice = (
@@ -722,10 +742,12 @@ class Reconciler:
         self.report = self.report.bounded(self._offset_is_exact).warned()
 
     def _diagnose(self, change: Change) -> Change:
-        """Return `change`, with its loss marked as an upper bound if this queue is a restored one.
+        """Return `change`, with its loss count marked as inexact if the queue was restored.
 
-        The original queue may have sent the same items, and the sink may still have those copies.
-        If the lost items predate the restore, also change the advice in the next warning.
+        If this queue was restored from a backup, the original queue may have sent the same items,
+        and the sink may still have those copies. The count is then only an upper bound. If some of
+        the lost items predate the restore, also note that in `self.report`, which adapts the next
+        warning.
         """
         if not change.lost or not self._run.offsets.ancestors:
             return change

@@ -96,7 +96,7 @@ class Source(NamedTuple):
     confirmed: Offset | None
     """The offset of the last record that this sink confirmed, or None."""
     origin_uuid: str = ""
-    """The UUID of the original queue, which all of its backups share."""
+    """The queue's first UUID. Restoring the queue from a backup changes `uuid`, but not this."""
     receipt: int = 0
     """The last `receipt` that the sink reported, or 0 if there is none.
 
@@ -105,7 +105,8 @@ class Source(NamedTuple):
     original value. After a power cut, the receipt can describe an earlier record than `confirmed`.
     """
     renamed: bool = False
-    """Whether `name` has changed. If so, the sink must ignore the previous name's records."""
+    """Whether `name` differs from the last run's. If so, the sink must ignore the records that the
+    queue sent under its previous name."""
     decrypted_from: str = ""
     """The queue's codec, such as "json+aes", if the bodies have been decrypted, or else ""."""
     acked: Callable[..., str | None] = lambda *_: None
@@ -119,16 +120,18 @@ class Source(NamedTuple):
     offered: Offset = (0, 0)
     """An upper bound on the offsets of the unconfirmed records that this queue may have sent."""
     sent: Callable[[int, int], Sequence[Any]] = lambda after, until: ()
-    """For the built-in sinks only. A function that returns the ledger's entries for this UUID and
-    name whose sequence numbers are above `after` and at most `until`."""
+    """For the built-in sinks only. A function `sent(after, until)` that returns the ledger's
+    entries for the records sent under `uuid` and `name`, limited to the sequence numbers that are
+    above `after` and at most `until`."""
     in_doubt: bool = False
-    """Whether an earlier run stopped because `acked()` returned None. The first `last_offset()`
-    must then call `acked()` again, unless the sink can show that it has lost nothing."""
+    """Whether an earlier run stopped because the sink reported a possible loss and `acked()`
+    returned None. The sink's first `last_offset()` must then call `acked()` again, unless the sink
+    can show that it has lost nothing."""
     notes: str = ""
-    """For the built-in sinks only. The value of the sink's `_notes` at the last saved check.
+    """For the built-in sinks only. Text that the sink asked the forwarder to save for it.
 
-    In this text, a sink keeps any data for detecting a loss that is too large for `receipt`. The
-    text can be outdated, or come from another sink.
+    It is the value of the sink's `_notes` at the last saved check, and holds any data for detecting
+    a loss that is too large for `receipt`. The text can be outdated, or come from another sink.
     """
     heartbeat: Callable[[], object] = lambda: None
     """For the built-in sinks only. A function to call regularly during a long check."""
@@ -147,8 +150,9 @@ class Source(NamedTuple):
     this queue was restored from a backup, and the original queue kept sending after the backup.
     """
     annotate: Callable[[Callable[[str], str]], object] = lambda change: None
-    """For the built-in sinks only. A function that replaces the saved `notes` with `change(notes)`
-    and syncs them at once. A sink uses it to keep its findings even if its check is interrupted."""
+    """For the built-in sinks only. A function that replaces the saved text `notes` with
+    `change(notes)` and syncs the state file at once. A sink uses it so that the data that it has
+    gathered for detecting a loss survives an interrupted check."""
     write_off: Callable[[int], bool] = lambda records: False
     """For the built-in sinks only. A function that asks the forwarder to count records as lost.
 
@@ -171,7 +175,8 @@ class Source(NamedTuple):
     sends_as: tuple[str, str] | None = None
     """For the built-in sinks only. The name and UUID under which the queue sends new records.
 
-    They differ from `name` and `uuid` if the sink is opened only to look for earlier records.
+    This pair differs from (`name`, `uuid`) if the sink is opened only to look for the records that
+    the queue sent under a former name or UUID.
     """
 
     def count_possible(self, after: int, until: int) -> int:
@@ -193,7 +198,7 @@ class Undecryptable(Record):
 
 
 class Records:
-    """Convert items with bytes values to records, with a fast path for items without metadata."""
+    """Convert reserved items, whose values must be bytes, to the records that a sink receives."""
 
     def __init__(self, offsets: Offsets) -> None:
         self._offsets = offsets
@@ -225,7 +230,7 @@ class DecryptedRecords(Records):
         self._queue = queue
 
     def of(self, items: Sequence[Item[Any]]) -> Sequence[Record]:
-        """Return the records. Raise if an item needs a key that is missing or wrong."""
+        """Return a record for each item. Raise if an item's encryption key is missing or wrong."""
         try:
             return super().of(items)
         except CodecError as error:

@@ -92,8 +92,9 @@ class SinkError(MpqueueError):
     # marked as untrusted. The forwarder applies it to every saved receipt. The next connection then
     # treats missing records as possibly lost, even if the setting has since been corrected.
     _distrust: Callable[[int], int] | None = None
-    # A function that adds this error's reason to the JSON text that the forwarder saves for the
-    # sink, so that the next run can show the same reason.
+    # A function that takes the sink's saved JSON text (`Source.notes`) and returns it with this
+    # error's reason added. The forwarder saves the result, so that the next run can show the
+    # reason.
     _annotate: Callable[[str], str] | None = None
     # The sink offset, if it is known despite the error, or (0, 0) if the sink has no records. For
     # SinkChanged, it is the offset on the new primary.
@@ -112,7 +113,7 @@ class SinkUnavailable(SinkError):
 
 
 class SinkChanged(SinkUnavailable):
-    """The sink may lack data, because its state has changed or another primary has appeared.
+    """The sink may have lost records, because its contents changed or it has a new primary.
 
     The forwarder saves the number of missing records before it reconnects. To find that number, it
     may call `last_offset()` on the same connection.
@@ -120,7 +121,7 @@ class SinkChanged(SinkUnavailable):
 
 
 class WriteConflict(SinkChanged):
-    """The sink rejected the whole batch, because its state has changed since it was last read."""
+    """The sink stored none of the batch, because its contents changed after the last check."""
 
 
 class SinkRefused(SinkError):
@@ -237,8 +238,9 @@ class BaseSink(Sink):
     _min_retain_s = 0.0  # While the forwarder runs, it retains acked items for at least this long.
     # Whether a failover can replace the sink with a server that has received different items.
     _can_fail_back = True
-    _found_every_record = False  # Whether a check since `open()` found each record that was sent.
-    _offset_is_exact = True  # False if records after the reported offset may have been stored.
+    # Whether the sink has checked, since `open()`, that it has every record that was sent to it.
+    _found_every_record = False
+    _offset_is_exact = True  # False if the sink may have records after the offset that it reports.
     # Whether a queue that is restored from a backup shares its storage in the sink with the
     # original queue, although their UUIDs differ. This is true of a file sink.
     _shared_with_backups = False
@@ -256,12 +258,18 @@ class BaseSink(Sink):
 
     @property
     def _notes(self) -> str | None:
-        """The text to save for `Source.notes`, or None to keep the saved text."""
+        """Text that the sink needs later to detect a loss, or None to keep the text saved before.
+
+        The forwarder saves it in the state file, and passes it back in `Source.notes`.
+        """
         return None
 
     @property
     def _check_progress(self) -> int:
-        """A counter that grows as a long check proceeds. Each change restarts `retry_timeout`."""
+        """A counter that the sink increases as it makes progress in a long check of its records.
+
+        If it has changed since the last failure, the forwarder restarts its `retry_timeout`.
+        """
         return 0
 
     @property
@@ -291,11 +299,11 @@ class BaseSink(Sink):
         return False
 
     def _has_outgrown(self, receipt: int) -> bool:
-        """Return whether storage, such as a partition, was added after `receipt` was issued."""
+        """Return whether the sink's table has gained a partition since `receipt` was issued."""
         return False
 
     def _ends_with_other_item(self, expected: Iterator[Record]) -> bool:
-        """Return whether the record at the sink offset is known to differ from the queue's.
+        """Return whether the sink's last record is known to differ from the queue's at that offset.
 
         `expected` yields the queue's record with that offset, if there is one. The forwarder calls
         this method after the first `last_offset()` of a connection.

@@ -40,7 +40,8 @@ class Watchdog:
         self._socket = socket.socket(fileno=os.dup(descriptor))
         self._timeout_s = timeout_s
         self._deadline = math.inf
-        self._extension_s = 0.0  # How long to keep waiting after data has arrived.
+        # The time that the server is given again whenever data arrives from it, or 0.
+        self._extension_s = 0.0
         self._expired = False
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._poll, daemon=True)

@@ -38,7 +38,10 @@ class Base(NamedTuple):
     The current sink is then not expected to have this range or any earlier one.
     """
     receipt: int = 0
-    """The sink's data for detecting a loss, as of the end of this range or of a later record."""
+    """The value with which the sink can detect that it has lost records of this range.
+
+    The sink produced it after storing the range's last record, and possibly later ones.
+    """
     name: str = ""
     """The former name under which the records were sent, or "" for the queue's current name."""
 
@@ -55,7 +58,7 @@ destination comes last.
 
 
 class Watch(NamedTuple):
-    """A range of records under a former `uuid` or `name` that the forwarder keeps checking.
+    """A range of records that the forwarder keeps checking under the queue's old UUID or name.
 
     For example, the operator changes the name from "a" to "b" and passes `--acked resend`. The
     records that the queue no longer stores cannot be resent, so they are counted as lost and
@@ -69,13 +72,15 @@ class Watch(NamedTuple):
     after: Position
     until: Position
     records: int  # An upper bound on the records in (after, until].
-    sink: str  # The hash of the address at which the range was first watched.
+    sink: str  # The hash of the address of the sink that was in use when this `Watch` was created.
     uuid: str
     name: str
     receipt: int = 0  # The sink's data for detecting a loss, as of the last check of this range.
 
     def unlisted(self, ledger: Ledger, sink: Position, after: Position, until: Position) -> int:
-        """Return an upper bound on the watched records in (after, until] that the ledger lacks.
+        """Return an upper bound on this range's records in (after, until] that the ledger lacks.
+
+        Those records were not resent, so they exist only under the old UUID or name.
 
         `sink` is the sink offset. A `Kind.SUMMARY` span that ends at or before `sink` is treated as
         absent from the ledger, because it does not show which of its items were resent.
@@ -100,8 +105,8 @@ def at_new_address(base: Base, stored: Position) -> Base:
 
     `stored` is the position of the last record found at the new address. The range keeps its
     receipt (the sink's data for detecting a loss), because the new address may lead to the same
-    storage. The receipt is invalidated if it is 0, or if the new address lacks the range's last
-    record.
+    storage. If the receipt is 0, or if the new address lacks the range's last record, the receipt
+    is flagged with `invalidated()`.
     """
     valid = base.receipt and stored >= base.position
     return base if valid else base._replace(receipt=invalidated(base.receipt))
@@ -120,7 +125,7 @@ def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, 
       another name and ends at or after `stored`, it and all later ranges are dropped too, so that
       their records are resent.
     - The receipt that was saved for `uuid` and `name`, or NO_EVIDENCE if there is none. It is
-      invalidated if later records were sent under another UUID or name.
+      flagged with `invalidated()` if later records were sent under another UUID or name.
     """
     own = [number for number, base in enumerate(sent) if (base.uuid, base.name) == (uuid, name)]
     receipt = NO_EVIDENCE
@@ -136,7 +141,8 @@ def depart(departures: Departures, address: str, name: str, bases: Bases) -> Dep
     """Return a copy of `departures` with an entry for the destination that the forwarder leaves.
 
     The entry's key is (address, name). Its value is `bases`, without the ranges that the operator
-    chose not to resend. The result is an empty dict if no destination has ever had any bases.
+    chose not to resend. If both `bases` and `departures` are empty, there is nothing to remember,
+    and the result is empty too.
     """
     named = tuple(base._replace(name=base.name or name) for base in checked(bases))
     others = {key: each for key, each in departures.items() if key != (address, name)}
@@ -151,8 +157,8 @@ def recall(departures: Departures, address: str, bases: Bases, own: Base) -> Bas
     returns to "b", it needs the saved range for "a" to check that the sink still has items 1 to 10.
     Any ranges that were saved when the forwarder left "a" are added in the same way.
 
-    `own` has the UUID, name and last stored position of the destination at `address`. The receipts
-    of the added ranges are passed through `invalidated()`.
+    `own` has the UUID, name and last stored position of the destination at `address`. Each added
+    range has its receipt (the sink's data for detecting a loss) flagged with `invalidated()`.
 
     Two addresses may lead to the same sink. Entries of `departures` with the same name but another
     address are therefore used too, unless they are older than the entry for `address`.
@@ -219,7 +225,7 @@ def skip_until(bases: Bases, position: Position, uuid: str) -> Bases:
 def check_bases(
     bases: Bases, examine: Callable[[Base], tuple[Position, int]]
 ) -> tuple[Bases, list[tuple[Position, Position]]]:
-    """Check whether the sink still has the records that were sent under earlier UUIDs or names.
+    """Check whether the sink still has the records sent under the queue's earlier UUIDs or names.
 
     `examine(base)` returns the last position that the sink stores under the UUID and name of
     `base`, and the sink's current receipt. Ranges that the operator chose not to resend are not

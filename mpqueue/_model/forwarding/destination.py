@@ -1,7 +1,8 @@
 """Decide where to resume after the sink's address, or the queue's name or UUID, has changed.
 
-A *destination* is an address together with a name. The functions in this module perform no I/O.
-Each result is a `Plan`, whose ranges `mpqueue.forward.probe` then checks in the sink.
+A *destination* is a sink's address together with the queue's name in that sink. The functions in
+this module perform no I/O. Each result is a `Plan`, whose ranges `mpqueue.forward.probe` then
+checks in the sink.
 """
 
 from __future__ import annotations
@@ -36,7 +37,13 @@ from mpqueue._model.forwarding.ledger import (
 
 
 class Plan(NamedTuple):
-    """What a destination is expected to have. The fields are as in `reconciliation.Probe`."""
+    """The records that a destination (a sink address and a queue name) is expected to have.
+
+    `state` is the state file's header, adapted to the destination. `bases` has the ranges that
+    count as sent although they are not stored under the queue's current UUID and name. `unused` is
+    true if the destination is new and has no records from this queue. `watches` has further ranges
+    to keep checking under the queue's former names.
+    """
 
     state: State
     bases: Bases
@@ -45,7 +52,10 @@ class Plan(NamedTuple):
 
 
 def unconfirmed(state: State) -> State:
-    """Return `state` for a destination that has not confirmed any record."""
+    """Return a copy of `state` with its confirmed offset, offered offset and receipt set to 0.
+
+    The result describes a destination to which nothing has been sent yet.
+    """
     return state._replace(epoch=0, seq=0, receipt=0, offered_epoch=0, offered_seq=0)
 
 
@@ -55,8 +65,8 @@ def after_restore(
     """Adapt `plan` if the queue was restored from a backup, and therefore has a new UUID.
 
     The records up to `confirmed` are then stored under the UUID of the original queue. `origin` and
-    `receipt` are the `State` fields of those names, as the backup saved them. `ancestors` has the
-    UUID and last epoch of each queue from which this one descends through restores.
+    `receipt` are `State.origin` and `State.receipt` from the backup's state file. `ancestors` has
+    the UUID and last epoch of each queue from which this one descends through restores.
     """
     state, bases = plan.state, plan.bases
     if origin >= state.origin:
@@ -68,40 +78,51 @@ def after_restore(
 
 
 class Switch(NamedTuple):
-    """A change from the destination in the state `before` to the one in `state`."""
+    """A change of the sink's address, the queue's name in the sink, or both.
+
+    `before` is the state file's header from the last run. `state` is the same header with the new
+    address and name.
+    """
 
     before: State
     state: State
     ledger: Ledger
     uuid: str  # The queue's current UUID.
-    sent: Bases  # Every range that was sent, with the UUID and name that were used.
+    # All ranges of records that the queue has sent so far, each with the queue UUID and name under
+    # which it was sent.
+    sent: Bases
 
     @classmethod
     def begin(cls, before: State, plan: Plan, ledger: Ledger, uuid: str) -> Switch:
-        """Describe the change to the destination of `plan`."""
+        """Return the `Switch` from the last run's destination to the one in `plan.state`.
+
+        `before` is the header that the last run saved, and `uuid` is the queue's current UUID.
+        """
         sent = (*plan.bases, Base(ledger.confirmed, uuid, plan.state.receipt))
         sent = tuple(base._replace(name=base.name or before.name) for base in sent)
         return cls(before, plan.state, ledger, uuid, sent)
 
     @property
     def uuids(self) -> list[str]:
-        """The UUIDs under which the new destination may have records."""
+        """The queue's current and former UUIDs, under which the destination may have records."""
         return list(dict.fromkeys(base.uuid for base in without_skips(self.sent)))
 
     @property
     def keeps_address(self) -> bool:
-        """Whether only the name changes."""
+        """Whether the sink's address stays the same, so that only the queue's name changes."""
         return self.before.sink == self.state.sink
 
     def observing(self, found: Mapping[str, Position]) -> Switch:
-        """Return a copy with invalidated receipts for the ranges that a new address may lack.
+        """Return a copy that flags the ranges in `sent` that the new sink address may lack.
 
-        `found` maps each UUID to the position of its last record at the new destination. See
-        `at_new_address()`. If only the name changes, the object is returned unchanged.
+        `found` maps each of the queue's UUIDs to the position of its last record at the new
+        destination. `at_new_address()` flags a range by invalidating its receipt. If only the
+        queue's name changes, this object is returned unchanged.
         """
         if self.keeps_address:
             return self
-        # The records under other names are assumed to exist until their ranges are checked.
+        # `found` covers only the queue's new name. Assume that the ranges that were sent under
+        # other names are complete, because the caller checks them later.
         name, confirmed = self.state.name, self.ledger.confirmed
         ends = (found.get(base.uuid, 0) if base.name == name else confirmed for base in self.sent)
         return self._replace(sent=tuple(map(at_new_address, self.sent, ends)))
@@ -116,18 +137,20 @@ class Switch(NamedTuple):
         """Return the plan for a destination that already has some of the queue's records.
 
         Args:
-            found: The position of the destination's last record for each UUID.
+            found: The position of the destination's last record for each of the queue's UUIDs.
             departures: The bases of every destination that has been used.
             last: The receipt that was saved when the forwarder last left this destination.
             is_rejected: Returns whether a receipt belongs to another table, stream or file.
         """
         state, uuid, stored = self.state, self.uuid, max(found.values())
-        # An earlier --acked skip applied only to the previous destination.
+        # Ignore any ranges that the operator skipped with --acked skip, because that choice applied
+        # only to the previous destination.
         bases, receipt = resume(without_skips(self.sent), uuid, state.name, stored)
         if is_rejected(receipt):
-            # `receipt` came from another table, stream or file. Use `last` instead, but only if
-            # this destination has no records after `last.position`. Later records could have
-            # arrived through another address of the same sink, and `last` cannot reveal their loss.
+            # `receipt` describes another table, stream or file. Use `last`, the receipt saved when
+            # the forwarder left this destination, but only if the destination has no records after
+            # `last.position`. Such records could have arrived through another address of the same
+            # sink, and the older receipt could not reveal their loss.
             covers = last and found[uuid] <= last.position
             receipt = invalidated(last.receipt) if last and covers else NO_EVIDENCE
         bases = recall(departures, state.sink, bases, Base(stored, uuid, name=state.name))
@@ -140,7 +163,9 @@ class Switch(NamedTuple):
     def skip(self, next_to_send: Position, has_records: Callable[[State, Base], bool]) -> Plan:
         """Return the plan for --acked skip, with which the destination gets only the queued items.
 
-        `has_records` returns whether the new address has any record under a base's UUID and name.
+        `next_to_send` is the position of the first queued item that must be sent.
+        `has_records(state, base)` returns whether the new sink has any record under the queue UUID
+        and name in `base`.
         """
         sent, name = self.sent, self.state.name
         skipped = min(self.ledger.confirmed, next_to_send - 1)
@@ -164,8 +189,8 @@ class Switch(NamedTuple):
         """Return the plan for a destination that must receive the records after `stored`.
 
         `bases` has the earlier ranges that still count as sent. The result has a `Watch` for each
-        range after `stored` that was sent under another name, so that later checks notice if those
-        copies are lost.
+        range after `stored` that was sent under another name of the queue, so that later checks
+        notice if the sink loses the records under that name.
         """
         # Clear the receipts (the sink's data for detecting a loss), so that the sink creates new
         # ones when the ranges are checked. An old receipt could make the sink repeat an earlier

@@ -23,7 +23,10 @@ LOGD_NAME = "logd"
 NAMES = (NAME, LOGD_NAME)
 """The state files, which have the same format. Each is named after the subcommand that owns it."""
 PROGRESS_NAME = "progress"
-"""The file that holds a copy of the header of `forward`, followed by the writing queue's UUID."""
+"""The file that holds a copy of the header of `forward`.
+
+The copy is followed by the UUID of the queue that wrote it.
+"""
 PLACEHOLDER = b"\0"
 """The contents of the state file `logd` if logd wrote output but had no space to save its state."""
 UNSAVED, _OUTDATED, PURGED = -1, -2, -3  # Special values of `State.running`.
@@ -47,7 +50,7 @@ class Resend(NamedTuple):
     exact: bool = True
     """False during a resend that includes items which the sink may never have received.
 
-    If some of those items cannot be resent, their number is only an upper bound on the loss.
+    If some of those items cannot be resent, the loss is reported as "at most N items".
     """
 
 
@@ -58,11 +61,14 @@ class Retraction(NamedTuple):
 
 
 class LastReceipt(NamedTuple):
-    """The data for detecting a loss (receipt) that was last saved for a former destination."""
+    """The receipt (a sink's value for detecting a loss) of a destination that is no longer used."""
 
-    destination: str  # The sink's address, the queue's name and its UUID, separated by spaces.
+    # The queue's name and UUID, preceded by a hash of the sink's address. Spaces separate them.
+    destination: str
     receipt: int
-    position: Position = 0  # The receipt proves nothing about the records after this position.
+    # The position of the last confirmed record when the receipt was saved. The receipt cannot
+    # reveal the loss of later records.
+    position: Position = 0
 
 
 _Named = Resend | Retraction | Reboots | LastReceipt
@@ -85,15 +91,16 @@ class State(NamedTuple):
         offered_epoch: The epoch of the last item that may have been sent.
         offered_seq: The sequence number of that item. After a power cut, the ledger is
             reconstructed up to this item. When the forwarder removes lost, rejected or unwritten
-            records from the ledger, it can reset both fields to 0 so that they do not reappear.
+            records from the ledger, it can reset `offered_epoch` and `offered_seq` to 0, so that a
+            reconstruction does not add those records again.
         offered_time: A Unix time in seconds. No item that was put later has been sent.
         receipt: A value that the sink uses to detect a loss. See `Source.receipt`.
         rejected: If the sink rejects an item and dead-lettering it fails, the item stays queued.
             This is the sequence number of the last such item, or 0. The earlier items that the sink
             accepted have all been durably acked.
         unreported: The part of `lost` that no forwarder has reported on exit yet.
-        origin: If the queue that wrote the file was restored from a backup, its first epoch after
-            the restore. Otherwise 0.
+        origin: If the queue that wrote the file was restored from a backup, this is the first epoch
+            that the queue had after the restore. Otherwise 0.
         running: Whether the ledger on disk is complete. The values are:
             0: Every change has been synced.
             A positive number: Changes were written but not synced, in the epoch with this number.
@@ -115,8 +122,8 @@ class State(NamedTuple):
         passed: The highest sequence number that a batch has passed over, or 0. For example, a batch
             of items 5 and 7 passes over item 6. An item up to this number that the ledger does not
             list must be moved to the end of the queue, and sent under its new sequence number.
-        reboot: The newest epoch in `Reboots`, or 0. If the journal does not list this epoch, the
-            journal is out of date.
+        reboot: The epoch that the queue began at the newest reboot in `Reboots`, or 0. If the
+            journal does not list this epoch, the journal is out of date.
     """
 
     queue: str
@@ -167,7 +174,11 @@ class State(NamedTuple):
 
     @property
     def offered(self) -> Offset:
-        """The greater of (`offered_epoch`, `offered_seq`) and the last confirmed offset."""
+        """The offset of the last item that may have been sent.
+
+        It is never below the last confirmed offset, even if `offered_epoch` and `offered_seq` were
+        reset to 0.
+        """
         return max((self.offered_epoch, self.offered_seq), (self.epoch, self.seq))
 
     @property
@@ -179,14 +190,17 @@ class State(NamedTuple):
 def scope_of(uuid: str, name: str) -> int:
     """Return a hash of a queue's UUID and its name in the sink, for use in `State.in_doubt`.
 
-    The hash has at most five digits, because space in the header is limited. A collision can cause
-    a false alarm, but not a loss.
+    The hash has at most five digits, because space in the header is limited. A collision can make
+    the forwarder ask for --acked needlessly, but cannot hide a loss.
     """
     return 2 + xxh64(f"{uuid} {name}".encode()) % 99_998
 
 
 def join_scopes(first: int, second: int) -> int:
-    """Combine two values of `State.in_doubt`. Two different nonzero values give ALL_NAMES."""
+    """Merge two values of `State.in_doubt`, each of which says where records may be lost.
+
+    0 means nowhere. If the values identify two different names, the result is ALL_NAMES.
+    """
     return ALL_NAMES if first and second and first != second else first or second
 
 
@@ -208,7 +222,8 @@ def read(directory: str | os.PathLike[str], queue: str, name: str = NAME) -> Sta
     """Return the header of a state file of the queue whose files have the UUID `queue`.
 
     Return None if the file is missing, empty, inaccessible or corrupt, or belongs to another queue.
-    Other errors propagate, because the caller would overwrite a file that may be intact.
+    Other errors, such as EIO, propagate. Returning None for them would make the caller overwrite a
+    file that may be intact.
     """
     path = os.path.join(directory, name)
     try:
@@ -230,7 +245,7 @@ def read_progress(directory: Path) -> bytes:
 
 
 def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
-    """Return the newer of the two saved copies of the forwarder's state.
+    """Return the newer of the two saved copies of the `forward` file's header.
 
     `state` is the header of the file `forward`, and `copy` is the contents of the file `progress`.
     The totals of sent and lost items never decrease, so `progress` is newer if its totals are
@@ -245,7 +260,8 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
     progress, writer = unpack_header(copy), copy[sector_record.SIZE :].decode(errors="replace")
     if progress is None or progress.queue != state.queue:
         return state
-    if writer and writer not in lineage:  # Earlier versions did not record the writer.
+    # Earlier versions of mpqueue did not store the writing queue's UUID, so `writer` can be "".
+    if writer and writer not in lineage:
         return state.losing(max(0, progress.unreported - state.unreported))
     if (progress.sent, progress.lost) < (state.sent, state.lost):
         return state
@@ -285,7 +301,8 @@ def current_contents(directory: Path, lineage: Container[str]) -> bytes:
     """Return the contents of the file `forward`, with the header from `progress` if it is newer.
 
     If the header of `forward` is corrupt and `progress` has unreported losses, return only the
-    header from `salvage()`. See `newest()` for `lineage`.
+    header from `salvage()`. `lineage` has the UUIDs of this queue and of the queues that it was
+    restored from.
     """
     # Read `progress` first. If it were read second, a running forwarder could update both files in
     # between, and `forward` would wrongly appear to be out of date.

@@ -14,7 +14,8 @@ items that were sent. It maintains one invariant:
 
 Every decision of the forwarder follows from this invariant:
 
-- An item is acked without being sent only if it is in the ledger and not above the sink offset.
+- The forwarder treats a queued item as already stored, and acks it without sending it again, only
+  if the item is in the ledger and not above the sink offset.
 - A record that the sink has lost is removed from the ledger only by a `Change` that counts it as
   lost. Before the sink offset moves past such a record, the record is therefore either resent or
   counted.
@@ -70,7 +71,7 @@ class Kind(enum.IntEnum):
     SENT = 0
     """Every item in the range was sent."""
     PRESUMED = 1
-    """The items were probably sent. If the sink loses them, the count is an upper bound.
+    """The items were probably sent. Their loss is reported as "at most N items".
 
     A range gets this kind in two cases:
 
@@ -108,7 +109,7 @@ Sent = Callable[[int, int], Sequence[Span]]
 
 
 class Change(NamedTuple):
-    """An edit to the ledger, which replaces the range (after, until] with `spans`."""
+    """An edit to the ledger: its entries for the positions (after, until] become `spans`."""
 
     after: Position
     until: Position
@@ -146,9 +147,10 @@ class Ledger:
     """The list of items that were sent to a sink, and how far the sink has stored them.
 
     Attributes:
-        spans: The disjoint spans in ascending order.
+        spans: The ranges of sent items. They are disjoint and in ascending order.
         confirmed: The highest position that the sink has confirmed and that is not counted as lost.
-        sink: The sink offset. It is below `confirmed` while the sink is missing records.
+        sink: The position of the last record that the sink stores now (the sink offset). It is
+            below `confirmed` while the sink is missing records.
     """
 
     def __init__(self, confirmed: Position = 0) -> None:
@@ -215,7 +217,7 @@ class Ledger:
         return self.between(max(start, low), min(end, high))
 
     def _locate(self, seq: int, window: slice) -> Position:
-        """Convert a sequence number to a position, using the epochs of the spans in `window`.
+        """Convert a sequence number to a position, using the epochs of `self.spans[window]`.
 
         The records whose sequence numbers are at most `seq` are at or before the result, and all
         other records are after it.
@@ -228,7 +230,10 @@ class Ledger:
         return last if seq >= last & _SEQ_MASK else first & ~_SEQ_MASK | seq
 
     def count_missing(self, sink: Position) -> int:
-        """Return an upper bound on the confirmed records that a sink with this offset lacks."""
+        """Return an upper bound on the number of confirmed records that the sink has lost.
+
+        `sink` is the position of the last record that the sink stores now.
+        """
         return count_possible(self.between(sink, self.confirmed)) if sink < self.confirmed else 0
 
     def passed_over(self, spans: Sequence[Span]) -> list[tuple[Position, Position]]:
@@ -241,7 +246,10 @@ class Ledger:
         return [(end, span.first - 1) for end, span in ends if end < span.first - 1]
 
     def fills_gap(self, spans: Sequence[Span]) -> bool:
-        """Return whether `spans` has an unconfirmed item that precedes `end` but is not listed.
+        """Return whether sending `spans` would add an item in the middle of the ledger.
+
+        Such an item is unconfirmed and absent from the ledger, although the ledger lists a later
+        item.
 
         For example, the sink rejected item 5 of a batch with items 5 to 7, so the ledger lists only
         items 6 and 7, which are not confirmed yet. The run ended before item 5 was dead-lettered.
@@ -279,7 +287,7 @@ class Ledger:
                 records -= span.records
         return position
 
-    # ---- Transitions. Those that return a Change take effect when it is passed to apply().
+    # ---- Updates. A returned Change has no effect until the caller passes it to apply().
 
     def advance(self, position: Position) -> int:
         """Set the sink offset to `position`, and return the number of newly confirmed records."""
@@ -309,7 +317,10 @@ class Ledger:
         return self._replace_missing(self.confirmed, ())
 
     def write_off_ranges(self, ranges: Sequence[tuple[Position, Position]]) -> Change:
-        """Return the change that counts the records in ascending ranges (after, until] as lost."""
+        """Return the change that removes the records in `ranges` and counts them as lost.
+
+        `ranges` has pairs of positions (after, until] in ascending order.
+        """
         if not ranges:
             return Change(0, 0)
         missing = [span for each in ranges for span in self.between(*each)]

@@ -90,10 +90,11 @@ _RESEND = (
 class Doubt(enum.Enum):
     """A kind of possible loss that a sink reports. Each value is the template for its summary.
 
-    The state file identifies a possible loss by a hash of its summary. The forwarder also shows the
-    summary when it applies --acked to that loss. One `--acked skip` dismisses all reports with the
-    same summary, so independent checks must use different kinds. A report can also describe the
-    extent of the loss, which then becomes part of the summary.
+    The summary is one line of text. The state file identifies a possible loss by a hash of that
+    line, and the forwarder prints the line when --acked lets it continue despite the loss. One
+    `--acked skip` dismisses all reports with the same summary, so independent checks must use
+    different members of this enum. A sink can also say how much may be lost, as in "the stream
+    lacks at least 3 items". That text, the *extent*, is appended to the summary.
     """
 
     UNREAD = "the sink may have lost items that were not read (name {}, UUID {})"
@@ -104,7 +105,10 @@ class Doubt(enum.Enum):
     FORMER_PRIMARY = "the server may be a former primary"
 
     def summary(self, name: str, uuid: str, extent: str = "") -> str:
-        """Return the summary of a report about the records sent under a name and UUID."""
+        """Return the one-line summary of this possible loss, for a queue's name and UUID.
+
+        `extent` is an optional phrase from the sink that says how much may be lost.
+        """
         return self.value.format(name, uuid) + (extent and f"{EXTENT_SEPARATOR}{extent}")
 
 
@@ -187,7 +191,7 @@ class Reason(enum.Enum):
 
 
 class Problem(NamedTuple):
-    """A reason to refuse a sink, and the values for its templates."""
+    """A reason to refuse a sink, and the values to insert into its summary and error message."""
 
     reason: Reason
     values: tuple[object, ...] = ()
@@ -207,20 +211,28 @@ class Problem(NamedTuple):
 
 
 class Report(NamedTuple):
-    """The details that the forwarder needs in order to describe lost records to the operator."""
+    """The facts that determine the wording of the warning about lost records."""
 
     exact: bool = True  # Whether the count in the next warning is exact, and not an upper bound.
-    total_exact: bool = True  # Whether the total of lost records in `State.unreported` is exact.
-    # Whether records are resent because the operator answered a possible loss with --acked resend.
-    # The sink may then still have them.
+    # Whether `State.unreported`, the number of lost records that the forwarder reports on exit, is
+    # exact and not an upper bound.
+    total_exact: bool = True
+    # Whether records are being resent only because the sink suspected a loss and the operator
+    # passed --acked resend. The sink may in fact still have those records.
     by_choice: bool = False
     new_sink: bool = False  # Whether the sink's address or the queue's name has changed.
-    skips: bool = False  # Whether --acked skip has abandoned records that the previous sink lost.
+    # Whether the previous sink lacked some records, and the operator passed --acked skip so that
+    # they are not sent to the new sink either.
+    skips: bool = False
     rejected: int = 0  # The number of resent records that the sink rejected on this connection.
     advice: str = _RETAIN  # The remedy that the next warning recommends.
 
     def counting(self, change: Change) -> Report:
-        """Return a copy that reports losses as upper bounds if `change.exact` is false."""
+        """Return a copy that reports losses as upper bounds if `change.exact` is false.
+
+        `change` is a ledger edit that resends records or counts them as lost. If it does neither,
+        the copy is unchanged.
+        """
         # If `change.exact` is false, the sink may never have had some of these records. Report the
         # next loss as an upper bound even if this change only resends them, because a resent record
         # that the sink rejects is counted as lost.
@@ -228,7 +240,10 @@ class Report(NamedTuple):
         return self._replace(exact=exact).bounded(exact or not change.lost)
 
     def bounded(self, exact: bool) -> Report:
-        """Return a copy that reports the total loss as an upper bound, unless `exact` is true."""
+        """Return a copy with `total_exact` cleared if `exact` is false.
+
+        The total of lost records is then reported as an upper bound.
+        """
         return self._replace(total_exact=self.total_exact and exact)
 
     def restored(self) -> Report:
@@ -240,11 +255,18 @@ class Report(NamedTuple):
         return self._replace(advice=_NOT_IN_BACKUP) if self.advice == _RETAIN else self
 
     def rolled_back(self, is_logd: bool) -> Report:
-        """Return a copy with the advice for losses that were counted before a queue rollback."""
+        """Return a copy whose advice says that the loss predates a rollback of the queue.
+
+        An earlier run counted the loss, but the queue was then rolled back to a snapshot from
+        before that run. Except for logd, the advice also explains how to resend the items.
+        """
         return self._replace(advice=_ROLLED_BACK if is_logd else f"{_ROLLED_BACK}; {_RESEND}")
 
     def overtaken(self) -> Report:
-        """Return a copy with the advice for missing records that precede the sink's last one."""
+        """Return a copy whose advice is to resend the missing records under another --name.
+
+        This applies if the sink has later records, because a sink accepts records only in order.
+        """
         return self._replace(advice=_OVERTAKEN)
 
     def recounted(self) -> Report:
@@ -255,7 +277,11 @@ class Report(NamedTuple):
         return self._replace(advice=_RECOUNTED)
 
     def warned(self) -> Report:
-        """Return a copy in which the details of the warning that was just logged are reset."""
+        """Return a copy with `exact`, `skips` and `advice` reset to their defaults.
+
+        These three fields apply to a single warning about lost records. Call this method after
+        logging that warning, so that they do not affect the next one.
+        """
         return self._replace(exact=True, skips=False, advice=_RETAIN)
 
     def describe(self, lost: int, exact: bool, resendable: int, strict: bool, retain: float) -> str:

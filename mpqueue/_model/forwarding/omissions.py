@@ -1,14 +1,16 @@
-"""The data that keeps the invariant of `ledger` after a rollback of the queue's disk.
+"""Keep a rollback of the queue's disk from making the forwarder assume that items were stored.
 
-Rolling the queue's disk back to a snapshot breaks the invariant. The older ledger still lists the
+The forwarder assumes that the sink has every record that the ledger lists up to the sink offset.
+Rolling the queue's disk back to a snapshot breaks that invariant. The older ledger still lists the
 records that were removed from it later, because they were lost or left the queue unsent, and the
 sink does not have those records. The queue cannot distinguish such a rollback from a power cut, so
 the forwarder also stores a list of the removed records in the sink. See `Omissions`.
 
 A rollback also makes the queue forget which items it has passed over (`State.passed`). It can then
 send item 6 to one server, although another server has item 7 without item 6. The first connection
-to each server after a reboot therefore stores the new epoch on that server. A server without that
-epoch is trusted only for the records that were confirmed before the reboot. See `Reboots`.
+to each server after a reboot therefore stores the queue's new epoch on that server. A server
+without that epoch is trusted only for the records that were confirmed before the reboot. See
+`Reboots`.
 """
 
 from __future__ import annotations
@@ -27,9 +29,9 @@ MAX_OMISSIONS = 64
 class Omissions(NamedTuple):
     """The items that a sink lacks although it has stored later ones, such as dead letters.
 
-    This list is stored in the sink. For example, if item 5 is dead-lettered, the sink records that
-    before it stores item 6. Any replica or backup that has item 6 therefore shows that item 5 is
-    missing. Programs that consume the sink's records do not change the list.
+    This list is stored in the sink. For example, if item 5 is dead-lettered, the forwarder adds 5
+    to the list before it sends item 6. Any replica or backup that has item 6 therefore shows that
+    item 5 is missing. Programs that consume the sink's records do not change the list.
 
     The forwarder assumes that the sink lacks a listed item, even if the ledger says that the item
     was sent. Listing an item that the sink does have can cause a duplicate, but no loss.
@@ -38,7 +40,8 @@ class Omissions(NamedTuple):
     lost: int = 0
     """The queue's total of lost records when this list was saved.
 
-    The total never decreases, so a queue that now has a lower one was restored to an older state.
+    The total (`State.lost`) never decreases. If the queue now has a lower total than this copy, the
+    queue was restored from a snapshot or backup.
     """
     ranges: Sequence[tuple[Position, Position]] = ()
     """The missing items, as ascending pairs of positions.
@@ -46,10 +49,11 @@ class Omissions(NamedTuple):
     Each pair (after, until) is a range that excludes `after` and includes `until`.
     """
     epoch: int = 0
-    """The epoch that followed the latest reboot, as of the last connection to this server, or 0.
+    """The epoch that the queue began at the latest reboot that this server knows of, or 0.
 
-    A reboot of the queue's machine may have rolled the queue's disk back. This field shows that the
-    forwarder has connected to this server since that reboot. `Reboots` explains why that matters.
+    A reboot of the queue's machine may have rolled the queue's disk back. The first connection to
+    each server after the reboot stores the queue's new epoch here. A lower value therefore shows
+    that the server may lack items that the rollback has queued again. See `Reboots`.
     """
     start: Position = 0
     """The position after which the list begins. The sink may lack any item up to this one.
@@ -60,7 +64,7 @@ class Omissions(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Omissions:
-        """Decode the JSON form of the value. Raise ValueError or TypeError if it is malformed."""
+        """Decode an `Omissions` from JSON. Raise ValueError or TypeError if it is malformed."""
         lost, ranges, *rest = json.loads(text)
         bounds = [operator.index(each) for after, until in ranges for each in (after, until)]
         if bounds != sorted(bounds):
@@ -68,7 +72,7 @@ class Omissions(NamedTuple):
         return cls(operator.index(lost), ranges, *map(operator.index, rest))
 
     def between(self, after: Position, until: Position) -> list[tuple[Position, Position]]:
-        """Return the parts of the ranges in (after, until]."""
+        """Return the ranges of omitted items whose positions are in (after, until]."""
         clipped = ((max(after, low), min(until, high)) for low, high in self.ranges)
         return [(low, high) for low, high in clipped if low < high]
 
@@ -96,23 +100,28 @@ class Reboots(NamedTuple):
     passed over item 6 and sent item 7 to server X, and that the rollback then queued item 6 again.
     If X later becomes the broker's leader, its offset of 7 wrongly implies that it has item 6.
 
-    Before it acks an item after such a reboot, the forwarder therefore stores the new epoch in the
-    sink (`Omissions.epoch`). If a server has neither that epoch nor a record from that epoch, the
-    forwarder last wrote to it before the reboot. Its offset then proves nothing about the items
-    that were unconfirmed at the reboot.
+    Before it acks an item after such a reboot, the forwarder therefore stores the queue's new epoch
+    in the sink (`Omissions.epoch`). If a server has neither that epoch nor a record from that
+    epoch, the forwarder last wrote to it before the reboot. The server's offset then does not prove
+    that it has the items that were unconfirmed at the reboot.
     """
 
     confirmed: Sequence[tuple[int, Position]] = ()
 
     def unproven(self, epoch: int, after: Position, until: Position) -> tuple[Position, Position]:
-        """Return the part of (after, until] that a server last written in `epoch` may lack."""
+        """Return the part of (after, until] that a server may lack although it has later items.
+
+        `epoch` is the epoch that the queue had when the forwarder last wrote to that server. The
+        result begins after the last record that was confirmed before the next reboot. It is empty
+        if no later reboot is listed.
+        """
         later = (position for reboot, position in self.confirmed if reboot > epoch)
         return max(after, min(later, default=until)), until
 
     def trusting(self, epoch: int, until: Position) -> Reboots:
-        """Return a copy in which a server last written in `epoch` is trusted up to `until`.
+        """Return a copy that treats the items up to `until` as confirmed before each later reboot.
 
-        `unproven()` then no longer reports that such a server may lack the items up to that
-        position.
+        A later reboot is one that came after the queue's epoch `epoch`. For a server that was last
+        written in `epoch`, `unproven()` then no longer includes those items.
         """
         return Reboots([(at, max(end, until) if at > epoch else end) for at, end in self.confirmed])

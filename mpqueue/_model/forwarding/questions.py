@@ -12,7 +12,8 @@ I2  If the address or name has changed, "skip" also means that the new destinati
 I3  In a run that switches to an unused name, "skip" never dismisses a loss that the sink reports.
 I4  If the ledger is missing, every error that asks for --acked also mentions the missing ledger, so
     that one "skip" can answer both questions.
-I5  If a sink describes the extent of a loss, a different extent is a different question.
+I5  A sink can describe the extent of a loss, such as "at least 3 items". If a later run reports
+    another extent, that is a new question, which "skip" does not answer yet.
 
 A sink can report a possible loss (a `Doubt`) while it is being opened, and needs the
 operator's answer at once. `Questions.ask_for_sink()` decides on that answer.
@@ -33,17 +34,22 @@ class Questions(NamedTuple):
     Each possible loss is called a question, and is identified by a one-line summary.
     """
 
-    acked: str | None = None  # The value of --acked, or None after the first connection.
-    target: tuple[str, str] = ("", "")  # The address and the name that this run uses.
+    # The value of --acked. It is None if the option was not passed. It also becomes None once the
+    # run has connected successfully, because the option does not apply to reconnections.
+    acked: str | None = None
+    # This run's destination, as the pair (hash of the sink's address, queue's name in the sink).
+    target: tuple[str, str] = ("", "")
     # The hashes of the questions that "skip" answers, or None if it answers all of them. It is None
     # for logd, which has no --acked option. logd counts lost lines itself, and therefore always
     # uses "skip".
     skippable: frozenset[int] | None = frozenset()
-    switching: bool = False  # Whether the address or name has changed since items were sent.
-    # Whether the address is unchanged, but the name is new and the sink has no items under it.
+    # Whether the sink's address or the queue's --name has changed since items were last sent.
+    switching: bool = False
+    # Whether the sink's address is unchanged, but the queue has a new --name under which the sink
+    # has no items.
     renaming: bool = False
-    # Nonzero if the sink has reported a possible loss. The value identifies the affected name in
-    # the same way as `State.in_doubt`.
+    # Nonzero if the sink has reported a possible loss. The value is `scope_of(uuid, name)` for the
+    # affected UUID and name of the queue, or ALL_NAMES if several may be affected.
     doubt: int = 0
 
     def hash_of(self, summary: str) -> int:
@@ -88,7 +94,8 @@ class Questions(NamedTuple):
 
         The sink has reported that it may have lost records that were sent under the queue's `uuid`
         and `name`. The returned value is None if --acked does not apply to that loss. The rules of
-        `ask()` apply, with the limits on "skip" in I3 and I4 of the module's docstring. The copy
+        `ask()` apply, with two exceptions. "skip" does not apply if `renaming` is true. If the
+        ledger is missing, "skip" applies only to a loss that an earlier run has reported. The copy
         records the possible loss in its `doubt` field, except for `Doubt.FORMER_PRIMARY`.
 
         `has_ledger` is false if the ledger is missing or incomplete. `extent` describes which items
@@ -96,12 +103,14 @@ class Questions(NamedTuple):
         """
         summary = doubt.summary(name, uuid, extent)
         # The server may be a former primary that missed the writes after a failover. Require
-        # --acked, but do not set `doubt`: the server's offset shows exactly which records it lacks.
+        # --acked, but do not set the field `self.doubt`, which marks a loss of unknown size. The
+        # server's offset shows exactly which records the server lacks.
         if doubt is Doubt.FORMER_PRIMARY:
             return self.ask(summary)
         scope = ALL_NAMES if doubt is Doubt.STORAGE else scope_of(uuid, name)
         asked = self._replace(doubt=join_scopes(self.doubt, scope))
-        # "skip" cannot dismiss a loss in a run that switches to an unused name.
+        # The operator may have passed "skip" only to avoid resending the acked items under the new
+        # name. It must therefore not also dismiss a loss that the sink reports (I3).
         if self.renaming and self.acked == "skip":
             return asked, None
         if not has_ledger:
@@ -112,6 +121,9 @@ class Questions(NamedTuple):
         return asked.ask(summary)
 
     def _reserving(self, summary: str) -> Questions:
-        """Return a copy in which "skip" answers `summary`, if it answers no question so far."""
+        """Return a copy that lets --acked skip answer the question `summary`.
+
+        This happens only if `skippable` is empty. Otherwise, return this object unchanged.
+        """
         first = self.skippable == frozenset()
         return self._replace(skippable=self.hashes_for(summary)) if first else self

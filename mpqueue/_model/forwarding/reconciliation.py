@@ -1,9 +1,10 @@
-"""The decisions that keep the invariant of `ledger` when the forwarder connects.
+"""Decide how to continue, and how to update the ledger, when the forwarder connects to a sink.
 
-The ledger is the list of the items that were sent to the sink. The functions in this module do not
-change their arguments. They perform no I/O, except by calling the `PossiblySent` function that the
-caller supplies. `mpqueue.forward.probe` examines a sink and returns a `Probe`.
-`mpqueue.forward.reconcile` passes the `Probe` through these steps, and saves the results:
+The ledger is the list of the items that were sent to the sink. The module `ledger` states the
+invariant that these decisions keep. The functions in this module do not change their arguments.
+They perform no I/O, except by calling the `PossiblySent` function that the caller supplies.
+`mpqueue.forward.probe` examines a sink and returns a `Probe`. `mpqueue.forward.reconcile` passes
+the `Probe` through these steps, and saves the results:
 
 1. `decide()` chooses whether to continue, resend, count a loss or refuse the sink. With --strict, a
    loss stops the run here.
@@ -46,7 +47,7 @@ _EITHER = "skip", "resend"
 
 
 class Facts(NamedTuple):
-    """What the forwarder had saved before it connected."""
+    """The contents of the forwarder's state file before it connects. `before` is the header."""
 
     before: State
     ledger: Ledger
@@ -64,31 +65,44 @@ class Facts(NamedTuple):
         """Whether some destination may have this queue's later records without the earlier ones.
 
         That can happen only after a change of destination with `--acked skip`, or after the queue
-        was restored from a backup. Both events add a `Base`. The result is also true if the saved
-        state is too incomplete to tell.
+        was restored from a backup. Both events add a `Base`. The result is also true if the state
+        file has lost its `Base` ranges or names no sink, because either event may then have
+        happened.
         """
         return bool(self.bases or self.has_departures or self.bases_lost or not self.before.sink)
 
 
 class Probe(NamedTuple):
-    """What a connection has observed in the sink and the queue."""
+    """The results of examining the sink and the queue, on which `decide()` bases its decision."""
 
-    state: State  # The saved state, adapted to the current sink, name and UUID.
-    bases: Bases  # The ranges sent under a former UUID or name, without the lost records.
+    # The state file's header, adapted to this run's sink and to the queue's current name and UUID.
+    state: State
+    # The ranges that count as sent although they are not stored under the queue's current UUID and
+    # name. Any records that the sink has lost were removed from them, and are listed in `gaps`.
+    bases: Bases
     last: Offset | None = None  # The offset of the sink's last record under this queue's UUID.
-    gaps: Sequence[Range] = ()  # The lost records that were sent under a former UUID or name.
+    # The ranges that were sent under a former UUID or name of the queue, and that the sink has
+    # lost.
+    gaps: Sequence[Range] = ()
     # The ranges in `gaps` for which the sink reported only the first missing record. The sink may
     # still have the later records of such a range.
     inexact_gaps: Sequence[Range] = ()
-    gone: Sequence[Problem] = ()  # One refusal for each former name that has a range in `gaps`.
-    # Whether the address or name has changed, and the sink has no records from this queue.
+    # For each former name of the queue under which the sink has lost records (see `gaps`), the
+    # error that reports this loss.
+    gone: Sequence[Problem] = ()
+    # Whether the sink's address or the queue's name has changed, and the new destination has no
+    # records from this queue.
     unused: bool = False
-    has_sent: bool = False  # Whether a record was confirmed under the current UUID and name.
+    # Whether the sink has ever confirmed a record under the queue's current UUID and name.
+    has_sent: bool = False
     next_put: Offset = (0, 0)  # The offset that the queue's next item will get.
-    epoch_first_seq: int = 0  # The first sequence number of the current epoch, or 0 if unknown.
-    # The next two fields are needed only if the queue has no record of sending the item `last`.
+    # The first sequence number of the queue's current epoch, or 0 if it is unknown.
+    epoch_first_seq: int = 0
+    # The next two fields are set only if this queue is not known to have sent the sink's last
+    # record (see `is_foreign()`).
     oldest_queued: Position = 0  # A lower bound on the positions of the queued items.
-    last_is_delayed: bool = False  # Whether `last` is a queued item that was put with a delay.
+    # Whether the item at the offset `last` is still queued, and was put with a delay.
+    last_is_delayed: bool = False
     # Whether the sink's record at `last` differs from the queue's item at that offset.
     last_differs: bool = False
     # If the queue has no ledger, an upper bound on the positions of the acked items. Otherwise 0.
@@ -99,19 +113,21 @@ class Probe(NamedTuple):
     # Whether this is the first run of a queue that was restored from a backup, and the original
     # queue had sent records.
     restored: bool = False
-    # For each UUID and name, the number of records that were removed from the sink before any
-    # reader had processed them.
+    # The numbers of records that were removed from the sink before any reader had processed them.
+    # There is one number for each UUID and name of the queue under which that happened.
     removed: Sequence[int] = ()
     omitted: Sequence[Range] = ()  # The items that the sink lists as lost or dead-lettered.
-    # The items that the server may lack although it has later ones, because it was last written
-    # before a reboot that may have rolled the queue's disk back.
+    # The items that the sink's server may lack although it has later ones. The forwarder last wrote
+    # to that server before the queue's machine rebooted, and the reboot may have rolled the queue's
+    # disk back. See `omissions.Reboots`.
     diverged: Sequence[Range] = ()
-    counted: int = 0  # The queue's total of lost records, as last stored in the sink.
-    # The number of lost records that the queue's total no longer includes, because the queue was
-    # rolled back to a snapshot.
+    # The sink's copy of `State.lost`, the total of records that the forwarder has counted as lost.
+    counted: int = 0
+    # The number of records that an earlier run counted as lost, but that `State.lost` no longer
+    # includes because the queue was rolled back to a snapshot. It is an upper bound.
     forgotten: int = 0
-    # Each range that is still checked under a former name or UUID (a `Watch`), and the position up
-    # to which the sink has its records.
+    # Each range of records that is still checked under a former name or UUID of the queue (a
+    # `Watch`), and the position up to which the sink still has the records of that range.
     watched: Sequence[tuple[Watch, Position]] = ()
 
     @property
@@ -147,9 +163,9 @@ class Probe(NamedTuple):
             total = unlisted(watch.after, watch.until)
             lost += min(total, unlisted(stored, watch.until))
             if watch.after < stored and (total or self.position < stored):
-                # Shorten the range to end at `stored`, and reduce `records` to match. A later check
-                # counts `records` minus the ledger's entries in the range. With the old value, that
-                # difference would wrongly include the records after `stored`.
+                # The sink has lost the records after `stored`, and they were just added to `lost`.
+                # Remove them from both the range and its `records` count. Otherwise, the next check
+                # would count them as lost again.
                 listed = count_possible(ledger.between(watch.after, stored))
                 records = min(watch.records, listed + min(total, unlisted(watch.after, stored)))
                 watches.append(watch._replace(until=stored, records=records))
@@ -168,25 +184,32 @@ class Action(enum.Enum):
     """What the forwarder does with a sink that it has probed."""
 
     CONTINUE = enum.auto()
-    RESEND = enum.auto()  # Resend the records after the sink offset, or count those that are gone.
-    COUNT_LOSS = enum.auto()  # Count `Outcome.loss`, and then resend any missing records.
+    # Resend the records after the sink offset. Those that the queue no longer stores count as lost.
+    RESEND = enum.auto()
+    # Apply `Outcome.loss`, which counts records as lost, and then resend any other missing records.
+    COUNT_LOSS = enum.auto()
     REFUSE = enum.auto()
 
 
 class Outcome(NamedTuple):
     """The result of `decide()`."""
 
-    found: Probe  # The observations, adjusted for the records that --acked resend treats as gone.
+    # The `Probe` that was passed to `decide()`. With --acked resend, this copy can treat more
+    # records as missing, so that they are resent.
+    found: Probe
     questions: Questions
     report: Report
     refusal: Problem | None = None
-    is_question: bool = False  # Whether --acked skip may dismiss the refusal in the next run.
+    # Whether `refusal` is a possible loss, which the operator can dismiss by passing --acked skip
+    # in the next run.
+    is_question: bool = False
     answered: tuple[Problem, ...] = ()  # The possible losses that --acked has answered.
     # The ranges that are treated as missing although the sink may have them. The caller marks them
     # as `Kind.PRESUMED`, so that their loss is reported as an upper bound.
     doubted: tuple[Range, ...] = ()
     loss: Change = Change(0, 0)  # The ledger edit that counts unrecoverable records as lost.
-    # The ranges under a former name or UUID that later connections must keep checking.
+    # The ranges of records that later connections must keep checking under the queue's former names
+    # or UUIDs.
     watches: Sequence[Watch] = ()
 
     @property
@@ -197,10 +220,10 @@ class Outcome(NamedTuple):
         return Action.RESEND if self.found.position < end else Action.CONTINUE
 
     def asking(self, problem: Problem, allowed: Sequence[str]) -> Outcome:
-        """Return a copy of this outcome that takes the possible loss `problem` into account.
+        """Return a copy of this outcome that lists `problem` as answered or as the refusal.
 
-        If --acked applies to that loss and has one of the values in `allowed`, add `problem` to
-        `answered`. Otherwise, make it the `refusal`.
+        `problem` is a possible loss. It is added to `answered` if --acked applies to it and the
+        option's value is in `allowed`. Otherwise, it becomes the `refusal`, which stops the run.
         """
         questions, choice = self.questions.ask(problem.summary)
         if choice in allowed:
@@ -211,7 +234,8 @@ class Outcome(NamedTuple):
 def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outcome:
     """Decide whether to continue with a sink, resend records, count a loss or refuse the sink.
 
-    `report` describes the losses that the run has found so far.
+    `facts` comes from the state file, and `found` from examining the sink. `report` determines the
+    wording of warnings about lost records. The result has an updated copy of it.
     """
     questions, acked = options.questions, options.questions.acked
     outcome = Outcome(found, questions, report, _mismatch(facts, found, acked))
@@ -242,8 +266,9 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
         questions.switching and facts.before.name != found.state.name and not found.last
     )
     if acked == "resend" and (questions.doubt or renamed):
-        # The sink may have the missing records, because it only suspected a loss or stores them
-        # under a former name. Any loss in these ranges is therefore reported as an upper bound.
+        # These records will be resent although the sink may still have them: either the sink only
+        # suspected a loss, or it stores them under the queue's former name. If some cannot be
+        # resent, report their number as an upper bound.
         doubted += *found.overtaken, (found.position, facts.ledger.confirmed)
     doubted = [(after, until) for after, until in doubted if after < until]
     facts = facts._replace(ledger=facts.ledger.copy())
@@ -255,7 +280,9 @@ def decide(facts: Facts, found: Probe, options: Options, report: Report) -> Outc
     outcome = outcome._replace(watches=watches)
     if not hidden:
         return outcome
-    # Reset `doubt`, because --acked has answered any possible loss that the sink reported.
+    # One question remains: the new sink may lack `hidden` records that the previous sink lacked.
+    # First clear `doubt`, the flag for a possible loss that the current sink has reported, because
+    # --acked has already answered that report.
     outcome = outcome._replace(questions=outcome.questions._replace(doubt=0))
     return outcome.asking(Problem.counting(Reason.HIDDEN, hidden), _EITHER)
 
@@ -306,10 +333,12 @@ def _reuses_numbers(ledger: Ledger, found: Probe, last: Offset) -> bool:
 def _ambiguities(facts: Facts, found: Probe) -> Iterator[tuple[Problem, Sequence[str]]]:
     """Yield each possible loss that requires --acked, and the --acked values that can answer it.
 
-    A sink accepts records only in order, so "resend" cannot insert any before `found.last`.
+    Some losses accept only "skip". They concern records before the sink's last one (`found.last`),
+    which cannot be resent because a sink accepts records only in order.
     """
     if found.last:
-        # A copy of the queue may have moved the sink offset past records that the sink had lost.
+        # Another copy of this queue may have written the sink's last record. If the sink had lost
+        # records of this queue before that write, its offset no longer reveals the loss.
         if found.has_sent and is_foreign(facts, found):
             yield Problem(Reason.FOREIGN, found.last), ["skip"]
         yield from ((problem, _EITHER) for problem in found.gone)
@@ -321,12 +350,16 @@ def _ambiguities(facts: Facts, found: Probe) -> Iterator[tuple[Problem, Sequence
 
 
 def unused_sink(before: State, state: State) -> Problem:
-    """Describe a new address or name under which the sink has no records from this queue."""
+    """Return the error for a new sink address or queue name that has no records of this queue."""
     return Problem(Reason.UNUSED, ("name" if before.name != state.name else "address",))
 
 
 def gone(base: Base, uuid: str) -> Problem:
-    """Describe the loss of the records in `base`. `uuid` is the queue's current UUID."""
+    """Return the error that says that the records sent under the name `base.name` are gone.
+
+    `uuid` is the queue's current UUID. If `base.uuid` differs, the error adds that the records were
+    sent before the queue was restored from a backup.
+    """
     return Problem(Reason.GONE if base.uuid == uuid else Reason.GONE_BEFORE_RESTORE, (base.name,))
 
 
@@ -353,7 +386,9 @@ def is_foreign(facts: Facts, found: Probe) -> bool:
         return False
     ledger, state, position = facts.ledger, found.state, position_of(found.last)
     if facts.before.origin == state.origin and any(a < position <= b for a, b in facts.retracted):
-        return False  # A failover has brought back a record that this queue sent.
+        # This queue did send the record, and later removed it from the ledger, for example as lost.
+        # A failover has brought it back.
+        return False
     if position <= ledger.confirmed:
         # Even below the confirmed offset, the ledger may show that this queue never sent the item.
         # A copy of the queue may then have sent it. Skip this test for logd, whose offset is only
@@ -396,17 +431,20 @@ def _assess(
     if switched:
         missing, skips = before.missing, bool(found.bases) and not found.bases[-1].uuid
         if before.in_doubt and (skips or (before.sink != found.state.sink and not in_doubt)):
-            # The previous sink reported a possible loss, which can no longer be checked.
+            # The previous sink reported a possible loss, and the forwarder can no longer find out
+            # which records were affected. Assume that all confirmed records were.
             missing = max(missing, ledger.count_missing(0))
         if skips:  # The operator chose to skip the acked items.
             report = report._replace(skips=bool(missing))
         elif not (facts.has_split_history or before.in_doubt):
-            missing = 0  # The new sink's offset shows exactly which records it lacks.
+            # No sink can have later records without the earlier ones, so the new sink's offset
+            # shows exactly which records must be resent.
+            missing = 0
         else:  # The new sink may have later records and still lack those that the old one lacked.
             hidden = max(0, missing - found.count_missing(ledger, facts.possibly_sent))
             missing = hidden if resend else 0
             report = report.overtaken() if missing else report
-        # The count is only an upper bound, because another sink may have the records.
+        # `missing` is only an upper bound on the loss, because another sink may have those records.
         loss = loss._replace(lost=loss.lost + missing, exact=False)
     if watched := found.review_watches(ledger)[0]:
         loss, report = loss._replace(lost=loss.lost + watched, exact=False), report.recounted()
@@ -419,9 +457,9 @@ def _assess(
 def adopt(
     facts: Facts, found: Probe, unproven: Sequence[Range]
 ) -> tuple[list[Change], Position, State]:
-    """Work out how to update the ledger and the state so that they describe the open sink.
+    """Work out how to update the ledger and the state file's header to match the open sink.
 
-    Return the changes to the ledger, its new confirmed position, and the new state.
+    Return the changes to the ledger, its new confirmed position, and the new header.
 
     `unproven` has the ranges of queued items that the sink may lack although it has later ones.
     """
@@ -433,10 +471,11 @@ def adopt(
     changes: list[Change] = []
     before, ledger, possibly_sent = facts.before, facts.ledger.copy(), facts.possibly_sent
     foreign = is_foreign(facts, found)
-    # Take the loss counts from `before`. logd's sink can increase them while it is being probed,
-    # so those in `found.state` may be out of date.
+    # Take `lost` and `unreported` from `before`. logd can increase these counts while its output
+    # file is being examined, and `found.state` was copied before that.
     state = found.state._replace(lost=before.lost, unreported=before.unreported, in_doubt=0)
-    if before.origin < state.origin:  # The queue was just restored, so its new UUID is unused.
+    # The queue was just restored, so no batch has passed over an item under its new UUID.
+    if before.origin < state.origin:
         state = state._replace(passed=0)
     confirmed = position_of(state.offset)
     if foreign or before.origin < state.origin or confirmed < ledger.confirmed:
@@ -453,26 +492,28 @@ def adopt(
     for each in unproven:
         if (change := ledger.weaken(*each, Kind.SUMMARY)).spans:
             apply(change)
-    # After a rollback of the queue, the sink has a higher count of lost items than the queue. Adopt
-    # the sink's count, so that the next run does not report the same loss again. Leave out
-    # `forgotten`, which is added when the caller counts the loss that decide() returned.
+    # The sink stores a copy of the count of lost items (`found.counted`). After a rollback of the
+    # queue, that copy is higher than `state.lost`. Raise `state.lost` to match, so that the next
+    # run does not report the same loss again. Subtract `found.forgotten`, because the caller adds
+    # that number when it applies `Outcome.loss`.
     if found.counted > state.lost or found.forgotten:
         state = state._replace(lost=max(state.lost, found.counted - found.forgotten))
-        # Mark the items that the sink lists as omitted as only partly sent, so that the next run
-        # does not count them as lost again. For logd, which compares only the totals of lost items,
-        # marking them as probably sent is enough.
+        # The sink lists the items in `found.omitted` as missing. Change their ledger entries to
+        # `Kind.SUMMARY` (not known to be sent), so that the next run does not count them as lost
+        # again. `Kind.PRESUMED` is enough for logd, which compares only the totals of lost items.
         for each in found.omitted:
             apply(ledger.weaken(*each, Kind.PRESUMED if facts.is_logd else Kind.SUMMARY))
     return changes, ledger.confirmed, state
 
 
 def confirm(state: State, ledger: Ledger, position: Position, receipt: int) -> State:
-    """Return the state to save for a sink whose last record is now at `position`.
+    """Return the state file's new header, given that the sink's last record is at `position`.
 
-    Call this function before `ledger.advance()`, because it needs the old confirmed position.
+    `receipt` is the sink's current value for detecting a loss. Call this function before
+    `ledger.advance()`, because this function needs the old confirmed position.
     """
-    # If the sink has lost confirmed records, save that fact by invalidating the receipt. The sink
-    # might not detect the loss again after other clients write to it.
+    # If the sink has lost confirmed records, flag the receipt so that the next run knows of the
+    # loss. Writes by other clients could raise the sink offset again and hide the loss.
     receipt = invalidated(receipt) if position < ledger.confirmed else receipt
     sent = state.sent + count_possible(ledger.between(ledger.confirmed, position))
     epoch, seq = offset_of(max(ledger.confirmed, position))
@@ -481,7 +522,10 @@ def confirm(state: State, ledger: Ledger, position: Position, receipt: int) -> S
 
 
 def count_lost(state: State, ledger: Ledger, lost: int) -> State:
-    """Return `state` updated for `lost` records that were just removed from `ledger` as lost."""
+    """Return a copy of the header `state` that counts `lost` more records as lost.
+
+    The caller must already have removed those records from `ledger`.
+    """
     epoch, seq = offset_of(ledger.confirmed)
     state = state._replace(epoch=epoch, seq=seq, missing=ledger.count_missing(ledger.sink))
     # Reset `offered`, the offset of the last item that may have been sent. After a power cut, the

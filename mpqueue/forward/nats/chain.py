@@ -29,13 +29,17 @@ from mpqueue._model.forwarding.ledger import Kind, Sent, offset_of
 from mpqueue._model.offset import Offset
 
 GAP_SEARCH_LIMIT = 8192
-"""The maximum number of messages to search for a missing one. A batch must be smaller."""
+"""The maximum number of messages to read in a search for a gap. A batch must have fewer."""
 
 _RANGES_MAX = 64  # `locate_removal()` examines at most this many removed ranges, to stay fast.
 
 
 class Link(NamedTuple):
-    """The offset of a message's predecessor, its own offset, and its stream sequence number."""
+    """A stored message's place in the chain of messages that name their predecessors.
+
+    `offset` is the (epoch, seq) of the message's item, and `after` is that of the item sent before
+    it. `seq` is the message's stream sequence number.
+    """
 
     after: Offset
     offset: Offset
@@ -47,12 +51,13 @@ class Link(NamedTuple):
     def corrected(self, sent: Sent) -> Link:
         """Return this link with `after` set to the last item that was sent before this message.
 
-        `sent` is `Source.sent`. The link changes only if the ledger lists a sent item between
-        `after` and `offset`.
+        `sent` is `Source.sent`, which returns the ledger's entries for a range of items. The link
+        changes only if the ledger lists a sent item between `after` and `offset`.
 
         For example, after item 5 is counted as lost, item 6 names item 4 as its predecessor, so the
-        chain has no gap. If the queue's disk is then rolled back, the record of the loss is gone.
-        The ledger still lists item 5 as sent, so the corrected link reveals the gap again.
+        chain has no gap. If the queue's disk is then rolled back, the forwarder no longer knows
+        that item 5 was lost. The ledger still lists item 5 as sent, so the corrected link reveals
+        the gap again.
         """
         if self.after[1] + 1 == self.offset[1]:
             return self
@@ -176,7 +181,7 @@ def end_of_chain(
     """
     # The oldest message in `links` names a predecessor that was not read. Assume that the
     # predecessor was stored only if the server confirmed it, or if it is too old to belong to the
-    # last batch. Only that batch can have been stored in part.
+    # last batch that was sent. The server can have stored only that batch incompletely.
     if (linked := confirmed in links.values()) or intact:
         contiguous = max(contiguous, confirmed)
     if not linked and links and (min(links) < confirmed or len(links) >= GAP_SEARCH_LIMIT):

@@ -35,19 +35,22 @@ from mpqueue.forward.nats import marker
 from mpqueue.forward.nats.retention import stores_subject
 from mpqueue.forward.record import Source
 
-# The oldest NATS version that was tested to support resetting a consumer, and to lower a consumer's
-# position only in a reset. NATS 2.9 also lowers it if a redelivered message is too large for a pull
-# request.
+# The oldest NATS version in which, according to tests, a consumer can be reset, and only a reset
+# moves a consumer back to a lower stream sequence number. NATS 2.9 also moves a consumer back if a
+# redelivered message is too large for a pull request.
 _MODERN = (2, 15)
 
 
 class Skip(NamedTuple):
-    """A range (after, last] in which a consumer skipped messages that were still stored."""
+    """A range of stream sequence numbers in which a NATS consumer skipped stored messages.
+
+    The range excludes `after` and includes `last`.
+    """
 
     after: int
     last: int
     missed: int  # At least this many of the skipped messages have still not been delivered.
-    stored: int  # The number of messages in the range at the last check.
+    stored: int  # The number of messages that the stream stored in the range at the last check.
 
 
 class Progress(NamedTuple):
@@ -55,31 +58,35 @@ class Progress(NamedTuple):
 
     name: str
     deliveries: int
-    # The position minus `deliveries`. This is the number of messages that the consumer has skipped,
-    # minus the number of redeliveries.
+    # The consumer's `position` minus `deliveries`. This equals the number of messages that the
+    # consumer has skipped, minus the number of its redeliveries.
     skipped: int
     ahead: int  # The number of removed messages with sequence numbers above `position`.
-    # The part of `ahead` that is assumed to have had the queue's subject. If the stream has only
-    # that subject, it equals `ahead`. Otherwise, it counts only the removed messages between the
-    # consumer's position and the stream's oldest message.
+    # How many of the removed messages that `ahead` counts are assumed to have had the queue's
+    # subject. If the stream has only that subject, all of them are. Otherwise, only those between
+    # the consumer's `position` and the stream's oldest message are.
     own_ahead: int
-    # An upper bound on the messages after `position` that the consumer will skip, because they were
-    # removed or do not match its subject filter.
+    # An upper bound on the number of messages after `position` that the consumer will skip, because
+    # they were removed or do not match the consumer's subject filter.
     may_skip: int
     in_memory: bool  # Whether a server restart can return the consumer to the oldest message.
-    start: int  # The sequence number before the stream's oldest message.
+    start: int  # The stream's first sequence number minus 1, or 0 for a new stream.
     # Whether the consumer seems to have acked as many messages as were removed up to `position`. If
     # not, a message may have been removed before the consumer acked it.
     settled: bool
     filtered: bool  # Whether the consumer receives only some of the stream's subjects.
     durable: bool
     from_start: bool  # Whether the consumer seems to have started at the oldest message or earlier.
-    # A lower bound on the stored messages after `position` that do not match the subject filter.
+    # A lower bound on the number of stored messages after `position` that the consumer's subject
+    # filter excludes.
     excluded: int = 0
-    # The ack floor, or 0 if it proves nothing because the consumer may have started mid-stream.
+    # The consumer's ack floor: the stream sequence number up to which every message is acked or
+    # removed. It is 0 if the consumer may have started in the middle of the stream, because the ack
+    # floor then does not prove that the earlier messages were acked.
     floor: int = 0
     above_floor: int = 0  # The number of messages after the ack floor that were already removed.
-    skip: Sequence[int] = ()  # The fields of a `Skip`, if there is one.
+    # The fields of a `Skip` if the consumer has skipped messages that are still stored, or else ().
+    skip: Sequence[int] = ()
 
     @property
     def position(self) -> int:
@@ -88,48 +95,64 @@ class Progress(NamedTuple):
 
 
 Consumers = Mapping[str, Progress]
-"""The progress of each consumer. Each key is the string "NAME CREATION_TIME FILTERS"."""
+"""The counters of each NATS consumer, keyed by the string "NAME CREATION_TIME FILTERS"."""
 
 
 class Baseline(NamedTuple):
-    """The observations of the last completed check, with which the next check is compared."""
+    """The counters of a stream and its NATS consumers, as read by the last completed check.
+
+    The next check (call of `last_offset()`) compares them with the current values to find out which
+    messages have disappeared.
+    """
 
     consumers: Consumers = {}
     # The stream's last sequence number, increased by one for each message sent after the check.
     last_seq: int = 0
     removed: int = 0  # The number of messages that the stream had removed.
     oldest: float = 0  # The Unix time of the stream's oldest message.
-    leader: str = ""  # The stream's leader, and the time of its election if the server reports it.
+    # The name and election time of the stream's leader. The field is "" if the server reported no
+    # election time, or if the check found a gap.
+    leader: str = ""
     size: int = 0  # The stream's size in bytes.
     size_seq: int = 0  # The stream's last sequence number when `size` was read.
-    reason: str = ""  # Why a later check suspected a loss and stopped the forwarder, or "".
+    # If a check has stopped the forwarder since this baseline was taken, the reason why that check
+    # suspected a loss. Otherwise "".
+    reason: str = ""
     first_seq: int = 0  # The stream's first sequence number.
-    lost: int = 0  # A hash of the leader's id and its list of lost messages.
-    # The stream's size limits, if lowering them would remove messages, as it does before NATS 2.15.
+    # A hash of the leader's server id and of the messages that the leader lists as lost.
+    lost: int = 0
+    # The stream's `max_msgs` and `max_bytes`, if lowering them would remove messages although
+    # `discard` is "new". That happens before NATS 2.15.
     limits: Mapping[str, int] = {}
-    replicas: Mapping[str, Any] = {}  # The state of `Servers.track_restarts()`, by replica name.
+    # Each replica's server id and restarts, by replica name. See `Servers.track_restarts()`.
+    replicas: Mapping[str, Any] = {}
     # A lower bound for the number of messages in the subject. Each send increases it.
     stored: int = 0
     # The queue's sequence number of the newest item that had been sent at the time of the check.
     last_item: int | None = None
     removed_end: int = 0  # The subject's newest removed message has at least this sequence number.
-    # The ranges of messages that could not be read back since this check. See `nats.readback`.
+    # The ranges (start, stop) of stream sequence numbers whose messages the sink has failed to read
+    # since this baseline was taken. See `nats.readback`.
     unreadable: Sequence[Sequence[int]] = ()
     corrupt: bool = False  # Whether a message was unreadable, but was not listed as removed.
-    # The subject's newest message, as the fields of a `gaps.Anchor`. It is empty if an earlier
-    # version of mpqueue saved the baseline.
+    # The subject's newest message, as the fields of a `gaps.Anchor`. The sequence is empty if an
+    # earlier version of mpqueue saved the baseline.
     anchor: Sequence[Any] = ()
     group: str = ""  # The name of the stream's Raft group, if it is known.
-    missed: int = 0  # The number of undelivered messages that was reported along with `reason`.
+    # The number of undelivered messages that was reported in the same error as `reason`.
+    missed: int = 0
 
     @property
     def findings(self) -> dict[str, Any]:
-        """The signs of corruption, by field name, or {}. They are saved even if a check fails."""
+        """The fields `unreadable` and `corrupt` as a dict, or {} if neither shows any corruption.
+
+        The sink saves these two fields even if its check of the stream fails.
+        """
         fields = {"unreadable": self.unreadable, "corrupt": self.corrupt}
         return fields if any(fields.values()) else {}
 
     def caught_up(self, source: Source) -> Baseline:
-        """Return this baseline, updated to count the messages confirmed after it was saved."""
+        """Return a copy whose `last_seq` and `stored` count the items confirmed since the check."""
         if not source.confirmed or source.receipt <= 0 or self.last_item is None:
             return self
         item = max(self.last_item, source.confirmed[1])
@@ -137,14 +160,14 @@ class Baseline(NamedTuple):
         return self.after_send(sent)._replace(last_item=item)
 
     def after_send(self, messages: int) -> Baseline:
-        """Return the baseline after this number of messages has been added to the subject."""
+        """Return a copy that counts `messages` newly sent messages in `last_seq` and `stored`."""
         return self._replace(last_seq=self.last_seq + messages, stored=self.stored + messages)
 
 
 class Snapshot(NamedTuple):
-    """The observations of the stream at the current check."""
+    """The stream's counters, settings and removed messages, as read by the current check."""
 
-    state: Any  # The stream's state before the consumers were listed.
+    state: Any  # The stream's `StreamState` (its counters), read before the consumers were listed.
     # The sorted sequence numbers of the removed messages after `state.first_seq`, or None if they
     # are unknown.
     deleted: Sequence[int] | None
@@ -153,14 +176,19 @@ class Snapshot(NamedTuple):
     version: tuple[int, ...]
     subject: str
     end: int  # An upper bound for the sequence numbers of the subject's messages.
-    # For each consumer's subject filter, the stream's state with the message count of each matching
-    # subject. These states are read after `state`.
+    # Maps a consumer's subject filter to the "state" field of a STREAM.INFO response for that
+    # filter. The field has the number of messages in each matching subject. These responses are
+    # newer than `self.state`.
     matching: Mapping[str, Any] = {}
-    own_removed: int = 0  # The subject has had at least this many removals since the last check.
+    # A lower bound on the number of the subject's messages removed since the last check.
+    own_removed: int = 0
     removed_end: int = 0  # The subject's newest removed message has at least this sequence number.
 
     def count_excluded(self, filters: Sequence[str], position: int) -> int:
-        """Count the stored messages after `position` that no filter matches (a lower bound)."""
+        """Return a lower bound on the number of stored messages that a consumer's filters exclude.
+
+        Only the messages after the stream sequence number `position` are counted.
+        """
         state, count = self.state, 0
         if filters == [self.subject]:
             count = state.last_seq - max(self.end, position, state.first_seq - 1)
@@ -184,8 +212,11 @@ class Finding(NamedTuple):
     """What one consumer's counters show about the messages removed since the previous check."""
 
     name: str
-    acked: bool  # Whether the previous check proved that the consumer had acked all these messages.
-    plausible: bool  # Whether the counters are consistent with normal consumption.
+    # Whether the consumer's ack floor at the previous check proves that it had acked every message
+    # that has been removed since then.
+    acked: bool
+    # Whether the consumer's counters suggest that it processed the removed messages.
+    plausible: bool
     missed: int  # A lower bound for the number of messages that the consumer never received.
     reset: bool  # Whether the consumer may have been reset, which makes `missed` meaningless.
     # Whether the application is assumed to rely on this consumer. See `rank()` in `compare()`.
@@ -193,12 +224,12 @@ class Finding(NamedTuple):
 
 
 def load_baselines(text: str) -> dict[str, Baseline]:
-    """Parse the JSON that stores the last check's observations by subject. Return {} if invalid."""
+    """Parse the saved JSON that maps each subject to its `Baseline`. Return {} if it is invalid."""
     try:
         return {
             subject: Baseline({key: Progress(*each) for key, each in consumers.items()}, *rest)
             for subject, (consumers, *rest) in json.loads(text).items()
-            if subject != "postgres"  # The PostgreSQL sink adds this key and keeps the others.
+            if subject != "postgres"  # The PostgreSQL sink stores its own data in this JSON.
         }
     except (ValueError, TypeError, AttributeError):
         return {}
@@ -248,9 +279,9 @@ def read_progress(listed: Any, stream: Snapshot, before: Baseline) -> Consumers:
         key = " ".join([each["name"], each["created"], *filters])
         above_floor = stream.removed_above(floor)
         if removed != stream.removed_after:
-            # A message was removed during this check, which may have raised the ack floor without
-            # an ack. Save the previous check's `floor` and `above_floor` instead, so that the next
-            # check does not take the raised floor as proof of an ack.
+            # A message was removed during this check. A removal can raise the consumer's ack floor
+            # without an ack. Save the previous check's `floor` and `above_floor` instead, so that
+            # the next check does not take the raised floor as proof of an ack.
             old = before.consumers.get(key)
             kept = (old.floor, old.above_floor) if old and old.floor <= floor else (0, 0)
             floor, above_floor = kept
@@ -287,9 +318,9 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
     )
 
     def rank(old: Progress | None, new: Progress) -> tuple[bool, bool, bool, bool]:
-        # The application is assumed to rely on the consumers with the highest rank. A durable
-        # consumer without deliveries ranks lowest, but only if another consumer is processing the
-        # messages (`served`).
+        # Estimate how likely the application is to rely on this consumer. The consumers with the
+        # highest result are the main ones (`Finding.main`). A durable consumer without deliveries
+        # ranks lowest, but only if another consumer is processing the messages (`served`).
         unused = served and new.durable and not new.deliveries
         # A new consumer without deliveries ranks lower, because its counters say nothing about the
         # removed messages. Make an exception if an earlier consumer has disappeared, because the
@@ -311,9 +342,9 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
         # A consumer cannot miss more messages than were removed. If `missed` is higher than that,
         # assume that the consumer was reset.
         excess = missed > max(0, stream.removed_after - before.removed)
-        # Before NATS 2.15, however, purging the subject can make a consumer skip more messages than
-        # were removed. If such a server has removed messages of the subject, assume a reset only if
-        # the consumer is stored in memory.
+        # Before NATS 2.15, purging the subject can also make a consumer skip more messages than
+        # were removed. If such a server has removed messages of the subject, a high `missed`
+        # therefore indicates a reset only for a consumer that is stored in memory.
         excess &= stream.version >= _MODERN or new.in_memory or stream.own_removed <= 0
         reset = old is not None and (excess or _has_restarted(old, new))
         acked = old is not None and not (missed or reset) and _had_acked(old, stream)
@@ -326,15 +357,16 @@ def compare(before: Baseline, now: Consumers, stream: Snapshot) -> list[Finding]
 
 
 def remember_skips(before: Baseline, now: Consumers, stream: Snapshot) -> Consumers:
-    """Return `now` with a `Skip` for each consumer that skipped messages that are still stored.
+    """Return a copy of `now`, with `skip` set for each consumer that skipped stored messages.
 
-    Those messages are not lost yet. If they are removed later, `compare()` reports them as missed.
+    `now` has the current counters of all consumers. The skipped messages are not lost while the
+    stream stores them. If they are removed later, `compare()` reports them as missed.
     """
     result, removed = dict(now), max(0, stream.removed_after - before.removed)
     for key, new in now.items():
         old = _find_earlier(before, key, new)
         if (skip := _earlier_skip(old, new)) and _may_be_removed(skip, stream):
-            skip = None  # compare() reports this removal in the current check.
+            skip = None  # Forget this range, because compare() already reports its removal.
         missed = _count_missed(before, old, new, stream) - removed
         if missed > 0 and new.durable and new.deliveries and not (old and _has_restarted(old, new)):
             if old and stream.version >= _MODERN and _may_have_been_reset(old, new):
@@ -365,7 +397,12 @@ def locate_skips(before: Baseline, now: Consumers, stream: Snapshot) -> range:
 
 
 def without_resent(now: Consumers, seq: int) -> Consumers:
-    """Return `now` without the skipped ranges after the message `seq`, which will be resent."""
+    """Return a copy of the consumers' counters, with `skip` cleared if its range is after `seq`.
+
+    `seq` is the stream sequence number of the last message before a gap. The sink is about to
+    resend the items that follow that message, so it no longer matters that a NATS consumer skipped
+    their earlier copies.
+    """
     return {
         key: each._replace(skip=()) if each.skip and Skip(*each.skip).after >= seq else each
         for key, each in now.items()
@@ -373,27 +410,28 @@ def without_resent(now: Consumers, seq: int) -> Consumers:
 
 
 def _earlier_skip(old: Progress | None, new: Progress) -> Skip | None:
-    """Return the `Skip` that the last check saved for a consumer, or None if it saved none.
+    """Return the range of skipped messages that the last check saved for a consumer, or None.
 
-    The result's `missed` is reduced by the skipped messages that the consumer may have received
-    since that check.
+    `old` and `new` are the consumer's counters at the last and current checks. The result's
+    `missed` is reduced by the number of skipped messages that the consumer may have received
+    between the two checks.
     """
     if not old or not old.skip:
         return None
     skip = Skip(*old.skip)
     if _has_restarted(old, new) and new.skipped < skip.last:
         return skip._replace(missed=0)
-    # `skipped` decreases both when a skipped message is delivered late and when a message is
-    # redelivered. Assume the former, so that `missed` remains a lower bound.
+    # The counter `skipped` decreases both when a skipped message is delivered late and when a
+    # message is redelivered. Assume a late delivery, so that `missed` remains a lower bound.
     late = max(0, old.skipped - new.skipped)
     return skip._replace(missed=max(0, skip.missed - late))
 
 
 def _may_be_removed(skip: Skip, stream: Snapshot) -> bool:
-    """Return whether the messages removed since the last check may include a skipped one."""
-    # `expected` is the number of messages that the skipped range must still have. With `limits`
-    # retention, that is every message that it had at the last check. With any other retention, acks
-    # remove messages, so only the undelivered ones must remain.
+    """Return whether a message in the range `skip` may have been removed since the last check."""
+    # `expected` is the number of messages that the range still has if no skipped message was
+    # removed. With `limits` retention, that is the number that it had at the last check. With any
+    # other retention, acks remove messages, so only the undelivered ones are expected to remain.
     expected = skip.stored if stream.settings["retention"] == "limits" else max(1, skip.missed)
     return stream.own_removed > 0 and stream.stored_between(skip.after, skip.last) < expected
 
@@ -401,12 +439,15 @@ def _may_be_removed(skip: Skip, stream: Snapshot) -> bool:
 def _include_new_consumers(
     findings: list[Finding], pairs: Sequence[tuple[Progress | None, Progress]], stream: Snapshot
 ) -> list[Finding]:
-    """Return the findings with an updated `missed` for the consumers created since the last check.
+    """Return a copy of `findings` in which `missed` is also estimated for each new consumer.
 
-    A new consumer has no earlier counters to compare. Its count is therefore derived from the older
-    consumers on which the application relies (`Finding.main`). For example, if each of them missed
-    at least 10 removed messages, and the new consumer can have received only 3 removed messages,
-    then it missed at least 7. `pairs` has the counters (old, new) for each finding.
+    A consumer that was created since the last check has no earlier counters to compare. The number
+    of messages that it missed is therefore derived from the older consumers on which the
+    application relies (`Finding.main`). For example, if each of those missed at least 10 removed
+    messages, and the new consumer can have received only 3 removed messages, then the new consumer
+    missed at least 7.
+
+    `pairs` has each consumer's counters at the last and current checks, in the order of `findings`.
     """
     both = list(zip(findings, pairs, strict=True))
     earlier = (0 if each.reset else each.missed for each, (old, _) in both if old and each.main)
@@ -421,7 +462,10 @@ def _include_new_consumers(
 
 
 def _find_earlier(before: Baseline, key: str, new: Progress) -> Progress | None:
-    """Return a consumer's progress at the last check, even if its filter was edited since then."""
+    """Return a consumer's counters at the last check, or None if that check did not list it.
+
+    The consumer is found even if its subject filter, which is part of `key`, has been edited.
+    """
     if key in before.consumers:
         return before.consumers[key]
     for earlier, old in before.consumers.items():
@@ -433,7 +477,10 @@ def _find_earlier(before: Baseline, key: str, new: Progress) -> Progress | None:
 
 
 def _had_acked(old: Progress, stream: Snapshot) -> bool:
-    """Return whether, at the last check, the consumer had acked all messages removed since then."""
+    """Return whether the last check proves that a consumer acked every message removed since.
+
+    `old` has the consumer's counters at that check.
+    """
     unchanged = stream.deleted is not None and stream.removed_above(old.floor) == old.above_floor
     return old.floor > 0 and (unchanged or old.floor >= stream.end)
 
@@ -475,10 +522,11 @@ def _may_have_been_reset(old: Progress, new: Progress) -> bool:
 
 
 def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream: Snapshot) -> int:
-    """Return a lower bound on the messages that were removed before a consumer received them.
+    """Return a lower bound on the number of the subject's messages that a consumer has missed.
 
-    Only the subject's messages that were removed since the previous check count. `old` and `new`
-    are the consumer's counters at the previous and current checks. A negative result means 0.
+    A message is missed if the consumer skipped it, or if it was removed before the consumer reached
+    it. Only the messages missed since the previous check count. `old` and `new` are the consumer's
+    counters at the previous and current checks. Treat a negative result as 0.
     """
     if not old:
         # Find out whether an earlier check took place. `last_seq` alone does not show that, because
@@ -492,8 +540,8 @@ def _count_missed(before: Baseline, old: Progress | None, new: Progress, stream:
         return 0 if new.deliveries or new.filtered else new.start - new.skipped
     expected = old.may_skip
     if old.filtered or new.filtered:
-        # A filtered consumer is also expected to skip new messages that have other subjects. Its
-        # position was read after the stream's state, and so can exceed the stream's `last_seq`.
+        # A filtered consumer is also expected to skip new messages that have other subjects. The
+        # consumer's position was read later than `stream.state`, and so can exceed its `last_seq`.
         last_seq = max(stream.state.last_seq, new.position)
         expected = max(0, expected + max(0, last_seq - before.last_seq) - new.excluded)
     skipped = new.skipped - old.skipped

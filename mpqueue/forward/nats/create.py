@@ -77,10 +77,11 @@ async def create_stream(js: Any, replicas: int, version: tuple[int, ...], subjec
 
 
 async def await_leader(js: Any, stream: str) -> None:
-    """Wait up to the timeout until a cluster's stream has a leader.
+    """Wait until a clustered stream has a leader, and raise if the timeout of `js` passes first.
 
-    While another client creates the stream, the cluster already lists it. A request about it may
-    nevertheless be dropped, or be answered with "not found" or by a replica that is not the leader.
+    While another client creates the stream, the cluster already lists it. A request about the
+    stream may nevertheless be dropped, be answered with "not found", or be answered by a replica
+    that is not the leader.
     """
     client, deadline, ready = js._nc, monotonic() + js._timeout, asyncio.Event()
     if not client._server_info.get("cluster"):

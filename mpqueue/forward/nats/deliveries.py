@@ -43,10 +43,11 @@ class Stream(NamedTuple):
 
     subject: str
     state: Any
-    stored: int  # The number of messages that the subject had in that state.
+    stored: int  # The number of messages in the queue's subject when `state` was read.
     settings: Any
     version: tuple[int, ...]
-    times: tuple[float, float]  # The result of `retention.message_times()`.
+    # The Unix time of the stream's oldest message (a lower bound), and the current Unix time.
+    times: tuple[float, float]
     max_payload: int
     new_leader: bool  # Whether the leader differs from the one in the receipt.
     had_election: bool  # Whether any leader, even the same one, was elected since the last check.
@@ -59,20 +60,21 @@ class Stream(NamedTuple):
 
 
 class _SubjectCounts(NamedTuple):
-    removed: int  # See `Snapshot.own_removed`.
-    removed_end: int  # See `Snapshot.removed_end`.
+    removed: int  # At least this many of the subject's messages were removed since the last check.
+    # A lower bound for the stream sequence number of the subject's newest removed message.
+    removed_end: int
 
 
 @dataclass(frozen=True)
 class DeliveryCheck:
-    """One comparison of a stream's removals with the progress of its consumers."""
+    """Finds out whether the NATS consumers received the messages removed since the last check."""
 
     stream: Stream
     source: Source
     messages: Messages
     removals: Removals
-    # This function returns None if the consumers cannot be listed now. Its argument is whether to
-    # wait for a consumer that does not respond.
+    # A function that returns the descriptions of the stream's consumers, or None if they cannot be
+    # listed now. Its argument is whether to wait for a consumer that does not respond.
     list_consumers: Callable[[bool], Awaitable[Any]]
     read_state: Callable[[], Awaitable[Any]]
     warn: Callable[[str], None]
@@ -80,17 +82,17 @@ class DeliveryCheck:
     async def run(
         self, before: Baseline, saved: Receipt, seen: Evidence, *, changed: bool, first_check: bool
     ) -> Baseline:
-        """Add the findings to `seen`, and return the observations to save for the next check.
+        """Record in `seen` whether messages were removed, and whether each consumer received them.
 
-        If the removals cannot be classified yet, return the previous observations, so that the next
-        check finds the same removals again.
+        Return the baseline for the next check. If the removals cannot be classified yet, return the
+        previous baseline, so that the next check finds the same removals again.
 
         Args:
-            before: The baseline of the last completed check.
-            saved: The last receipt.
-            seen: The evidence of the current check.
-            changed: Whether the total of removals differs from that in the receipt, and the queue
-                has sent messages to the stream.
+            before: The counters that the last completed check saved.
+            saved: The receipt at the start of this check.
+            seen: The signs of a loss that this check has found so far.
+            changed: Whether the stream's total of removed messages differs from that in the
+                receipt, and the queue has sent messages to the stream.
             first_check: Whether this is the first check after a connection or a restore. The
                 subject may then end with part of an interrupted batch.
         """
@@ -106,8 +108,8 @@ class DeliveryCheck:
         if (listed := await self.list_consumers(seen.elected)) is None:
             if changed:
                 self.warn(f"cannot yet verify {UNLISTED}")
-            # Leave the removal for the next check. After a change of leader, however, treat it as a
-            # possible loss now.
+            # Without the consumers' counters, leave any removed messages for the next check to
+            # classify. After a change of leader, however, treat them as a possible loss now.
             seen.removed = seen.elected
             return before
         end = await self._subject_end(saved, seen, listed)
@@ -127,7 +129,8 @@ class DeliveryCheck:
             seen.postponed = bool((before.removed - saved.removed) % REMOVED_MODULUS)
         if skipping and not seen.removed:
             if snapshot.removed_after != stream.removed:
-                return before  # The next check will classify the concurrent removal.
+                # A message was removed during this check, so let the next one decide.
+                return before
             for each in skipping:
                 self.warn(
                     f"the consumer {each.name} has skipped at least "
@@ -147,9 +150,10 @@ class DeliveryCheck:
         )
 
     async def _has_same_history(self, before: Baseline, seq: int) -> bool:
-        """Return whether the stream can be shown to be the one that confirmed the message `seq`.
+        """Return whether there is proof that the stream was not restored or rebuilt.
 
-        The stream must either still have that message, or be empty and report it as its last one.
+        `seq` is the stream sequence number of the last confirmed message. The stream must either
+        still have that message, or be empty and report that message's number and time as its last.
         """
         state = self.stream.state
         if before.anchor and not state.messages:
@@ -161,9 +165,10 @@ class DeliveryCheck:
         return bool(await self.messages.get(seq=seq))
 
     def _effective_settings(self, before: Baseline) -> dict[str, Any]:
-        """Return the stream's settings, without the limits that cannot have been reached.
+        """Return a copy of the stream's settings, with unreached size and age limits set to 0.
 
-        Only the time since the last check, whose baseline is `before`, is considered.
+        A limit is unreached if the stream cannot have hit it since the last check, whose counters
+        are in `before`. Such a limit cannot have removed any messages.
         """
         stream, last_seq = self.stream, self.stream.state.last_seq
         age_s = stream.times[1] - before.oldest
@@ -174,9 +179,9 @@ class DeliveryCheck:
     async def _count_subject(self, before: Baseline) -> tuple[Baseline, _SubjectCounts]:
         """Count the subject's messages removed since the last check, and locate the newest of them.
 
-        Return the last check's baseline, `before`, and those two results. If this queue was
-        restored from a backup, the returned baseline also counts the messages that the original
-        queue may have sent after the backup was made.
+        Return a pair (baseline, counts). The baseline is normally `before`, that of the last check.
+        If this queue was restored from a backup, the returned baseline also counts the messages
+        that the original queue may have sent after the backup was made.
         """
         stream, state, stored = self.stream, self.stream.state, self.stream.stored
         later = await self.read_state() if stored < before.stored else state
@@ -219,10 +224,11 @@ class DeliveryCheck:
         listed: Any,
         end: int,
     ) -> Snapshot:
-        """Return the stream's `Snapshot`. Call this method after listing the consumers.
+        """Collect the stream's counters and removed messages for the comparison with its consumers.
 
-        `listed` has the consumers' descriptions. `counts` comes from `_count_subject()`, and `end`
-        from `_subject_end()`.
+        Call this method after listing the consumers, because it reads the total of removed messages
+        again to detect a concurrent removal. `listed` has the consumers' descriptions. `counts`
+        comes from `_count_subject()`, and `end` from `_subject_end()`.
         """
         stream = self.stream
         after = await self.read_state() if listed else stream.state
@@ -237,7 +243,7 @@ class DeliveryCheck:
             removed_end=counts.removed_end,
         )
         if snapshot.removed_above(saved.seq - 1) > snapshot.removed_above(saved.seq):
-            # The confirmed message was removed, and it is known to have had this subject.
+            # The last confirmed message was removed, and it had the queue's subject.
             snapshot = snapshot._replace(removed_end=max(counts.removed_end, saved.seq))
         if listed and stream.removed != before.removed:
             # A consumer also skips the messages that its filter excludes, so count those.
@@ -253,8 +259,8 @@ class DeliveryCheck:
 
         The baseline `before` does not count the messages of that batch, so this method adds them
         and compares the consumers' counters again. After a reboot of the queue's machine, the
-        batch's size is unknown, so the result is False. The forwarder detects a loss in that case
-        by looking for the batch's messages in the stream.
+        batch's size is unknown, so the result is False. The forwarder then detects a loss by
+        looking for the batch's messages in the stream.
         """
         if not (last := await self.messages.last()):
             return False

@@ -50,7 +50,10 @@ _REMEDIES = {
 
 
 def is_from_leader(info: Any) -> bool:
-    """Return whether a stream's leader sent this description. A replica's may be out of date."""
+    """Return whether the stream's leader sent `info`, a STREAM.INFO response.
+
+    A response from another replica may be out of date.
+    """
     if info["config"]["num_replicas"] == 1 or not (cluster := info.get("cluster")):
         return True
     # In a new stream, a replica can respond although it names another leader or is still taking
@@ -62,13 +65,13 @@ def is_from_leader(info: Any) -> bool:
 
 
 def check_leader(info: Any) -> None:
-    """Raise unless a stream's leader sent this description."""
+    """Raise SinkUnavailable unless the stream's leader sent `info`, a STREAM.INFO response."""
     if not is_from_leader(info):
         raise SinkUnavailable(NO_LEADER)
 
 
 def check_numbers(stream: str, state: Any) -> None:
-    """Raise SinkRefused if a stream's sequence numbers make it unusable."""
+    """Raise SinkRefused if a stream's sequence numbers are inconsistent or exceed SEQ_MAX."""
     if (first := state.first_seq) > (last := state.last_seq) + 1:
         text = f"the stream {stream} begins at message {first} but ends at {last}"
         raise SinkRefused(f"{text}, so new messages would be unreadable; {RESTART}")

@@ -1,8 +1,8 @@
 """Classify missing NATS messages as consumed, possibly lost or unverified.
 
-The *evidence* is what the sink observes in one check, and `classify()` decides without any I/O. The
-verdict applies to all messages that have disappeared since the previous check, because NATS reports
-only totals.
+`Evidence` holds the signs of a loss that the sink has found in one check of the stream, and
+`classify()` turns them into a verdict without any I/O. The verdict applies to all messages that
+have disappeared since the previous check, because NATS reports only the total number of removals.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ class Verdict(Enum):
 
 
 def classify(seen: Evidence) -> tuple[Verdict, str]:
-    """Return the verdict and its reason, which is phrased to follow the word "because"."""
+    """Decide whether the messages that have disappeared were consumed or may be lost.
+
+    Return the verdict and its reason, which is phrased to follow the word "because".
+    """
     if seen.receipt == NO_EVIDENCE:
         return Verdict.POSSIBLY_LOST, "this is not the stream that the forwarder last checked"
     if not seen.receipt:
@@ -81,23 +84,34 @@ def classify(seen: Evidence) -> tuple[Verdict, str]:
 
 @dataclass
 class Evidence:
-    """The observations of one check of a stream."""
+    """The signs of a message loss, such as a restart, that one check of a stream has found.
 
-    receipt: int  # The saved receipt, 0 if there is none, or NO_EVIDENCE for another stream.
+    The sink fills in the fields during the check, and `classify()` evaluates them.
+    """
+
+    # The packed `Receipt`. It is 0 if none was saved, NO_EVIDENCE if it was saved for another
+    # stream, and otherwise negative if no message is confirmed or the last confirmed one is known
+    # to be lost.
+    receipt: int
     confirmed: Offset
     running: list[str]  # The ids of the stream's servers.
-    lowered: str  # The limits that were added or lowered since the previous check.
+    # Describes the stream's size limits that were added or lowered since the previous check, such
+    # as "max_msgs=100". It is "" if there are none.
+    lowered: str
     # Whether to assume that readers removed missing messages, even after a restart or an election.
     weak: bool
     # Whether the stream's Raft group has changed. That happens if the stream is scaled down to one
     # replica and up again. The other servers then delete their copies without restarting, so their
     # unchanged ids do not rule out a loss.
     new_group: bool = False
-    few_survivors: bool = False  # See `Servers.has_too_few_survivors()`.
+    # Whether the stream has five replicas, and at least three of them may have restarted.
+    few_survivors: bool = False
     has_sent: bool = False  # Whether any item was sent to the stream that the receipt describes.
     corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
-    lost: bool = False  # Whether the server reports a new loss.
-    forbidden: bool = False  # Whether messages disappeared although no reader can remove any.
+    # Whether the server has newly listed messages as lost, as after it finds a corrupt file.
+    lost: bool = False
+    # Whether messages have disappeared although the stream's settings forbid any removal.
+    forbidden: bool = False
     # Whether messages have disappeared since the last check, other than through a size or age limit
     # that the operator accepted with --allow-weak.
     removed: bool = False
@@ -106,10 +120,10 @@ class Evidence:
     # setting that discards messages, such as `max_age`.
     elected: bool = False
     # Whether the stream may have been restored or rebuilt while its servers kept running. A leader
-    # election is the only reliable trace of that. The field is set after an election if the stream
-    # also accepts other subjects and the last confirmed message is gone. The consumers' counters
-    # cannot rule out a loss then, because messages with other subjects may have taken the sequence
-    # numbers of the lost ones.
+    # election is the only reliable sign of such an event. The field is set after an election if the
+    # stream also accepts other subjects and the last confirmed message is gone. The consumers'
+    # counters cannot rule out a loss then, because messages with other subjects may have taken the
+    # sequence numbers of the lost ones.
     may_be_rebuilt: bool = False
     consumers: Sequence[Finding] = ()
     # The range of stream sequence numbers in which consumers have newly skipped stored messages.
@@ -119,14 +133,20 @@ class Evidence:
     unconfirmed_unread: bool = False
     # Whether a consumer has missed messages whose removal an earlier check could not classify.
     postponed: bool = False
-    earlier_reason: str = ""  # Why an earlier run stopped, if the operator has not yet responded.
-    earlier_missed: int = 0  # The value of `missed` in that run.
-    # Describes how the last confirmed message has moved or vanished, if it has.
+    # Why an earlier run of the forwarder stopped and asked for --acked. It is "" if no such
+    # question is pending.
+    earlier_reason: str = ""
+    # The number of undelivered messages that was reported along with `earlier_reason`.
+    earlier_missed: int = 0
+    # A phrase for error messages if the last confirmed message is no longer at its stream sequence
+    # number, for example because the stream now ends before that number. Otherwise "".
     displaced: str = ""
     replicas_in_doubt: bool = False  # Whether a replica may still use an old, unsafe setting.
     # Whether the stream's leader has every message, although the other replicas may lack some.
     leader_is_intact: bool = False
-    read: dict[int, Link] = field(default_factory=dict)  # The newest messages, by sequence number.
+    # The subject's newest messages, by stream sequence number. They are kept so that later searches
+    # in the same check need not read them again.
+    read: dict[int, Link] = field(default_factory=dict)
 
     @property
     def distrusted(self) -> bool:
@@ -182,7 +202,7 @@ class Evidence:
 
     @property
     def reason(self) -> str:
-        """The reason to suspect that a gap in the subject is a loss, for use in messages."""
+        """Why a gap in the subject may be a loss, phrased to follow "because" in an error."""
         if self.suspect:
             return classify(self)[1]
         return _find_fault(self) or "the stream's leader may have changed since the last check"
@@ -257,8 +277,8 @@ def _find_fault(seen: Evidence) -> str:
 def _describe_doubt(unproven: Sequence[Finding], elected: bool) -> str:
     """Explain why it is unknown whether the removed messages were processed.
 
-    `unproven` has the findings for the consumers that are not known to have acked those messages.
-    `elected` is true if the stream has a new leader.
+    `unproven` has a `Finding` for each NATS consumer that is not known to have acked those
+    messages. `elected` is true if the stream has a new leader.
 
     The text omits names and counts, so that the sink can recognize and suppress repeated warnings.
     """
@@ -274,7 +294,10 @@ def _describe_doubt(unproven: Sequence[Finding], elected: bool) -> str:
 
 
 def describe_gap(after: Offset) -> str:
-    """Say what a stream lacks, given the offset of the item before the gap or (0, 0)."""
+    """Return a phrase for an error or warning that says which items a stream lacks.
+
+    `after` is the offset of the last item before the gap, or (0, 0) if no such item is known.
+    """
     return f"has a gap after item {after[1]}" if any(after) else "lacks the queue's oldest items"
 
 

@@ -32,10 +32,13 @@ from mpqueue.forward.nats.messages import Messages
 from mpqueue.forward.record import Record
 
 VERSION = (2, 15)
-"""The oldest version whose fast batches were tested."""
+"""The oldest NATS version whose fast batches were tested."""
 
 Recall = Callable[[Sequence[Record]], Awaitable[list[int]]]
-"""Returns the stream sequence number under which this connection stored each record, or 0."""
+"""A function that asks the server for the stream sequence number of each record's message.
+
+The number is 0 unless the server remembers that it stored the record during this connection.
+"""
 
 _START, _APPEND, _COMMIT = range(3)
 _FLOW = 65535  # Ask for as few progress reports as possible, because they are not used.
@@ -51,7 +54,7 @@ class Totals(NamedTuple):
 
     @classmethod
     def of(cls, info: Any, subject: str) -> Totals:
-        """Extract the totals from a stream's description that is filtered by `subject`."""
+        """Extract the counters from `info`, a STREAM.INFO response filtered by `subject`."""
         state, is_shared = info["state"], info["config"]["subjects"] != [subject]
         in_subject = sum((state.get("subjects") or {}).values())
         return cls(state["last_seq"], state["last_seq"] - state["messages"], in_subject, is_shared)
@@ -71,12 +74,12 @@ class Responses:
         self._count = count
         self._failed = False
         self.last_seq = 0
-        """The stream sequence number in the confirmation of the whole batch, or 0 if it failed."""
+        """The stream sequence number of the last message, or 0 unless the batch is confirmed."""
 
     def add(self, reply_subject: str, response: Any) -> bool:
         """Record a response, and return whether the batch has ended."""
         self._failed |= "error" in response
-        if "type" in response:  # A report of progress or of an error. The batch's end follows.
+        if "type" in response:  # A progress or error report. A later response ends the batch.
             return False
         if response.get("count") == self._count and not self._failed:
             self.last_seq = response["seq"]

@@ -27,7 +27,7 @@ Gap = tuple[Offset, int]
 """The last message before a gap: its item's (epoch, seq), and its NATS stream sequence number."""
 
 AT_START: Gap = (NO_OFFSET, 0)
-"""A gap at the start of the subject, or at an unknown place."""
+"""The `Gap` value for a gap at the start of the subject, or at an unknown place."""
 
 _SHOWN = 10  # An error lists this many of the oldest gaps, and as many of the newest.
 
@@ -36,13 +36,17 @@ class Missing(NamedTuple):
     """The items that a subject lacks, as phrases for the operator."""
 
     items: str = ""
-    # A description of the gaps between stored messages, or "" if acks remove messages. --acked skip
-    # applies only while this text is unchanged. The text therefore omits the missing items before
-    # the oldest message, because their number grows whenever a reader purges the stream.
+    # A description of the gaps between stored messages, or "" if acks remove messages. The
+    # operator's --acked skip applies only while this text is unchanged. The text therefore omits
+    # the missing items before the oldest stored message, whose number grows whenever a reader
+    # purges the stream.
     extent: str = ""
 
     def with_missed(self, missed: int) -> Missing:
-        """Return a copy that also states how many messages the NATS consumers never received."""
+        """Return a copy whose phrases also say that the NATS consumers missed `missed` messages.
+
+        The phrases are unchanged if `missed` is 0.
+        """
         phrase = f"the consumers have missed at least {count(missed, 'message')}" if missed else ""
         return Missing(*(", and ".join(filter(None, (each, phrase))) for each in self))
 
@@ -53,7 +57,8 @@ def ask(source: Source, seen: Evidence, missing: Missing) -> str | None:
     The result is "skip", "resend", or None if the operator has made no choice that applies.
     """
     # An earlier --acked skip applies only while the description of the loss is unchanged. New
-    # corruption need not change the list of gaps, so mention it in that description.
+    # corruption may leave the list of gaps unchanged, so add it to the description. The operator
+    # then has to decide again.
     corruption = "the server cannot read or has lost some messages" * (seen.corrupt or seen.lost)
     choice = source.acked(Doubt.UNREAD, ", and ".join(filter(None, (missing.extent, corruption))))
     # If the stream's leader has every message but other replicas may not, accept only "skip". A
@@ -66,7 +71,10 @@ def ask(source: Source, seen: Evidence, missing: Missing) -> str | None:
 
 
 def _describe(gaps: Sequence[Sequence[Span]]) -> str:
-    """Describe gaps, each of which is given as the ledger's entries for its items."""
+    """Describe the missing items for an error message, or return "" if there are none.
+
+    Each element of `gaps` has the ledger's entries for the items in one gap.
+    """
     bounds = ((offset_of(spans[0].first)[1], offset_of(spans[-1].last)[1]) for spans in gaps)
     parts = [f"{first} to {last}" if first < last else f"{first}" for first, last in bounds]
     if (hidden := len(parts) - 2 * _SHOWN) > 1:
@@ -84,13 +92,15 @@ class Anchor(NamedTuple):
 
     seq: int
     time: str
-    item: int  # The queue's sequence number up to which the check has already handled all gaps.
+    # The queue's sequence number of the newest item that the check covered. A later search that
+    # starts at this anchor ignores the gaps up to that item.
+    item: int
 
 
 async def read_anchor(
     messages: Messages, last: Any, found: Offset | None, saved: Sequence[Any], verified: bool
 ) -> Anchor:
-    """Return the anchor to save for the next check.
+    """Return an `Anchor` for the subject's newest message, so a later check can detect a rollback.
 
     Args:
         messages: The subject's messages.
@@ -105,23 +115,27 @@ async def read_anchor(
     if verified and previous.seq == seq:  # The timestamp is known, so do not read it again.
         return previous._replace(item=item)
     # Only the timestamp distinguishes a message from a republished copy. If the timestamp is
-    # unknown, keep the previous anchor, which is always safe.
+    # unknown, keep the previous anchor, which only makes a later search start further back.
     time = await messages.time_of(seq)
     return previous if time == UNKNOWN_TIME else Anchor(seq, time, item)
 
 
 class _Run(NamedTuple):
-    """Consecutive messages, each of which is the predecessor of the next."""
+    """A series of a subject's messages in which each names the previous one as its predecessor."""
 
     first: Link
-    end: Gap  # The offset and sequence number of the last message.
-    # Whether the ledger lists a sent item between `first` and the predecessor in its header.
+    end: Gap  # The queue offset and stream sequence number of the series' last message.
+    # Whether the ledger lists an item as sent between `first` and the predecessor that the header
+    # of `first` names. Such an item is missing although the headers show no gap.
     passed_over: bool
 
 
 @dataclass(frozen=True)
 class GapSearch:
-    """The search for missing messages during one check of the stream. It never modifies `seen`."""
+    """The searches of a subject for missing messages during one check of the stream.
+
+    The searches read the signs of a loss in `seen`, but never modify them.
+    """
 
     messages: Messages
     source: Source
@@ -138,7 +152,10 @@ class GapSearch:
 
     @property
     def _ends_before_reboot(self) -> bool:
-        """Whether the subject's newest message is from an earlier epoch than the confirmed one."""
+        """Whether the subject's newest item has an earlier epoch than the last confirmed item.
+
+        A queue begins a new epoch when its machine is rebooted, for example.
+        """
         return self.messages.offset(self.last)[0] < self.seen.confirmed[0]
 
     @property
@@ -147,8 +164,8 @@ class GapSearch:
 
         For example, `last` is the stream's message 90, and at most 5 later items were confirmed. If
         the receipt says that the confirmed messages reached number 100, then 5 numbers are
-        unaccounted for, and the result is True. It is always False without a receipt, or after a
-        known loss.
+        unaccounted for, and the result is True. The result is always False without a receipt, or
+        after a known loss.
         """
         later = self.source.count_possible(
             self.messages.offset(self.last)[1], self.seen.confirmed[1]
@@ -170,9 +187,12 @@ class GapSearch:
         until: Offset,
         readers_remove: bool,
     ) -> Missing:
-        """Describe every gap up to the offset `until`, because --acked skip dismisses them all."""
+        """Describe all gaps up to the offset `until`, for the error that asks for --acked.
+
+        The first gap would not be enough, because --acked skip dismisses all of them.
+        """
         if self.seen.corrupt or self.seen.leader_is_intact:
-            return Missing()  # The messages that can be read do not show what is missing.
+            return Missing()  # Reading the leader's messages would not show which are missing.
         read_all = self._is_unlisted or self.saved.repaired or self.receipt < 0
         deleted = None if read_all or self.seen.lost else (await list_deleted())[1]
         sent = self.source.sent
@@ -196,7 +216,10 @@ class GapSearch:
         return (offset, seq) if offset and any(offset) else AT_START
 
     async def among_unconfirmed(self, confirmed: Offset | None) -> Gap | None:
-        """Return the first gap among the messages that this queue sent after `confirmed`."""
+        """Search the messages sent after `confirmed`, the offset of the last confirmed item.
+
+        Return the last message before the first gap among them, or None if there is no gap.
+        """
         end = confirmed or NO_OFFSET
         if not end < self.messages.offset(self.last) <= self.source.offered:
             return None
@@ -229,8 +252,9 @@ class GapSearch:
             rolled_back: Whether the subject has been found to end before the confirmed item.
             readers_remove: Whether the stream removes messages when they are acked.
         """
-        # If acks remove messages, breaks in the chain are normal. Only an item that the ledger
-        # lists and the chain leaves out then counts as a gap.
+        # If acks remove messages, it is normal for a message's predecessor to be missing. An item
+        # then counts as missing only if the ledger lists it as sent, but the next message names an
+        # earlier item as its predecessor.
         only_ledger = rolled_back and readers_remove
         if only_ledger and self._ends_before_reboot and self._has_too_few:
             return AT_START  # Readers may have removed the messages that would show the gap.
@@ -261,7 +285,10 @@ class GapSearch:
         return None
 
     async def _read_runs(self, seq: int) -> list[_Run]:
-        """Read the messages after `seq`, and merge each unbroken series into one `_Run`."""
+        """Read the subject's messages after the stream sequence number `seq`, and group them.
+
+        A new `_Run` begins at each message whose predecessor is not the message read before it.
+        """
         runs: list[_Run] = []
         next_link = self.messages.scan(self.seen.read)
         while stored := await next_link(seq + 1):
@@ -295,15 +322,17 @@ class GapSearch:
             return None  # Gaps are normal, because readers can ack in any order.
 
         # Normally, the server lists every missing message as removed, so there can be a new gap
-        # only if there are new removals. If it may not list them (`unlisted`), search in any case.
+        # only if there are new removals. After a rollback, for example, that list can be incomplete
+        # (`unlisted`), so search even without new removals.
         unlisted = self._is_unlisted
         in_doubt = seen.suspect or (elected and saved.created and not seen.drained)
         if not (unlisted or (in_doubt and (changed or seen.postponed))):
             return None
 
         # It is normally enough to read the neighbors of the removed messages. However, resent
-        # messages are stored out of order, so all messages must be read after a resend. They
-        # are also read if the server reports a loss, because its lists are then unreliable.
+        # messages are stored out of order, so all messages must be read after a resend. All are
+        # also read if the server reports lost messages, because its lists of removed and lost
+        # messages are then unreliable.
         read_all = unlisted or (seen.suspect and bool(saved.repaired or self.receipt < 0))
         gap = await self.messages.find_gap(
             deleted=None if read_all or seen.lost else (await list_deleted())[1],
@@ -312,8 +341,8 @@ class GapSearch:
             until=seen.confirmed if saved.reordered and last.seq >= saved.seq else NO_OFFSET,
             sent=self.source.sent,
         )
-        # If acks remove messages, the sink normally accepts a subject that ends before the
-        # confirmed message. A loss is suspected here, so treat that as a gap.
+        # If acks remove messages, the sink normally accepts a subject that ends before the last
+        # confirmed message. A loss is suspected here, so treat the missing end as a gap.
         if not gap and readers_remove and self.messages.offset(last) < seen.confirmed:
             return self.messages.offset(last), last.seq
         return gap

@@ -32,7 +32,8 @@ class LoopThread:
             self.loop = asyncio.new_event_loop()
             return True
 
-        signals.call_uninterrupted(create)  # The finalizer of a partly constructed loop fails.
+        # Defer signals, because the finalizer of a partly constructed event loop would fail.
+        signals.call_uninterrupted(create)
         (thread := threading.Thread(target=self.loop.run_forever, daemon=True)).start()
         # Set `self.thread` only after the thread has started. Otherwise, if the start failed,
         # stop() would wait forever for an event loop that is not running.
@@ -58,7 +59,8 @@ class LoopThread:
             return
         self._ignore_errors()
         asyncio.run_coroutine_threadsafe(cleanup(), self.loop).result()
-        # If a signal interrupts this call, the next one must not wait for a stopped event loop.
+        # Clear `thread` before stopping the loop. If a signal then interrupts this method, the next
+        # call of stop() does not wait for an event loop that has already stopped.
         self.thread = None
         self.loop.call_soon_threadsafe(self.loop.stop)
         thread.join()

@@ -1,13 +1,13 @@
 """Read which messages a NATS server lists as removed or lost.
 
-A server that finds a missing or corrupt file lists the file's messages as lost. The list stays
-until the server restarts.
+A server that finds a missing or corrupt file lists the file's messages as lost, until the server
+restarts.
 
-Neither list is exact. NATS 2.9 omits lost messages, and whole files, from the list of removed ones.
-The list of lost messages can include messages that readers had removed, and even messages that are
-still stored. The search for gaps reads only the messages next to the listed ones, so an inexact
-list could make it miss a gap. The sink therefore uses the list of removed messages only if its
-length agrees with the stream's counters.
+Neither list is exact. NATS 2.9 omits lost messages, and the messages of whole files, from the list
+of removed ones. The list of lost messages can include messages that readers had removed, and even
+messages that are still stored. The search for gaps reads only the messages next to the listed ones,
+so an inexact list could make it miss a gap. The sink therefore uses the list of removed messages
+only if its length agrees with the stream's counters.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ _DELETED_MAX = 1 << 20  # The sink does not request a list of removed messages l
 
 
 class Removals:
-    """The removed and lost messages of a stream.
+    """The messages of a stream that the server lists as removed or lost.
 
-    `describe` sends a STREAM.INFO request. The argument `state` of each method is the stream's
-    state from a recent response.
+    `describe` is a function that sends a STREAM.INFO request. The argument `state` of each method
+    is the `StreamState` (the stream's counters) from a recent response.
     """
 
     def __init__(self, describe: Callable[..., Awaitable[Any]]) -> None:
@@ -39,8 +39,8 @@ class Removals:
     def update(self, details: Any, state: Any) -> bool:
         """Store the lists of removed and lost messages. Return whether the lost ones have changed.
 
-        `details` is the stream's state from a STREAM.INFO response that includes both lists. It is
-        empty if the lists were too long to request.
+        `details` is the "state" field of a STREAM.INFO response that includes both lists. The
+        caller passes an empty dict if the lists were too long to request.
         """
         self._listed = _deleted(details, state)[1]
         if not details or (lost := sorted(_lost(details))) == self._lost:
@@ -49,7 +49,10 @@ class Removals:
         return True
 
     def hash_lost(self, leader: list[str]) -> int:
-        """Hash the leader's id and its list of lost messages, to recognize a known loss later."""
+        """Hash the leader's server id and its list of lost messages.
+
+        A later check compares the hash, so that it does not treat the same loss as a new one.
+        """
         return _native.xxh64(f"{leader} {self._lost}".encode())
 
     def has_lost(self, first: int) -> bool:
@@ -57,16 +60,18 @@ class Removals:
         return bool(self._lost) and self._lost[-1] >= first
 
     async def deleted(self, state: Any) -> tuple[int, set[int] | None]:
-        """Return the stream's first sequence number and the set of removed numbers after it.
+        """Return the stream's first sequence number, and the numbers of later removed messages.
 
-        The set is None if the list is too long to request, or if it contradicts the counters.
+        The second value is None if the server's list of removed messages is too long to request, or
+        if its length contradicts the stream's message count.
         """
         return _deleted(await self._details(state), state)
 
     async def matching(self, filters: set[str]) -> dict[str, Any]:
-        """Return the stream's state for each subject filter, with message counts by subject.
+        """Map each subject filter to the "state" field of a STREAM.INFO response for that filter.
 
-        A filter is left out if the server returns only some of its subjects.
+        That field has the number of messages in each matching subject. A filter is left out if the
+        server returns only some of its subjects.
         """
         states = {}
         for each in filters:
@@ -82,7 +87,8 @@ class Removals:
     def gaps(self) -> list[int] | None:
         """Return the sorted sequence numbers that the server last listed as removed.
 
-        Return None if that list has not been read, was too long, or contradicted the counters.
+        Return None if that list has not been read, was too long to request, or contradicted the
+        stream's message count.
         """
         return None if self._listed is None else sorted(self._listed)
 
@@ -102,7 +108,7 @@ def _deleted(details: Any, state: Any) -> tuple[int, set[int] | None]:
     first, last = max(1, details["first_seq"]), details["last_seq"]
     missing = last - first + 1 - details["messages"]
     deleted = {seq for seq in details.get("deleted") or () if first <= seq <= last}
-    if len(deleted) < missing:  # NATS 2.9 lists the lost messages separately.
+    if len(deleted) < missing:  # NATS 2.9 lists lost messages separately from removed ones.
         deleted.update(seq for seq in _lost(details) if first <= seq <= last)
     return first, deleted if len(deleted) == missing else None
 

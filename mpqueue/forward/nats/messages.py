@@ -41,24 +41,28 @@ HEADERS = "Mpq-Headers"
 AFTER = "Mpq-After"
 CONTIGUOUS = "Mpq-Whole"
 NO_OFFSET: Offset = (0, 0)
-UNKNOWN_TIME = "unknown"  # The time of a message whose body was skipped. See `nats.reads`.
+# Replaces a message's timestamp if the sink dropped the connection to avoid receiving the body. The
+# timestamp follows the body in the server's response. See `nats.reads`.
+UNKNOWN_TIME = "unknown"
 
-# The assumed maximum time until a message is on disk. By default, NATS syncs every two minutes.
+# The assumed maximum time until a stored message is on disk. By default, NATS syncs every two
+# minutes.
 _UNSYNCED = timedelta(minutes=5)
-# The hash in a message id is XORed with a salt, which never exceeds this value. Two hashes whose
-# XOR is larger therefore belong to different items.
+# To give a record another message id, the sink XORs the id's hash with a salt, which never exceeds
+# this value. If the XOR of two such hashes is larger, they therefore belong to different items.
 _SALT_MAX = 1 << 32
 # These values limit how many messages are requested at once, because the server disconnects a
-# client that has 64 MiB of unread responses or receives them too slowly. The responses must fit in
-# _PIPELINE_BYTES if the messages are as large as the previous ones. They must fit in
-# _PIPELINE_BYTES_MAX even if every message has the maximum size.
+# client that has 64 MiB of unread responses or receives them too slowly. The responses to one group
+# of requests must fit in _PIPELINE_BYTES, assuming that they are as large as in the previous group.
+# They must fit in _PIPELINE_BYTES_MAX even if every message has the maximum size.
 _PIPELINE_BYTES, _PIPELINE_BYTES_MAX = 1 << 18, 1 << 25
 
 
 class _Reader:
-    """A reader that sends its requests in advance, to save round trips.
+    """Reads a subject's messages in order, and requests later ones early to save round trips.
 
-    It keeps the responses to the last group of requests, so use a new reader for each search.
+    The responses to the last group of requests are cached and can become outdated, so use a new
+    instance for each search.
     """
 
     def __init__(self, requests: Requests, subject: str) -> None:
@@ -97,7 +101,11 @@ class Messages:
         self._timeout_s = timeout_s
 
     async def get(self, **which: Any) -> Any:
-        """Return the message that `seq` or `last_by_subj` selects, without its body, or None."""
+        """Return one message of the stream without its body, or None if there is no such message.
+
+        Pass either `seq`, a stream sequence number, or `last_by_subj`, a subject whose newest
+        message to return.
+        """
         raw = (await self._requests.fetch({0: json.dumps(which).encode()}))[0]
         return raw and api.RawStreamMsg(raw["subject"], raw["seq"], headers=_headers(raw))
 
@@ -105,7 +113,8 @@ class Messages:
         """Return the subject's newest message, or None if the subject is empty."""
         if message := await self.get(last_by_subj=self.subject):
             return message
-        # After the newest message has been removed, NATS 2.9 can fail to find the remaining ones.
+        # After a subject's newest message has been removed, `last_by_subj` in NATS 2.9 can find
+        # nothing although older messages remain. Search for them by sequence number instead.
         manager = self.client.jsm(timeout=self._timeout_s)
         state = (await manager.stream_info(self.stream, self.subject)).state
         end = state.last_seq + 1 if state.subjects else 0
@@ -114,10 +123,11 @@ class Messages:
         return message
 
     async def check_not_diverted(self, seqs: list[int]) -> None:
-        """Raise SinkRefused if one of the newly confirmed messages `seqs` has another subject.
+        """Raise SinkRefused if a newly confirmed message was stored under another subject.
 
-        A subject mapping in the server's configuration has this effect, and the server's response
-        to a publish does not show it. Messages that readers have already removed are ignored.
+        `seqs` has the stream sequence numbers of those messages. A subject mapping in the server's
+        configuration can divert a message, and the server's response to a publish does not show it.
+        Messages that readers have already removed are ignored.
         """
         absent, size = await self._absent(seqs), _PIPELINE_BYTES_MAX // self.client.max_payload
         while absent:
@@ -135,7 +145,7 @@ class Messages:
         """Return those of the stream sequence numbers `seqs` that the subject does not have."""
         next_link, following, absent = self.scan(), 0.0, []
         for seq in sorted(seqs):
-            # `following` is the subject's next message, as of the last request.
+            # `following` is the stream sequence number of the message that was read last.
             if following < seq:
                 following = link.seq if (link := await next_link(seq)) else math.inf
             if following != seq:
@@ -143,9 +153,10 @@ class Messages:
         return absent
 
     async def locate(self, records: Sequence[Record], first: int, last: int) -> dict[Offset, int]:
-        """Return the stream sequence numbers of the records that the subject has, by offset.
+        """Find the records' messages in the subject, between two stream sequence numbers.
 
-        The search covers the stream sequence numbers `first` to `last`.
+        The search includes `first` and `last`. Return a map from the offset of each record that was
+        found to its stream sequence number.
         """
         missing, found = {self.id_of(record, 0): record.offset for record in records}, {}
         reader, seq = self._reader(self.subject), first
@@ -168,9 +179,10 @@ class Messages:
         return link.time if link and link.seq == seq else ""
 
     def scan(self, known: Mapping[int, Link] = {}) -> NextLink:
-        """Return a function like `next_link()` that also reads the following messages ahead.
+        """Return a function like `next_link()` that is faster for reading messages in order.
 
-        The messages in `known`, whose keys are sequence numbers, are not read again.
+        The function requests the following messages in advance. It does not read the messages in
+        `known`, whose keys are stream sequence numbers.
         """
         reader = self._reader(self.subject)
 
@@ -254,10 +266,11 @@ class Messages:
         return await list_breaks(read, _holes(deleted), end, until)
 
     def read_back(self, first: Offset, last: Offset, run: Callable[[Any], Any]) -> Iterator[Offset]:
-        """Yield the offsets of the subject's messages, to show which of `first` to `last` it has.
+        """Yield the offsets of the subject's messages, newest group of messages first.
 
-        The messages are read in groups, newest group first, so the offsets are not sorted and can
-        lie outside that range. `run` executes a coroutine in the event loop. Reading stops when:
+        The caller uses them to find out which items from the offset `first` to `last` are stored.
+        The offsets are not sorted, and can lie outside that range. `run` executes a coroutine in
+        the event loop. Reading stops when:
 
         - the messages form an unbroken chain from `last` back to an offset below `first`,
         - about `GAP_SEARCH_LIMIT` messages below `first` have been read, or
@@ -316,8 +329,8 @@ class Messages:
             in_range = found and found["seq"] <= last and "time" in found
             return datetime.fromisoformat(found["time"][:19]) if in_range else None
 
-        # Find the time at which `last` was stored. If that message is gone, use the time of the
-        # preceding one, because the following one can be much newer.
+        # Find the time at which the message `last` was stored. If it is gone, use the time of the
+        # nearest earlier message, because the next later one can be much newer.
         low, high, newest = max(first, 1), last, await time_of(last)
         if not newest:
             while low < high:
@@ -338,9 +351,9 @@ class Messages:
     async def last_accepted(self, timeout_s: float) -> int:
         """Return the stream sequence number of the last message that the leader has accepted.
 
-        That message may still be waiting for replication. This method publishes a message that
-        expects an impossible sequence number, and reads the actual one from the rejection. A NATS
-        2.10 leader responds only after it has stored or rejected all earlier messages.
+        That message may still be waiting for replication. This method publishes a message with an
+        impossible `Nats-Expected-Last-Sequence`, and reads the actual number from the rejection. A
+        NATS 2.10 leader responds only after it has stored or rejected all earlier messages.
 
         Raise SinkUnavailable if the message is rejected for another reason.
         """
@@ -378,7 +391,10 @@ class Messages:
         return f"{self._uuid}:{epoch}:{seq}:{which ^ salt:x}"
 
     def offset(self, message: Any) -> Offset:
-        """Return the offset in a message's id. Raise SinkRefused if this queue did not send it."""
+        """Return the (epoch, seq) of a message's item, as stated in the message's id.
+
+        Raise SinkRefused if this queue did not send the message.
+        """
         return self._offset(message.headers or {})
 
     def _offset(self, headers: Mapping[str, str]) -> Offset:
@@ -390,7 +406,10 @@ class Messages:
         return int(offset[0]), int(offset[1])
 
     def own_offset(self, message: Any) -> Offset | None:
-        """Return a message's offset, (0, 0) if it has another subject, or None for no message."""
+        """Return the (epoch, seq) of a message's item, or (0, 0) if it has another subject.
+
+        Return None if `message` is None.
+        """
         if message is None:
             return None
         return self.offset(message) if message.subject == self.subject else NO_OFFSET

@@ -17,14 +17,18 @@ from mpqueue.forward.nats.errors import FORBIDDEN
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 
 _ACCOUNT, _CONSUMERS, _CREATE = "$JS.API.INFO", "CONSUMER.LIST", "CONSUMER.DURABLE.CREATE"
-# How long a routine check waits for the list of consumers. If a consumer is offline, the server
-# delays its response for longer than this.
+# How long a routine check waits for the list of NATS consumers. If a consumer is offline, the
+# server takes longer than this to send the list.
 _CONSUMER_WAIT_S = 2.0
 _REWINDS_CONSUMERS = 2, 15
 
 
 class OptionalChecks:
-    """The optional checks of one connection. `request` sends a request about the stream."""
+    """The requests on one connection that the NATS user may lack permission to make.
+
+    They list the consumers, create the restore marker and read the account's storage limit.
+    `request` is a function that sends a JetStream API request about the stream.
+    """
 
     def __init__(self, request: Callable[..., Awaitable[Any]]) -> None:
         self._request = request
@@ -46,19 +50,21 @@ class OptionalChecks:
     async def check_consumers(
         self, version: tuple[int, ...], *, clustered: bool, allow_weak: bool
     ) -> tuple[str, ...]:
-        """Raise SinkRefused if a consumer is beyond the end of a stream that was rolled back.
+        """Raise SinkRefused if a NATS consumer is beyond the stream's end, as after a rollback.
 
-        Unless `allow_weak` is true, also raise it if the consumers cannot be listed. Return the
-        phrases that describe what could not be verified.
+        Such a consumer would skip new messages. Unless `allow_weak` is true, also raise SinkRefused
+        if the consumers cannot be listed. Return a phrase for `forward --check` if an offline
+        consumer has prevented the check, or else ().
 
         The stream's last sequence number is read after the consumers' positions. Messages that
         arrive in between therefore cannot make a consumer seem to be beyond the end. In a cluster,
-        however, a new or deposed leader can report an outdated number. This method raises
-        SinkUnavailable instead for a cluster, so that the check is repeated.
+        however, a new or deposed leader can report an outdated number. There, a consumer beyond the
+        end causes SinkUnavailable instead, so that the check is repeated.
         """
         # An offline consumer delays the list of consumers, but should not stop forwarding to a
         # working cluster. Therefore skip the check if the list does not arrive promptly. Do so only
-        # with NATS 2.15 or later, which itself moves such consumers back after a crash.
+        # with NATS 2.15 or later, which after a crash moves back any consumer that is beyond the
+        # stream's end.
         wait = _CONSUMER_WAIT_S if clustered and version >= _REWINDS_CONSUMERS else None
         try:
             found = await asyncio.wait_for(self._unless_denied(_CONSUMERS, self._list_all), wait)
@@ -164,7 +170,8 @@ class OptionalChecks:
     async def _unless_denied(self, name: str, send: Callable[[], Awaitable[Any]]) -> Any:
         """Return the result of `send()`, or {} if the user may not make the request `name`.
 
-        The server does not answer such a request, so `note_denial()` has to end the wait.
+        The server does not answer a forbidden request, but sends a separate permission error.
+        `note_denial()` receives that error and ends the wait.
         """
         if self._denials[name].is_set():
             return {}

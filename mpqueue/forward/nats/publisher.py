@@ -50,10 +50,10 @@ _SERIAL_SHARE = 0.1
 # The client writes to its socket only when the event loop runs. Yielding to the loop after this
 # many messages lets the server process them while the rest of the batch is encoded.
 _CHUNK = 128
-# This invalid header lets `_recall()` ask about an id without storing a message. The server first
-# reports a known id as a duplicate, and otherwise rejects the message. An impossible
-# `Nats-Expected-Last-Sequence` would not work, because a stream with one replica rejects that
-# header before it looks up the id.
+# This invalid header lets `_recall()` ask whether the server remembers a message id, without
+# storing a message. The server reports a remembered id as a duplicate, and otherwise rejects the
+# message because of the header. An impossible `Nats-Expected-Last-Sequence` would not work, because
+# a stream with one replica rejects that header before it looks up the id.
 _INVALID = {"Nats-Rollup": "invalid"}
 _OVERLOADED = "too many requests"  # The server's error if the stream's input buffer is full.
 _REPLICATION_POLL_S = 0.02
@@ -62,7 +62,10 @@ _REPLICATION_POLL_S = 0.02
 def predecessors(
     batch: Sequence[Record], last: Offset, receipt: int, end: int, resent: bool
 ) -> list[str]:
-    """Return the `Mpq-After` header of each record. See `nats.chain`.
+    """Return each record's `Mpq-After` header, which identifies the record sent before it.
+
+    The header has the form EPOCH:SEQ:BOUND. EPOCH and SEQ are the predecessor's offset in the
+    queue, and BOUND is a lower bound for its stream sequence number. See `nats.chain`.
 
     `last` is the offset of the record that precedes the batch, and `end` is the stream's last
     sequence number. `receipt` is the current packed `Receipt`. `resent` is true if the stream may
@@ -101,14 +104,17 @@ class Publisher:
     def __init__(self, messages: Messages, check: Callable[[], Awaitable[object]]) -> None:
         self._client, self._stream = messages.client, messages.stream
         self._subject, self._messages, self._check = messages.subject, messages, check
-        self.totals = fast_batch.Totals()  # As of the last call of `configure()`.
+        # The stream's message counters, as of the last call of `configure()`.
+        self.totals = fast_batch.Totals()
         self._clustered = self._fast = False
-        # The stream's last sequence number before this connection's first fast batch. A duplicate
-        # with a higher number was stored by such a batch, even if a reader has since removed it.
+        # The stream's last sequence number before this connection's first fast batch. If the server
+        # reports a duplicate whose original has a higher number, a fast batch of this connection
+        # stored the original, although a reader may have removed it since.
         self._first_batch_after = math.inf
         self._serial = False  # Whether the stream's settings rule out fast batches.
         self._size = GAP_SEARCH_LIMIT  # The maximum number of records in the next fast batch.
-        # Whether the cluster may have rejected the next record earlier, and still remember its id.
+        # Whether the cluster may have rejected an earlier attempt to send the next record. The
+        # cluster can remember a rejected message's id, and then drop the record as a duplicate.
         self._may_be_rejected = True
         name = re.escape(self._stream.encode())
         # Matching the usual response is several times faster than parsing it as JSON.
@@ -117,7 +123,9 @@ class Publisher:
         self._exchange_id = self._wanted = 0
         self._acks: dict[int, Any] = {}
         self._batch_responses = fast_batch.Responses(0)
-        self._other_stream = ""  # The name of another stream that answered the last exchange.
+        # The name of any stream other than `_stream` that has responded to the most recently
+        # published group of messages, or "". `_expect()` clears it before each group.
+        self._other_stream = ""
         self._answered = asyncio.Event()
 
     async def subscribe(self) -> None:
@@ -127,7 +135,10 @@ class Publisher:
         await self._client.subscribe(f"{self._inbox}.*.*.>", cb=self._note_batch_response)
 
     def configure(self, info: Any, version: tuple[int, ...], clustered: bool) -> str | None:
-        """Choose how to publish to the stream that `info` describes. Return any warning."""
+        """Choose between fast batches and ordinary messages, given the STREAM.INFO response `info`.
+
+        Return a warning if the stream's settings force the records to be sent one at a time.
+        """
         settings, self.totals = info["config"], fast_batch.Totals.of(info, self._subject)
         supported = clustered and version >= fast_batch.VERSION
         self._clustered, self._fast = clustered, supported and bool(settings.get("allow_batched"))
@@ -147,8 +158,8 @@ class Publisher:
         connection to a cluster, the first record is sent alone if it is one of those.
         """
         # Send the first record alone if an earlier connection may have sent it. The cluster may
-        # drop it as a duplicate although it never stored the original. The rest of the batch would
-        # then be stored before the record could be resent under a new id.
+        # drop that record as a duplicate although it never stored the original. The rest of the
+        # batch would then be stored before the record could be resent under a new id.
         retried = self._clustered and self._may_be_rejected and batch[0].offset <= offered
         if retried:
             return batch[:1]
@@ -164,7 +175,8 @@ class Publisher:
         """Send a fast batch, and return a response for each leading record that was stored.
 
         `after` has the `Mpq-After` header of each record. `may_repeat` is true if the records may
-        have been sent before. If the result is empty, pass the first record to `send()`.
+        have been sent before. If the result is empty, the caller must send the first record again
+        with `send()`.
         """
 
         async def recall(records: Sequence[Record]) -> list[int]:
@@ -175,7 +187,7 @@ class Publisher:
         self._first_batch_after = min(self._first_batch_after, before.last_seq)
         if may_repeat and before.removed:
             # The server silently skips a record whose id it remembers, even if the original message
-            # was removed. It would then store the later records before the skipped one could be
+            # was removed. The later records would then be stored before the skipped one could be
             # resent. To keep the order, end the batch before the first remembered record.
             remembered = await self._await(self._recall(batch), timeout_s)
             batch = batch[: len(list(takewhile(not_, remembered)))]
@@ -199,7 +211,8 @@ class Publisher:
         accepted, deadline = math.inf, monotonic() + timeout_s
         while monotonic() < deadline:
             try:
-                # Ask each time, because the number falls if an accepted message cannot be stored.
+                # Ask each time, because the leader's last accepted sequence number decreases if an
+                # accepted message cannot be stored.
                 accepted = min(accepted, await self._messages.last_accepted(timeout_s))
             except SinkUnavailable as error:
                 if _OVERLOADED not in str(error):
@@ -210,7 +223,7 @@ class Publisher:
             await asyncio.sleep(_REPLICATION_POLL_S)
 
     def _resize(self, grow: bool) -> None:
-        """Double the size of the next fast batch, or reduce it to one record."""
+        """Double the size limit for fast batches if `grow` is true, or else set it to 1 record."""
         self._size = min(2 * self._size, GAP_SEARCH_LIMIT) if grow else 1
 
     async def send(self, batch: Sequence[Record], after: list[str], timeout_s: float) -> list[Any]:
@@ -225,12 +238,13 @@ class Publisher:
         return await self._await(send(batch, after, timeout_s), timeout_s)
 
     async def _await(self, work: Awaitable[T], timeout_s: float) -> T:
-        """Await `work`. Turn its timeout into SinkRefused if only another stream has responded.
+        """Await `work`, which publishes messages and waits for the expected stream's responses.
 
-        If another stream responds instead of the expected one, it has stored the messages, and a
-        retry would only add more messages to it. However, a stream on a leaf node can respond in
-        addition to the expected stream. In that case, the expected stream may just be down, so this
-        method first calls `check`, which raises if it is.
+        If `work` times out and only a different stream has responded, raise SinkRefused instead of
+        TimeoutError. That stream has stored the messages, so a retry would only add more to it.
+        However, a stream on a leaf node can respond in addition to the expected stream, which may
+        just be down. This method therefore first calls `self._check()`, which raises if the
+        expected stream is unavailable.
         """
         try:
             return await unless_stalled(self._client, work, timeout_s)
@@ -257,9 +271,10 @@ class Publisher:
         return responses.last_seq
 
     async def _recall(self, records: Sequence[Record]) -> list[int]:
-        """Return the sequence number that the server remembers for each record's id, or 0.
+        """Return the stream sequence number that the server remembers for each record's message id.
 
-        To ask, this method publishes an empty message with each id, which is not stored.
+        The number is 0 for an unknown id. To ask the server, this method publishes an empty message
+        with each id. The server does not store those messages.
         """
         inbox = self._expect(len(records))
         for number, record in enumerate(records):
@@ -327,8 +342,9 @@ class Publisher:
             body, fields = batch[number].body, self._headers(batch, number, after, salt)
             reply = f"{inbox}.{number}"
             await self._client.publish(self._subject, body, reply=reply, headers=fields)
-            # Let the event loop send each chunk, but only for a single server. A NATS 2.9 cluster
-            # has been seen to lose exactly one chunk of a batch when its leader was killed.
+            # Yield to the event loop after every _CHUNK messages so that it sends them, but not in
+            # a cluster. A NATS 2.9 cluster has been seen to lose exactly one such chunk of a batch
+            # when its leader was killed.
             if number % _CHUNK == _CHUNK - 1 and not self._clustered:
                 await asyncio.sleep(0)
         await self._answered.wait()
@@ -346,7 +362,12 @@ class Publisher:
         return fields
 
     def _expect(self, responses: int) -> str:
-        """Prepare for a number of new responses, and return the prefix of their subjects."""
+        """Start a new group of messages, and return the prefix for their reply subjects.
+
+        Responses to earlier groups are ignored from now on. `responses` is the number of responses
+        after which `_answered` is set. It is 0 for a fast batch, whose end `_batch_responses`
+        detects.
+        """
         self._exchange_id += 1
         self._acks, self._wanted, self._other_stream = {}, responses, ""
         self._answered.clear()
@@ -366,13 +387,14 @@ class Publisher:
             self._answered.set()
 
     def _parse(self, message: Any) -> Any:
-        """Return the server's response in a message, or None if another stream sent it."""
+        """Return the publish response in `message` as a dict, or None if another stream sent it."""
         if message.headers and message.headers.get("Status") == "503":
             return {"error": {"description": NO_RESPONDER}}
         if stored := self._stored.fullmatch(message.data):
             return {"seq": int(stored[1])}
         if ((response := json.loads(message.data)).get("stream") or self._stream) == self._stream:
             return response
-        # Another stream's ack is no confirmation, because its settings were not checked.
+        # Do not accept another stream's ack, because the sink has not checked that stream's
+        # settings.
         self._other_stream = response["stream"]
         return None

@@ -20,7 +20,9 @@ from mpqueue.forward.nats.messages import Messages
 
 _STEP_MESSAGES = 2048
 _REPORT_AFTER_S, _REPORT_INTERVAL_S = 5.0, 60.0
-_Key = tuple[str, str, bool]  # The subject, the leader, and whether skipped messages are read.
+# Identifies a read-back by its subject, the leader's name, and whether it reads the messages that a
+# consumer has skipped (True) or the recently stored ones (False).
+_Key = tuple[str, str, bool]
 
 
 class ReadBack:
@@ -38,12 +40,12 @@ class ReadBack:
         self, owner: object, start: int, ends: list[int], warn: Callable[[str], object]
     ) -> None:
         self.owner, self.start, self.ends, self._warn = owner, start, ends, warn
-        self.next_seq = start  # The first message after the verified steps.
+        self.next_seq = start  # The stream sequence number at which the next step begins.
         self._report_at = monotonic() + _REPORT_AFTER_S
 
     @property
     def finished(self) -> bool:
-        """Whether every step has been verified."""
+        """Whether all messages have been read, each in a step without a change of leader."""
         return self.next_seq > self.ends[-1]
 
     async def step(self, messages: Messages, first: int, note: Callable[[range], object]) -> int:
@@ -72,20 +74,21 @@ class ReadBack:
 
 
 class ReadBacks:
-    """The unfinished read-backs of a sink, which outlive its connections.
+    """The sink's unfinished searches for corrupt messages, which are resumed after a reconnect.
 
-    For each subject and leader, there can be one read-back of the recent messages and one of the
-    messages that a consumer has skipped.
+    For each subject and stream leader, there can be one `ReadBack` of the recently stored messages
+    and one of the messages that a NATS consumer has skipped.
     """
 
     def __init__(self, warn: Callable[[str], object]) -> None:
         self._warn = warn
         self._scans: dict[_Key, ReadBack] = {}
-        self._furthest: dict[_Key, int] = {}  # The highest sequence number reached under each key.
+        # The highest stream sequence number that any read-back with each key has reached.
+        self._furthest: dict[_Key, int] = {}
 
     @property
     def progress(self) -> int:
-        """A number that grows whenever a read-back passes the furthest message read so far."""
+        """A number that grows when a read-back gets further than before, but not on a reread."""
         return sum(self._furthest.values())
 
     def resume(
@@ -99,13 +102,16 @@ class ReadBacks:
         return scan
 
     def advance(self, scan: ReadBack, seq: int) -> None:
-        """Record that the step of `scan` that returned `seq` has been verified."""
+        """Make `scan` continue at `seq`, the result of its last `step()`.
+
+        Call this method only after verifying that the stream's leader did not change in that step.
+        """
         scan.next_seq = seq
         for key, each in self._scans.items():
             if each is scan:
                 self._furthest[key] = max(seq, self._furthest.get(key, 0))
 
     def forget(self, subject: str, leader: str) -> None:
-        """Discard the read-backs of a check that has completed."""
+        """Discard the read-backs for this subject and leader, once their check has completed."""
         for after_skip in False, True:
             self._scans.pop((subject, leader, after_skip), None)

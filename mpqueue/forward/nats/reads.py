@@ -75,7 +75,11 @@ class Requests:
         await (self._answered.wait() if client is self.client else self._await_headers(client))
 
     async def _await_headers(self, client: Any) -> None:
-        """Wait for the responses, but drop the connection instead of waiting for a large body."""
+        """Wait for the responses on the secondary connection, except for a large body.
+
+        If a large response is still arriving after _BODY_WAIT_S, keep the part before its body,
+        which has the headers, and drop the connection.
+        """
         parser = client._ps
         while True:
             with suppress(TimeoutError):
@@ -93,7 +97,7 @@ class Requests:
         self._store(reply.subject, reply.data, len(reply.data))
 
     def _store(self, subject: str, data: bytes, size: int) -> None:
-        if subject.startswith(self._prefix):  # Ignore the replies to an abandoned group.
+        if subject.startswith(self._prefix):  # Ignore replies to earlier groups of requests.
             self._replies.setdefault(int(subject.removeprefix(self._prefix)), data)
             self.size += size
             if len(self._replies) == self._wanted:

@@ -50,7 +50,8 @@ SEQ_MAX = (1 << 45) - 1
 
 _CREATED_BITS, _SERVER_BITS, _OFFSET_BITS = 32, 24, 16
 _SERVERS = 3
-# In a cluster, this many low bits of each server's hash hold part of a hash of the settings.
+# In a cluster's receipt, this many low bits of each server id's hash are replaced with a part of
+# the hash of the stream's settings.
 _SHARED_BITS = 6
 _SHARED = sum((1 << _SHARED_BITS) - 1 << n * _SERVER_BITS for n in range(_SERVERS))
 _UNKNOWN_SETTINGS = 1 << _SERVER_BITS
@@ -87,13 +88,19 @@ class Receipt(NamedTuple):
     created: int
     """A hash of the stream's creation time."""
     servers: int = 0
-    """The hashed ids of the leader and up to two other replicas. Some bits store `settings`."""
+    """The hashed server ids of the stream's leader and of up to two other replicas.
+
+    In a cluster, some of the bits store the hash of the stream's settings instead (see `settings`).
+    """
     repairing: int = False
-    """Whether a gap is being filled. If so, the sink offset is not that of the newest message."""
+    """Whether a resend is filling a gap. If so, the sink offset lies before the newest message."""
     removed: int = 0
     """The number of messages that the stream has ever removed, modulo REMOVED_MODULUS."""
     offset: int = 0
-    """A hash of the confirmed offset. Older mpqueue versions saved 0 if `undrained` was true."""
+    """A hash of the last confirmed item's offset (its epoch and sequence number).
+
+    Older mpqueue versions saved 0 here if `undrained` was true.
+    """
 
     @property
     def settings(self) -> int:
@@ -114,7 +121,7 @@ class Receipt(NamedTuple):
         return len(saved & running) >= 1 + (len(saved) > 1)
 
     def has_leader(self, ids: Iterable[str]) -> bool:
-        """Return whether the server ids include that of the stream's leader at the last check."""
+        """Return whether `ids` includes the id that the stream's leader had in this receipt."""
         mask = (1 << _SERVER_BITS) - 1 & ~_SHARED
         return any(_hash(each, _SERVER_BITS) & mask == self.servers & mask for each in ids)
 
@@ -124,7 +131,11 @@ class Receipt(NamedTuple):
 
     @classmethod
     def unpack(cls, receipt: int) -> Receipt:
-        """Return the fields of a receipt, even if `ledger.invalidated()` has inverted its bits."""
+        """Return the fields of a packed receipt.
+
+        A negative value is the bitwise complement that `ledger.invalidated()` saves, for example
+        after a loss. It gives the same fields as the original receipt.
+        """
         rest, fields = max(receipt, ~receipt), []
         for width in _WIDTHS:
             rest, value = divmod(rest, 1 << width)
@@ -157,8 +168,8 @@ def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, e
     if not any(found):
         return f"the confirmed message {saved.seq} now belongs to another subject"
     current = saved.offset == hash_offset(confirmed)
-    # If `reordered` is set, the confirmed message was an older item that was resent to fill a gap.
-    # The receipt does not identify that item, so accept any offset up to `confirmed`.
+    # If `reordered` is set, the message `saved.seq` holds an older item that was resent to fill a
+    # gap. The receipt does not identify that item, so accept any offset up to `confirmed`.
     if saved.reordered:
         same = found <= confirmed or not current
     else:
@@ -182,9 +193,10 @@ def without_survivor(created: int | None, receipt: int) -> int:
 
 
 def without_settings(created: int, receipt: int) -> int:
-    """Return `receipt` without its settings hash, so that each replica is checked again.
+    """Return `receipt` without the hash of the stream's settings.
 
-    Only a receipt for the clustered stream with the creation time hash `created` is changed.
+    The sink then has to verify again that each replica has the current settings. The receipt is
+    changed only if it describes a clustered stream whose creation time has the hash `created`.
     """
     saved = Receipt.unpack(receipt)
     if saved.created != created or not saved.servers >> _SERVER_BITS:
@@ -196,9 +208,9 @@ def without_settings(created: int, receipt: int) -> int:
 def hash_settings(created: int, text: str) -> int:
     """Return a hash of the stream's settings (`text`) and its creation time hash (`created`).
 
-    `Receipt.servers` has three slots for server id hashes, and the result uses only the low bits of
-    each slot. It always has a bit set in the second or third slot. The receipt of a single server
-    leaves those slots empty, so such a bit identifies the receipt of a cluster.
+    The result is stored in `Receipt.servers`, which has three slots for hashed server ids, and uses
+    only the low bits of each slot. The result always has a bit set in the second or third slot. A
+    single server's receipt leaves those slots empty, so such a bit identifies a cluster's receipt.
     """
     value = _hash(f"{created} {text}", 64) & _SHARED
     return value if value > _UNKNOWN_SETTINGS else _SHARED
@@ -210,14 +222,18 @@ def hash_created(text: str) -> int:
 
 
 def hash_servers(ids: Sequence[str], settings: int = 0) -> int:
-    """Pack the hashes of up to three server ids, leader first, and a hash of the settings."""
+    """Return the value of `Receipt.servers`.
+
+    It combines the hashes of the first three server `ids`, which begin with the leader's, and
+    `settings`, which is the result of `hash_settings()` or 0.
+    """
     chosen = ids[:_SERVERS]
     value = sum(_hash(each, _SERVER_BITS) << n * _SERVER_BITS for n, each in enumerate(chosen))
     return value & ~_SHARED | settings if settings else value
 
 
 def hash_offset(offset: Offset) -> int:
-    """Return a nonzero 16-bit hash of an epoch and a sequence number, distinct for nearby items."""
+    """Return a nonzero 16-bit hash of an item's (epoch, seq). Nearby items get different hashes."""
     return sum(offset) % ((1 << _OFFSET_BITS) - 15) + 1
 
 
@@ -226,5 +242,5 @@ def _hash(text: str, bits: int) -> int:
 
 
 def count_removed(state: Any) -> int:
-    """Return the value of `Receipt.removed` for a stream's state."""
+    """Return how many messages a stream has ever removed, modulo REMOVED_MODULUS."""
     return int(state.last_seq - state.messages) % REMOVED_MODULUS

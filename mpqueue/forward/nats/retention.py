@@ -27,10 +27,10 @@ _CLOCK_SKEW_S = 60  # The assumed maximum difference between the clocks of two s
 # messages when a limit is lowered below the stream's current size.
 _KEEPS_EXCESS = (2, 15)
 _SAFE_CLUSTER = (2, 15)
-"""The oldest version that was tested to keep its replicas identical.
+"""The oldest NATS version that was tested to keep a stream's replicas identical.
 
-In 2.10 and 2.12, a restarted replica can apply an old purge or limit to newer messages. Earlier
-versions cannot sync every write.
+In 2.10 and 2.12, a restarted replica can apply an old purge or limit to newer messages. Versions
+before 2.10 cannot sync every write.
 """
 
 _DEFAULTS: tuple[object, ...] = (None, 0, -1, "", "none", "default", [])  # 0 also matches False.
@@ -39,7 +39,7 @@ _DEFAULTS: tuple[object, ...] = (None, 0, -1, "", "none", "default", [])  # 0 al
 _IRRELEVANT = {
     # These settings describe the stream, or determine where and how it is stored.
     *("name", "description", "metadata", "placement", "compression"),
-    # These affect only readers.
+    # These settings affect only readers.
     *("max_consumers", "allow_direct", "mirror_direct", "consumer_limits", "republish"),
 }
 _ALWAYS_SAFE = {
@@ -48,14 +48,14 @@ _ALWAYS_SAFE = {
     # These settings can make the server reject a request, but never remove a message. `discard` has
     # no effect without a limit.
     *("max_msg_size", "deny_delete", "deny_purge", "discard", "allow_batched"),
-    # These apply only to messages with headers that the sink never sets. In a cluster, however,
-    # find_weakness() refuses `allow_atomic`.
+    # These settings apply only to messages with headers that the sink never sets. In a cluster,
+    # however, find_weakness() refuses `allow_atomic`.
     *("allow_msg_ttl", "allow_atomic"),
     # If the server drops a message as a duplicate, the sink verifies that the original is stored.
     "duplicate_window",
 }
-# These settings require `allow_weak`, although a running server removes no messages because of
-# them.
+# These settings never make a running server remove messages. An unsafe value still requires
+# `allow_weak`. For example, a stream with `storage=memory` is emptied by a restart.
 _NEVER_DISCARDING = {"storage", "persist_mode", "first_seq", "sources"}
 _UNKNOWN = "which is not known to be safe; use a stream without that setting"
 _EXPLANATIONS = {
@@ -72,16 +72,19 @@ def stores_subject(config: Mapping[str, Any], subject: str) -> bool:
 
 
 def storage_settings(config: Mapping[str, Any]) -> str:
-    """Serialize the settings that can affect which messages a replica keeps.
+    """Serialize the stream's settings that can affect which messages a replica keeps.
 
-    Default values are omitted, because a server upgrade adds settings.
+    Default values are omitted, so that the text stays the same if a server upgrade adds settings.
     """
     names = (name for name in config.keys() - _IRRELEVANT if not _is_default(config[name]))
     return json.dumps({name: config[name] for name in names}, sort_keys=True, default=str)
 
 
 def message_times(info: Mapping[str, Any]) -> tuple[float, float]:
-    """Return a lower bound for the Unix times of the stream's messages, and the current time."""
+    """Return two Unix times: a lower bound for when the stream's messages were stored, and now.
+
+    `info` is a STREAM.INFO response. The current time is the server's, if the response has it.
+    """
     now = datetime.fromisoformat(info["ts"]).timestamp() if "ts" in info else time.time()
     state = info["state"]
     oldest = state["first_ts" if state["messages"] else "last_ts"]
@@ -112,7 +115,10 @@ def evicting_limits(config: Mapping[str, Any], version: tuple[int, ...]) -> dict
 
 
 def find_lowered(old: Mapping[str, int], new: Mapping[str, int]) -> str:
-    """Describe the limits that were added or lowered, or return ""."""
+    """Describe the stream limits that `new` adds to `old` or lowers, such as "max_msgs=100".
+
+    Return "" if there are none.
+    """
     return " and ".join(f"{name}={n}" for name, n in new.items() if n < old.get(name, math.inf))
 
 
@@ -181,14 +187,16 @@ def find_weakness(
             f"of its server could appear to be purged; run nats stream edit {stream} --replicas 3"
         )
     # If one Raft log entry has the end of an atomic batch and the start of another, NATS 2.15 can
-    # take a snapshot just before that entry. A replica that loads it skips some later messages.
+    # take a Raft snapshot just before that entry. A replica that loads the snapshot skips some
+    # later messages.
     if clustered and config.get("allow_atomic"):
         return (
             f"the stream {stream} has allow_atomic, and atomic batches from other programs can "
             "make a replica discard confirmed messages; run nats stream edit "
             f"{stream} --no-allow-batch --allow-fast"
         )
-    # A consumer can read from a replica that has diverged, but the sink can check only the leader.
+    # Refuse old versions, in which replicas can diverge. The sink would not notice, because it
+    # reads only from the leader, but a NATS consumer can read from any replica.
     if clustered and version < _SAFE_CLUSTER:
         return (
             f"the cluster has a server with NATS {version[0]}.{version[1]}, in which a replica can "

@@ -19,12 +19,14 @@ from mpqueue.forward.nats.receipt import DISTRUSTED, Receipt, without_settings
 from mpqueue.forward.sink import SinkOptions, SinkUnavailable
 
 _HEARTBEAT_S = 1.0
-_WAIT_MIN_S = 4 * _HEARTBEAT_S  # Even a healthy replica needs up to three heartbeats.
+# The minimum time to wait until all replicas have the stream's settings. Verifying even a healthy
+# replica takes up to three heartbeats.
+_WAIT_MIN_S = 4 * _HEARTBEAT_S
 _POLL_S = 0.05
 
 
 class Rollout:
-    """Tracks which replicas have the current settings, and waits a limited time for the rest."""
+    """Tracks which replicas have a stream's current settings. It can wait for the others."""
 
     def __init__(self, options: SinkOptions) -> None:
         self._wait_s = 0 if options.allow_weak else max(options.timeout_s / 2, _WAIT_MIN_S)
@@ -32,14 +34,17 @@ class Rollout:
         self.reset()
 
     def reset(self) -> None:
-        """Discard all observations."""
+        """Forget which replicas have the stream's settings, so that each is verified again."""
         self._settings = self._saved = 0
         self._since: dict[str, float] = {}  # When each replica was first seen to be up to date.
         self._updated: set[str] = set()
         self._pending: list[str] = []
 
     def resume(self, saved: Receipt) -> None:
-        """Load the hash of the settings that every replica had during an earlier connection."""
+        """Load from a receipt the hash of the stream settings that every replica was seen to have.
+
+        If the stream still has those settings, the replicas need not be verified again.
+        """
         if saved.servers == DISTRUSTED:
             self.reset()
         elif saved.created:
@@ -73,10 +78,11 @@ class Rollout:
             if each.offline or not 0 < silent_s < 2 * _HEARTBEAT_S:
                 self._since.pop(each.name, None)
             elif each.current:
-                # The leader's flag `current` does not prove that the replica has the settings. A
-                # killed replica keeps the flag for several seconds, and a restarted one learns of
-                # new settings only at the next heartbeat. Count the replica as updated only if it
-                # contacts the leader more than one heartbeat after the flag was first seen.
+                # The leader marks a replica as `current`, but that does not prove that the replica
+                # has the settings. A killed replica keeps the flag for several seconds, and a
+                # restarted one learns of new settings only at the next heartbeat. Count the replica
+                # as updated only if it contacts the leader more than one heartbeat after the flag
+                # was first seen.
                 since = self._since.setdefault(each.name, monotonic())
                 if asked_at - silent_s > since + _HEARTBEAT_S:
                     self._updated.add(each.name)
@@ -91,7 +97,7 @@ class Rollout:
             await refresh()
 
     def check(self, stream: str, created: int) -> None:
-        """Raise SinkUnavailable if a replica may have other settings."""
+        """Raise SinkUnavailable unless every replica is known to have the stream's settings."""
         if self._pending:
             error = SinkUnavailable(
                 f"the replica {self._pending[0]} is down or behind and may not have the current "

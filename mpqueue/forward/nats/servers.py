@@ -24,11 +24,13 @@ from mpqueue.forward.watchdog import discard_on_close
 
 _PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Any account may ask any server for its id this way.
 _PING_INTERVAL_S = 1.0
-_CONTACT_NS = 10**9  # A replica answers a heartbeat at this interval.
+_CONTACT_NS = 10**9  # A healthy replica answers the leader's heartbeat at this interval.
 _LATE_REPLY_S = 0.25
 _CANCEL_S = 0.05
 _LARGE_RESPONSE = 1 << 14
-_SECONDARY_ATTEMPTS = 16  # A load balancer can choose another server for each connection.
+# How often to try to open a second connection to the same server. A load balancer can choose
+# another server for each attempt.
+_SECONDARY_ATTEMPTS = 16
 
 
 class Client(BaseClient):
@@ -40,7 +42,9 @@ class Client(BaseClient):
     _announced_limit = 0
     _secondary: Client | None = None
     attempted: Any = None  # The server of the latest connection attempt.
-    skips_bodies = False  # Whether to read through a secondary connection. See `nats.reads`.
+    # Whether to read stored messages through a second connection, which can be dropped to avoid
+    # receiving a large body. See `nats.reads`.
+    skips_bodies = False
 
     @property
     def publish_limit(self) -> int:
@@ -56,7 +60,8 @@ class Client(BaseClient):
     async def for_reading(self) -> Client:
         """Return the connection through which to read stored messages.
 
-        It is a secondary connection if `skips_bodies` is set and one can be opened.
+        That is normally this connection. If `skips_bodies` is set, it is a second connection to the
+        same server, provided that one can be opened. See `nats.reads`.
         """
         if self.skips_bodies and (not self._secondary or self._secondary.is_closed):
             self.skips_bodies = await self._open_secondary()
@@ -73,7 +78,8 @@ class Client(BaseClient):
 
         if (url := self.connected_url) is None:
             raise errors.ConnectionClosedError
-        # The URL of an advertised server has no login.
+        # Pass the login separately, because `url` lacks it if the client learned this server's
+        # address from the cluster.
         server: Any = self._current_server
         user, password = server.url_credentials or (None, None)
         login = {"token": user} if password is None else {"user": user, "password": password}
@@ -125,13 +131,13 @@ class Client(BaseClient):
         # The base class does not raise if the server closes the connection during the login.
         if not self.is_connected:
             if self._reading_task:
-                self._reading_task.cancel()  # It would try to reconnect in the background.
+                self._reading_task.cancel()  # The task would try to reconnect in the background.
             raise ConnectionError("the connection was closed during the login")
 
     def _connect_command(self) -> bytes:
-        # The base class calls this method right after the TLS handshake. The base class does not
-        # tell asyncio's stream protocol that the connection now uses TLS. Set that flag here, or
-        # asyncio would log a warning at every disconnect.
+        # The base class calls this method right after the TLS handshake, but does not tell
+        # asyncio's stream protocol that the connection now uses TLS. Set the protocol's `_over_ssl`
+        # flag here, or asyncio would log a warning at every disconnect.
         transport: Any = self._transport
         with contextlib.suppress(AttributeError):
             transport._io_writer._protocol._over_ssl = self._transport_encrypted
@@ -142,8 +148,9 @@ class Client(BaseClient):
         return super()._process_info(info, initial_connection)
 
     async def _process_op_err(self, e: Exception) -> None:
-        # The base class tries to flush unsent messages to the broken socket. That fails in a
-        # background task, so asyncio would log a traceback. The sink reports the disconnect itself.
+        # The base class tries to flush unsent messages to the broken socket, and fails. Suppress
+        # that error, because this method runs in a background task and asyncio would log a
+        # traceback. The sink reports the disconnect itself.
         with contextlib.suppress(OSError):
             await super()._process_op_err(e)
 
@@ -183,11 +190,12 @@ async def connect(
     logged_in: bool = False,
     **options: Any,
 ) -> dict[str, SinkError]:
-    """Log in to the first listed or advertised server that accepts the login.
+    """Log in to the first server that accepts the login, among `urls` and those they advertise.
 
-    Return the errors of the servers that were tried before it, by address.
+    Return a map from the address of each server that failed before that login to its error.
 
-    `on_error` receives the errors after the login. For `logged_in`, see `listed.combine()`.
+    `on_error` receives the errors that occur after the login. `logged_in` is true if the sink has
+    connected before. It determines whether a rejected login is retried (see `listed.combine()`).
     """
     failures: dict[str, SinkError] = {}
     known: set[str] = set()
@@ -207,7 +215,8 @@ async def connect(
         elif not server.discovered:  # An advertised address may never be reachable from here.
             failures.setdefault(address_of(server.uri.geturl()), failure)
         # The client discards a server after two failures, but adds it again whenever another server
-        # advertises it. It would therefore never give up on a cluster that rejects the login.
+        # advertises it. The client would therefore never give up on a cluster that rejects the
+        # login, so stop it after two attempts per known server.
         known.update(url.netloc for url in client.servers)
         if attempts >= 2 * len(known):
             raise errors.NoServersError
@@ -260,13 +269,17 @@ def leader_of(stream_info: Any) -> str:
 
 
 class Servers:
-    """The running servers that store a stream, as seen through one connection."""
+    """Tracks the ids and versions of the servers that store a stream, during one connection.
+
+    A server gets a new id whenever it starts, so a changed id reveals a restart.
+    """
 
     def __init__(self, client: Any, timeout_s: float) -> None:
         self._client = client
         self._timeout_s = timeout_s
         self._reply_timeout_s = timeout_s / 2
-        self._names: set[str] = set()  # The stream's replicas. It is empty for a single server.
+        # The names of the stream's replicas. A single server has none.
+        self._names: set[str] = set()
         self._leader = ""
         self._replies: dict[str, tuple[str, str]] = {}  # The id and version for each server name.
         # For each replica that is out of contact with the leader, how far it lags behind.
@@ -311,7 +324,9 @@ class Servers:
         until it becomes the leader.
 
         `seq` is the stream sequence number of the last confirmed message. Return the numbers that
-        were saved for the current leader, and the state to pass as `before` in the next call.
+        were saved for the current leader, and the value to pass as `before` in the next call. That
+        value maps each replica's name to its server id, the number at which it went down (0 while
+        it is up), and the numbers saved for its restarts.
         """
         due, after = [], {}
         for name in sorted(self._names):
@@ -327,8 +342,8 @@ class Servers:
     def has_too_few_survivors(self, before: Mapping[str, Any]) -> bool:
         """Return whether a stream has five replicas, of which three or more may have restarted.
 
-        Three replicas can confirm a message that the others never received. A receipt has room for
-        only three ids, so the current ids are compared with `before`, the state that
+        Three replicas can confirm a message that the other two never received. A receipt has room
+        for only three server ids, so the current ids are compared with those in `before`, which
         `track_restarts()` returned at the last check.
         """
         survivors = {known for known, down_at, _ in before.values() if not down_at} & {*self.ids}
@@ -356,17 +371,17 @@ class Servers:
         return bool(cluster and {cluster.name, cluster.leader} - {None, "", own})
 
     async def refresh(self, cluster: Any) -> None:
-        """Ask the stream's replicas for their ids.
+        """Ask the stream's replicas for their server ids.
 
         `cluster` is the cluster field of the stream's description. If it is None, do nothing.
 
         If there are new replicas, as in the first call, wait for a majority to answer, and then
-        briefly for the others. The extra ids are needed after a failover. The former leader may
-        then be down, and the sink can rule out a loss only if two other replicas still have their
-        saved ids.
+        briefly for the others. The ids of those others are needed after a failover. The former
+        leader may then be down, and the sink can rule out a loss only if two other replicas still
+        have their saved ids.
 
-        Otherwise, repeat the request at most once a second, without waiting. This keeps the ids
-        current while the replicas are restarted one by one.
+        If there are no new replicas, repeat the request at most once a second, without waiting.
+        This keeps the ids current while the replicas are restarted one by one.
         """
         if cluster is None:
             return
@@ -385,8 +400,9 @@ class Servers:
         if not self._inbox:
             self._inbox = self._client.new_inbox()
             await self._client.subscribe(self._inbox, cb=self._note_reply)
-        # Ask each replica separately. Once a server with a configured system account has reloaded
-        # its configuration, it passes on only the first reply to each request.
+        # Ask each replica separately, instead of broadcasting one request. A server that has a
+        # system account and has reloaded its configuration forwards only the first reply to a
+        # request.
         for name in sorted(self._names):
             body = json.dumps({"server_name": name, "exact_match": True, "include_unused": True})
             await self._client.publish(_PING, body.encode(), reply=self._inbox)
@@ -396,7 +412,7 @@ class Servers:
                 await asyncio.wait_for(self.await_all(), _LATE_REPLY_S)
 
     async def await_all(self) -> None:
-        """Wait a limited time for the answers that are still outstanding."""
+        """Wait up to half the timeout until every replica has reported its server id."""
         await self._await_replies(len(self._names))
 
     def check_answered(self) -> None:
@@ -416,7 +432,10 @@ class Servers:
             )
 
     def note_denial(self, error: Exception) -> bool:
-        """Return whether `error` denies permission to ask for the ids. If so, stop asking."""
+        """Return whether `error` says that the user may not ask for server ids.
+
+        If so, this object stops asking for them.
+        """
         text = str(error).lower()
         denied = FORBIDDEN in text and _PING.lower() in text
         self._denied |= denied
@@ -424,7 +443,7 @@ class Servers:
         return denied
 
     async def _await_replies(self, wanted: int) -> None:
-        """Wait a limited time until `wanted` replicas, including the leader, have answered."""
+        """Wait up to half the timeout until `wanted` replicas, including the leader, send ids."""
 
         async def wait() -> None:
             while self._names and not self._denied:

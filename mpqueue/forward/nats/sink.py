@@ -92,7 +92,7 @@ class NatsSubject(BaseSink):
         self._failures: list[Exception] = []  # The errors that the client reported by callback.
         self._warned: set[str] = set()
         self._in_doubt = False  # See `Source.in_doubt`.
-        self._scanning = False  # Whether a long read is running, during which heartbeats are sent.
+        self._scanning = False  # True during a long read, so that `Source.heartbeat` is called.
         self._read_backs = ReadBacks(self._warn_once)
         self._created = 0  # A hash of the stream's creation time on the latest connection.
         self._leader = ""  # The name and election time of the stream's leader on this connection.
@@ -102,9 +102,9 @@ class NatsSubject(BaseSink):
         self._stored = 0  # The number of messages in the subject when `_removed` was read.
         self._rollout = Rollout(options)
         self._removals = losses.Removals(self._describe)
-        self._baselines: dict[str, Baseline] = {}  # The last check's observations, by subject.
+        self._baselines: dict[str, Baseline] = {}  # The counters at the last check, by subject.
         self._repair_until: Offset = NO_OFFSET  # A resend that fills a gap ends at this offset.
-        self._reordered = 0  # The sequence number of the newest message that filled a gap.
+        self._reordered = 0  # The stream sequence number of the newest message that filled a gap.
         self._offered: Offset = NO_OFFSET
         self._trusts_removals = False  # Whether every missing message is assumed to be consumed.
         self._stream = self._subject = self._uuid = ""
@@ -131,8 +131,8 @@ class NatsSubject(BaseSink):
         self._resend_until = source.confirmed or NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
         self._sends_to = "mpq.{}.{}".format(*source.sends_as or (source.name, source.uuid))
-        # Load the saved baseline for this subject. For other subjects, such as that of a former
-        # name, prefer the baselines in memory, which can be newer than the saved ones.
+        # Load this subject's baseline (its counters at the last check). For other subjects, such as
+        # a former name's, prefer the baselines in memory, which can be newer than saved ones.
         loaded = consumers.load_baselines(source.notes)
         own = loaded.get(self._subject, Baseline())
         self._saved_findings = own.findings
@@ -149,7 +149,7 @@ class NatsSubject(BaseSink):
         except SinkUnavailable:
             if not (may_retry and self._slow_link):
                 raise
-            # Retry here, because the forwarder exits if its first connection fails.
+            # Retry now and skip large bodies. The forwarder exits if its first connection fails.
             self._run(disconnect(self._client, self._options.timeout_s))
             self._run(self._connect())
             return self.last_offset()
@@ -224,7 +224,7 @@ class NatsSubject(BaseSink):
             if self._writing is not None:  # The client would otherwise wait for the timeout.
                 self._writing.cancel()
 
-        self._client = Client()  # Stored first, so that close() cleans up a failed connection.
+        self._client = Client()  # Set before connecting, so that close() can clean up a failure.
         self._client.skips_bodies = self._slow_link
         self._optional = OptionalChecks(self._request)
         self._running = Servers(self._client, self._options.timeout_s)
@@ -251,8 +251,8 @@ class NatsSubject(BaseSink):
         """Read the stream's settings, and raise if it cannot confirm messages or can discard them.
 
         With `allow_weak`, a stream that can discard messages is accepted. The call also saves the
-        stream's state, size limits, creation time and leader for other methods. It discards the
-        receipt (the saved data for detecting a loss) if that describes another stream.
+        stream's counters, size limits, creation time and leader for other methods. If the receipt
+        describes another stream, it is replaced with NO_EVIDENCE.
         """
         await self._topology.check()
         asked_at = monotonic()
@@ -313,12 +313,12 @@ class NatsSubject(BaseSink):
     def _refusal(self, message: str, kind: type[SinkError] = SinkRefused) -> SinkError:
         """Return an error that makes later connections treat missing messages as possibly lost.
 
-        Otherwise, once an unsafe setting is corrected, its losses would look like normal removals.
+        Otherwise, messages that an unsafe setting discarded would look consumed once it is fixed.
         """
         self._rollout.reset()
         refusal = kind(message)
-        # If the address has changed, this sink has no receipt yet, and the saved receipts may
-        # describe another sink. In that case, distrust only those that describe this stream.
+        # If the sink's address has changed, `self.receipt` is still 0, and the forwarder's saved
+        # receipts may describe another sink. Then distrust only the receipts for this stream.
         refusal._distrust = partial(without_survivor, None if self.receipt else self._created)
         return refusal
 
@@ -331,8 +331,8 @@ class NatsSubject(BaseSink):
         """
         seqs = [ack["seq"] for ack in acks]
         first, count, seq = self._state.first_seq, self._publisher.totals.in_subject, min(seqs)
-        # If an earlier fast batch stored a message, readers may have removed it, so `seq` can be
-        # below `first` without any fault.
+        # If an earlier fast batch stored one of the messages, readers may have removed it since.
+        # `seq` can then be below the stream's first sequence number without any fault.
         if any("from_batch" in ack for ack in acks):
             first = 0
         readable = self._has_written or await self._messages.get(seq=seq)
@@ -346,7 +346,7 @@ class NatsSubject(BaseSink):
             await self._messages.check_not_diverted(seqs)
 
     async def _request(self, operation: str, consumer: str = "", **arguments: Any) -> Any:
-        """Return the raw response to a request, because older clients drop its creation times."""
+        """Send a JetStream API request. Return the raw response, as old clients omit `created`."""
         subject = f"{api.DEFAULT_PREFIX}.{operation}.{self._stream}.{consumer}".removesuffix(".")
         body = json.dumps(arguments).encode() if arguments else b""
         return await self._js._api_request(subject, body, timeout=self._options.timeout_s)
@@ -384,8 +384,8 @@ class NatsSubject(BaseSink):
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
         """Return the receipt for the item at `offset`, confirmed as the stream's message `seq`.
 
-        `earlier` has the stream sequence numbers of items with lower offsets. One of them exceeds
-        `seq` if that item was resent to fill a gap. The receipt stores the highest of all numbers.
+        `earlier` has the stream sequence numbers of items with lower offsets. If such an item was
+        resent to fill a gap, its number can exceed `seq`. The receipt stores the highest number.
         """
         if (highest := max(earlier, default=0)) > seq:
             self._reordered = seq = highest
@@ -421,7 +421,7 @@ class NatsSubject(BaseSink):
         return self._begin_repair(first_gap, until=max(reached, self._messages.offset(last)))
 
     async def _refresh_settings(self) -> str:
-        """Check the stream's settings, and return the creation time of its restore marker."""
+        """Check the stream's settings. Return its restore marker's creation time, or "" if none."""
         await self._rollout.wait(self._check_settings)
         if (current := await self._read_marker()) != self._running.marker:
             self._running.marker, self._offset_read = current, False
@@ -429,11 +429,14 @@ class NatsSubject(BaseSink):
         return current
 
     async def _ask_servers(self) -> None:
-        """Make the requests that are needed only on a new connection or after a sign of a loss."""
+        """Make the requests that only a new connection or a suspected loss requires.
+
+        They ask for the list of lost messages, the replicas' server ids and the NATS consumers.
+        """
         while not self._offset_read and await self._removals.read_lost(self._state):
-            await self._check_settings()  # Refresh the state, so that it counts the lost messages.
+            await self._check_settings()  # Reread the counters, to include the lost messages.
         if self._evidence().suspect:
-            # Wait for all ids, because a server whose id is unchanged has not restarted.
+            # Wait for every replica's server id, because unchanged ids can rule out a restart.
             await self._running.await_all()
         if self._has_consumers() and not self._offset_read:
             self.unverified += await self._optional.check_consumers(
@@ -443,13 +446,13 @@ class NatsSubject(BaseSink):
             )
 
     async def _examine_storage(self, saved: Receipt, seen: Evidence, ends: list[int]) -> Baseline:
-        """Record corrupt and removed messages in `seen`. Return the baseline for the next check.
+        """Record corrupt and removed messages in `seen`. Return the counters for the next check.
 
         `ends` has the sequence number that the stream had reached each time that its current leader
         went down. The messages just before those numbers are checked for corruption.
         """
         if not saved.created or self.receipt == NO_EVIDENCE:
-            self._amend(unreadable=(), corrupt=False)  # These findings describe another stream.
+            self._amend(unreadable=(), corrupt=False)  # Any corruption was in another stream.
         await self._judge_unreadable()
         if seen.suspect or (ends and not seen.weak):
             await self._find_corruption(ends, seen.suspect)
@@ -479,21 +482,21 @@ class NatsSubject(BaseSink):
         newest = self._messages.offset(last) if last else None
         if newest and (self.receipt == NO_EVIDENCE or newest > (found or NO_OFFSET)):
             receipt = Receipt.unpack(receipt)._replace(repaired=True).pack()
-        # `found` is exact only if the stream never stored a later item. That is unknown if readers
-        # may have removed later items, because a removed message leaves no trace of its offset.
+        # `found` is the exact sink offset only if the stream never stored a later item. That is
+        # unknown if readers may have removed later items, because NATS forgets their offsets.
         at_end = newest and found == newest and not self._readers_remove
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
         return found, receipt
 
     def _end_check(self, baseline: Baseline, gaps: list[Gap]) -> None:
-        """Keep `baseline` for the next check, and clear the state of the search for corruption."""
+        """Keep `baseline` for the next check, and forget the unreadable messages found so far."""
         self._read_backs.forget(self._subject, self._running.leader)
         leader = "" if gaps or self._leader.endswith(" None") else self._leader
         self._baselines[self._subject] = baseline._replace(leader=leader, group=self._running.group)
         self._amend(reason="", missed=0, unreadable=(), corrupt=False)
 
     def _begin_repair(self, gap: Gap, until: Offset) -> tuple[Offset | None, int]:
-        """Prepare to resend from `gap` to `until`. Return the offset and receipt to resume from."""
+        """Start a resend from `gap` to the offset `until`. Return the sink offset and receipt."""
         (offset, seq), known = gap, self._baselines[self._subject].consumers
         self._amend(consumers=consumers.without_resent(known, seq))
         self._offset_is_exact, self._repair_until = False, until
@@ -513,7 +516,7 @@ class NatsSubject(BaseSink):
         return bool(self._state.consumer_count > (1 if self._running.marker else 0))
 
     async def _read_removals(self, saved: Receipt) -> None:
-        """Refresh the stream's state, its removals and the subject's size from one response."""
+        """Read the stream's counters, its removed messages and the subject's message count."""
         changed = count_removed(self._state) != saved.removed
         while True:
             listing = changed and losses.can_list(self._state)
@@ -522,14 +525,14 @@ class NatsSubject(BaseSink):
             self._removed = count_removed(self._state)
             self._stored = (raw["state"].get("subjects") or {}).get(self._subject, 0)
             if changed:
-                # If the response lists newly lost messages, its totals may omit them, so ask again.
+                # If the response lists newly lost messages, its counters may omit them. Ask again.
                 if not self._removals.update(raw["state"] if listing else {}, self._state):
                     return
             elif not (changed := self._removed != saved.removed):
                 return
 
     async def _examine_removals(self, saved: Receipt, seen: Evidence) -> Baseline:
-        """Add facts about newly removed messages to `seen`. Return the state for the next check."""
+        """Record in `seen` how messages were removed. Return the counters for the next check."""
         before, leader = self._baselines[self._subject], self._running.ids[:1]
         await self._read_removals(saved)
         changed, lost = self._removed != saved.removed, self._removals.hash_lost(leader)
@@ -568,7 +571,7 @@ class NatsSubject(BaseSink):
         return await check.run(before, saved, seen, changed=changed, first_check=first_check)
 
     async def _list_consumers(self, required: bool) -> Any:
-        """List the consumers, or return None if a later check should try again."""
+        """List the stream's NATS consumers, or return None if a later check should try again."""
         if not self._has_consumers():
             return ()
         if not (listed := await self._optional.list_consumers(required)):
@@ -595,7 +598,7 @@ class NatsSubject(BaseSink):
         await self._scan(0, sorted({min(end, last.seq) for end in ends + [last.seq] * suspect}))
 
     async def _read_skipped(self, numbers: range) -> None:
-        """Read back skipped messages, because a NATS consumer silently skips corrupt ones."""
+        """Read the messages that a NATS consumer skipped, as it silently skips corrupt ones."""
         self._scanning = True
         await self._scan(numbers[0], [numbers[-1]])
         # Reading a corrupt message can make the server remove it and list it as lost.
@@ -603,8 +606,9 @@ class NatsSubject(BaseSink):
             self._amend(corrupt=True)
 
     async def _scan(self, start: int, ends: list[int]) -> None:
-        """Run or resume a `ReadBack`, and record any corruption in the baseline."""
-        owner = self._running.leader_id or object(), self._created  # An unknown id never matches.
+        """Read messages to find corrupt ones, and note them in the baseline. See `ReadBack`."""
+        # Without a leader id, object() makes `owner` unique, so that no earlier scan is resumed.
+        owner = self._running.leader_id or object(), self._created
         scan = self._read_backs.resume(self._subject, self._running.leader, owner, start, ends)
         while not scan.finished:
             resume = await scan.step(self._messages, self._state.first_seq, self._note_unreadable)
@@ -626,7 +630,7 @@ class NatsSubject(BaseSink):
             if deleted is not None and not deleted.issuperset(numbers):
                 self._amend(unreadable=(), corrupt=True)
             elif deleted is None or self._readers_remove:
-                self._amend(unreadable=())  # No later check could prove these messages lost.
+                self._amend(unreadable=())  # No later check could show that these were lost.
 
     async def _follow_chain(
         self, last: Any, saved: Receipt, seen: Evidence
@@ -651,7 +655,8 @@ class NatsSubject(BaseSink):
             return None, self._receipt_for(0, NO_OFFSET)
         if intact and contiguous == end and end not in numbers:
             receipt = Receipt.unpack(self._receipt_for(saved.seq, end))
-            # If the subject was emptied during this check, the next one must examine that removal.
+            # Keep `undrained` set if the subject became empty only during this check, so that the
+            # next check examines the removal.
             return end, receipt._replace(undrained=last is not None or self._stored > 0).pack()
         earlier = [seq for offset, seq in numbers.items() if offset < contiguous]
         return contiguous, self._receipt_after(earlier, numbers[contiguous], contiguous)
@@ -738,8 +743,8 @@ class NatsSubject(BaseSink):
             displaced = find_displacement(saved, end, offset, seq)
             return not displaced and bool(saved.reordered or offset >= end)
         # The confirmed message is gone. Retention limits remove the oldest messages first, so if an
-        # older message remains, the confirmed one was lost. The stream's sequence counter cannot
-        # show this, because a crashed server may keep the counter but lose messages.
+        # older message remains, the confirmed one was lost. The stream's last sequence number
+        # cannot show the loss, because a crashed server may keep that number but lose messages.
         older = last is not None and self._messages.offset(last) < self._confirmed
         if older and not self._readers_remove and not self._offset_read:
             return False
@@ -761,8 +766,7 @@ class NatsSubject(BaseSink):
         free = await self._optional.free_bytes(self._js, self._config.num_replicas)
         while len(batch) > 1 and not retention.has_capacity(self._config, self._state, batch, free):
             batch = batch[: len(batch) // 2]
-        # Check before every batch, because the stream can be restored from a backup while this
-        # connection stays open.
+        # Check before every batch, because a backup can be restored while this connection is open.
         if self._confirmed and self.receipt and not await self._confirmed_is_intact():
             raise SinkChanged("the sink no longer ends with the last item it confirmed")
         # Send the last record separately, with a header stating that all earlier ones are stored.

@@ -22,8 +22,9 @@ T = TypeVar("T")
 # batch of the default size are smaller, so they do not extend the timeout.
 _PROGRESS_BYTES = 1 << 15
 _POLL_S = 1.0
-# The maximum number of leader checks during one operation. Without a limit, unless_stalled() could
-# mistake their responses for progress and never time out.
+# The maximum number of times that unless_server_gone() polls the stream's leader during one
+# operation. Without a limit, unless_stalled() could mistake the leader's responses for progress and
+# never time out.
 _POLLS_MAX = 8
 
 

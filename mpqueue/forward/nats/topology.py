@@ -35,7 +35,10 @@ _OnError = Callable[[Exception], Awaitable[None]]
 
 
 class Topology:
-    """Compares each server in a URL with the connected one, and retries those that are down."""
+    """Checks that all servers in the sink's URL belong to the connected server's cluster.
+
+    The comparison with a server that is down is retried later.
+    """
 
     def __init__(
         self, urls: list[str], timeout_s: float, name: str, warn: Callable[[str], object]
@@ -43,18 +46,20 @@ class Topology:
         self._urls, self._timeout_s = urls, timeout_s
         self._reporter = Reporter(",".join(urls), name, warn)
         self._logged_in = False
-        # The error from the latest attempt to compare each URL on this connection, if that failed.
+        # For each URL whose latest comparison with the connected server failed, the error.
         self._failures: dict[str, SinkError] = {}
         self._related: set[str] = set()  # The ids of the servers known to be in one deployment.
         self._slow: set[str] = set()
         self._probes: dict[str, asyncio.Task[None]] = {}
-        # The time of the next attempt for each URL that is not verified on this connection.
+        # For each URL that has not yet been compared with the connected server, the `monotonic()`
+        # time of the next attempt.
         self._due: dict[str, float] = {}
-        self._awaited: set[str] = set()  # The URLs for which the next check waits.
+        # The URLs whose comparison the next call of `check()` waits for.
+        self._awaited: set[str] = set()
         self._conflict = ""
 
     async def connect(self, client: Any, subject: str, on_error: _OnError, **options: Any) -> None:
-        """Log in to one of the servers, and compare it with the others that answer promptly.
+        """Log in to one listed server, and check that the other responsive ones share its cluster.
 
         The servers that answer promptly are tried first, because an attempt to connect to an
         unreachable server takes the whole timeout.
@@ -70,7 +75,8 @@ class Topology:
         options["name"] = subject
         await connect(client, urls, self._timeout_s, on_error, self._logged_in, **options)
         self._logged_in = True
-        # Wait longer on a slow link, because a comparison takes several times as long as a login.
+        # Set how long `check()` waits for the comparisons with the other servers. Wait longer on a
+        # slow link, because a comparison takes several times as long as a login.
         self._wait_s = max(_PROMPT_S, min(8 * (time.monotonic() - began), self._timeout_s))
         if (connected := client.connected_url) is None:
             raise errors.ConnectionClosedError
@@ -102,7 +108,10 @@ class Topology:
             )
 
     def report(self) -> tuple[str, ...]:
-        """Describe the servers that have not been compared, and warn if one rejects the login."""
+        """Return a phrase for `forward --check` about each server not known to be in the cluster.
+
+        Also warn if one of those servers rejects the login.
+        """
         describe, failures = self._reporter.describe, self._failures
         return tuple(
             describe("belongs to the same cluster", address_of(url), failures.get(url))
@@ -111,7 +120,7 @@ class Topology:
         )
 
     async def _responsive(self, urls: list[str]) -> set[str]:
-        """Return the servers that send their greeting promptly."""
+        """Return those of `urls` whose servers send their INFO message within _PROMPT_S."""
 
         async def greets(url: str) -> bool:
             began = time.monotonic()
@@ -160,7 +169,8 @@ class Topology:
             secure = "tls:" + url.partition(":")[2] if self._client._tls_required else url
             before, other = await self._stream_on(self._client), Client()
             try:
-                # If the server rejects the login, the client tries the servers that it advertises.
+                # If this server rejects the login, the client may log in to another server of the
+                # cluster instead. The rejection is then in `failures`.
                 failures = await connect(other, [secure], self._timeout_s, _ignore)
                 if isinstance(failure := failures.get(address_of(url)), SinkRefused):
                     refusal = failure
@@ -174,7 +184,7 @@ class Topology:
                 self._awaited.add(url)  # Compare again after the sink has created the stream.
                 return
             if found == before:
-                if not refusal:  # Otherwise, the next connection must try the login again.
+                if not refusal:  # After a rejected login, the next connection must try it again.
                     self._related.add(info["server_id"])
             elif before == await self._stream_on(self._client):
                 self._conflict = (

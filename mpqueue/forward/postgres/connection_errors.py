@@ -54,7 +54,7 @@ def to_sink_error(error: Exception, hidden: str) -> SinkError:
     for word in re.findall(r"(?:^|\s)(?:-c\s*)?(?:[\w.-]+=)?((?:\\.|\S)+)", hidden):
         word = " ".join(re.sub(r"\\(.?)", r"\1", word).split()) or word  # Remove escapes.
         text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
-        error.args = (text,)  # A traceback also shows the message of the cause.
+        error.args = (text,)  # Redact `error` too, because a traceback shows it as the cause.
     if "in statement pooling mode" in text:
         remedy = "to create the tables, connect directly or set pool_mode to transaction"
         return SinkRefused(f"{text}; {remedy}")
@@ -92,7 +92,12 @@ def host_error(error: Exception, hidden: str) -> SinkError:
 
 
 def combine_hosts(errors: Mapping[str, Exception], hidden: str, logged_in: bool) -> SinkError:
-    """Return the sink error for a failed search for the primary. See `listed.combine()`."""
+    """Return one sink error for a search in which no host of the URL could be used.
+
+    `errors` maps each host's address to its connection error. `hidden` is the URL's `options`
+    parameter, whose values are removed from the message. `logged_in` is true if the sink has
+    connected before. See `listed.combine()` for how that affects retries.
+    """
     # Leave out the read-only hosts. combine() would count them as temporarily unavailable, so the
     # forwarder could keep retrying even though the primary has rejected the login.
     failures = {

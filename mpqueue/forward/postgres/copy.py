@@ -40,8 +40,8 @@ def check_types(session: Any, allow_weak: bool) -> None:
     result = session.execute(f"WITH tables AS ({_EXIST}) {_DESCRIBE}").pgresult
     for number, (table, column, wanted) in enumerate(_TYPES):
         accepted = [types[wanted].oid]
-        # A text column is safe for headers, which are ASCII. For payloads, it requires allow_weak,
-        # because it can reject binary data or change its encoding.
+        # A text column is safe for headers, which are ASCII. For payloads, accept it only with
+        # allow_weak, because a text column can reject binary data or change its encoding.
         if column == "headers" or (column == "payload" and allow_weak):
             accepted.append(types["text"].oid)
         if result.ftype(number) not in accepted or result.fmod(number) not in _FULL_PRECISION:
@@ -115,7 +115,8 @@ class Copy:
 
     def _flush(self) -> None:
         while self._connection.flush():
-            # Read as well as write. The server may stop reading until its notices are read.
+            # Wait for input too. The server may stop reading the COPY data until this client has
+            # read the notices that the server sent.
             self._wait(select.POLLIN | select.POLLOUT)
 
     def _wait(self, events: int) -> None:
@@ -129,7 +130,8 @@ def _error_of(result: PGresult) -> Exception:
     text = result.error_field(DiagnosticField.MESSAGE_PRIMARY) or result.error_message
     state = (result.error_field(DiagnosticField.SQLSTATE) or b"").decode()
     kind: type[errors.Error] = OperationalError
-    # For a user-defined SQLSTATE, use the exception of its two-character class.
+    # psycopg has no exception for a user-defined SQLSTATE. Fall back to the exception for the first
+    # two characters of the code, which give its class.
     for code in (f"{state[:2]}000", state):
         with contextlib.suppress(KeyError):
             kind = errors.lookup(code)

@@ -54,7 +54,8 @@ def read_newest_row(session: Any, queue: UUID) -> Offset:
     fails and psycopg's exception propagates.
     """
     rows = f"FROM mpq_message WHERE queue = '{queue}'"
-    with suppress(errors.InsufficientPrivilege):  # allow_weak accepts a user who cannot read rows.
+    # With --allow-weak, the user need not be able to read the rows.
+    with suppress(errors.InsufficientPrivilege):
         if row := _newest(session, f"SELECT epoch, seq, {_MAY_READ_PAYLOADS} {rows}"):
             epoch, seq, may_read = row
             # Read a payload only if the user has the privilege. Otherwise, the server would log a

@@ -31,8 +31,9 @@ from mpqueue.forward.postgres.connection_errors import combine_hosts, host_error
 from mpqueue.forward.sink import ASYNC_FAILOVER, SinkChanged, SinkUnavailable
 from mpqueue.forward.watchdog import Watchdog
 
-# Logging in takes longer than writing a batch, so checks reuse their session to a standby. The
-# session expires after this time, because the host name may have come to refer to another server.
+# Logging in takes longer than writing a batch, so the checks for a second primary reuse their
+# session to each standby. A session is replaced after this many seconds, because the standby's host
+# name may by then refer to another server.
 _KEEP_SESSION_S = 4.0
 # The processes that serve replication clients other than standbys: logical subscribers, base
 # backups, and archivers such as pg_receivewal, which store the write-ahead log but never replay it.
@@ -51,7 +52,7 @@ class Server(NamedTuple):
     """A running server. `cluster` and `started` identify it, whichever address leads to it."""
 
     address: str
-    cluster: str  # The system identifier, or "" if this user cannot read it.
+    cluster: str  # The cluster's system identifier, or "" if this user cannot read it.
     started: object
     hostaddr: str  # Distinguishes servers that the URL lists under one name and port.
     read_only: bool = False
@@ -191,14 +192,18 @@ def _check_one_cluster(servers: Iterable[Server]) -> None:
 
 
 class Hosts:
-    """The servers that a URL or its defaults list. A single server is never probed."""
+    """The servers that the URL lists, or that libpq's environment or service file supplies.
+
+    If there are several, this class finds the primary and checks that it is the only one.
+    """
 
     def __init__(
         self, url: str, timeout_s: float, name: str = "", warn: Callable[[str], object] = str
     ) -> None:
         self._url, self._timeout_s = url, timeout_s
         self._reporter = Reporter(url, name, warn)
-        self._hidden = str(conninfo_to_dict(url).get("options", ""))  # These may be secret.
+        # The values of `options` may be secret, so they are removed from error messages.
+        self._hidden = str(conninfo_to_dict(url).get("options", ""))
         given = _effective_options(url)
         keys = given.keys() & {"host", "hostaddr", "port"}
         lists = {key: str(given[key]).split(",") for key in keys}
@@ -207,11 +212,13 @@ class Hosts:
         valid &= all(len(lists[key]) == listed for key in keys - {"port"})
         self._hosts = [
             {key: values[number % len(values)] for key, values in lists.items()}
-            for number in range(listed if valid else 0)  # libpq rejects an invalid list later.
+            # If the lists of hosts and ports differ in length, libpq reports the error later.
+            for number in range(listed if valid else 0)
         ]
         self.standbys = listed - 1 if valid else 0
         self._peers = Peers(self._probe, timeout_s)
-        # The reusable session and its monotonic expiry time for each index in `_hosts`.
+        # Maps an index in `_hosts` to an open session to that host, and the monotonic time until
+        # which the session may be reused.
         self._kept: dict[int, tuple[Any, float]] = {}
         self._closed = self._connecting = self._logged_in = False
         self._application: str | None = None
@@ -283,12 +290,13 @@ class Hosts:
             session.close()
 
     def _probe(self, number: int) -> Server:
-        """Return the identity of a server."""
+        """Return the identity of the server `_hosts[number]`, and whether it is read-only."""
         with self._lock:
             session, expires = self._kept.pop(number, (None, 0.0))
         if session is not None:
             if time.monotonic() < expires:
-                with suppress(psycopg.Error):  # The server may have restarted.
+                # If the kept session is dead, as after a restart, open a new one below.
+                with suppress(psycopg.Error):
                     return self._examine(number, session, expires)
             session.close()
         session = connect(

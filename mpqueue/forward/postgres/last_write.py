@@ -15,14 +15,18 @@ from uuid import UUID, uuid5
 from mpqueue._sinks.sql.database import text as as_text
 from mpqueue.forward.record import Record
 
-# The name of the extra row. It cannot collide with a source name, which has no parentheses.
+# The value of the column `name` in the extra row of mpq_source. It cannot collide with a queue's
+# --name, which has no parentheses.
 _NAME = "(last)"
 
 CLAUSE = (
     f"WITH last_write AS (INSERT INTO mpq_source (queue, name, host) VALUES (%b, '{_NAME}', %b) "
     "ON CONFLICT (queue) DO UPDATE SET host = EXCLUDED.host WHERE EXCLUDED.host <> '')"
 )
-"""A prefix for the statement that moves the sink offset. It takes the result of `literals()`."""
+"""An SQL WITH clause that records a batch's last item in an extra row of mpq_source.
+
+It precedes the UPDATE that moves the sink offset. `literals()` supplies its two `%b` values.
+"""
 
 
 def literals(queue: UUID, batch: Sequence[Record]) -> tuple[bytes, bytes]:
@@ -35,7 +39,11 @@ def literals(queue: UUID, batch: Sequence[Record]) -> tuple[bytes, bytes]:
 
 
 def contradicts(session: Any, queue: UUID, record: Record) -> bool:
-    """Return whether the last write ended at the record's offset, but with another item."""
+    """Return whether the forwarder's last write ended with another item at `record.offset`.
+
+    A queue that was rolled back to a snapshot can reuse an offset. The enqueue times tell the two
+    items apart.
+    """
     query = "SELECT host FROM mpq_source WHERE queue = %s"
     row = session.execute(query, [uuid5(queue, _NAME)]).fetchone()
     offset, _, when = as_text(row[0] if row else "").partition(" ")

@@ -16,8 +16,8 @@ therefore also counts as a replacement:
   it, so another program must have copied those rows there.
 - The default partitions have gained more rows of the queue than the sink can have written there.
 - A new partition has the bounds of the last dropped one, or its range starts before that of an
-  older partition. This detects a restore that has not loaded its rows yet. Two ranges count as
-  having the same bounds if their lower bounds are equal.
+  older partition. This detects a restore that has not loaded its rows yet. Two range partitions
+  count as having the same bounds if their lower bounds are equal.
 
 A partition is identified by its filenode (see pg_relation_filenode()), an OID that changes if the
 partition is truncated or rewritten. An unpartitioned table counts as its own only partition.
@@ -42,8 +42,9 @@ from typing import Any
 from mpqueue import _native
 from mpqueue.forward.sink import SinkRefused
 
-# The fields are the highest filenode, the hash of the last dropped partition's bounds (or 0), and
-# the three sums.
+# The summary of the partitions that a receipt stores. Its fields are the highest filenode, the hash
+# of the last dropped partition's bounds (or 0), and the three sums that the module's docstring
+# describes.
 _SUMMARY = struct.Struct(">I4H")
 _MODULUS = 1 << 16
 # This query finds the hash-partitioned tables that lack a partition. Each partition accepts
@@ -103,7 +104,8 @@ def compare_partitions(
         has_copies: Returns whether another program may have inserted rows of the queue. Its
             arguments are the OIDs of the new partitions, and whether a partition was dropped since
             the last check.
-        incomplete: `find_incomplete()` with its first argument already supplied.
+        incomplete: Takes an OID, and returns a true value if a hash partition is missing among the
+            tables up to that OID. See `find_incomplete()`.
     """
     highest, dropped, *before = _SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))
     fields = (line.partition(b") TO (")[0].split(maxsplit=3) for line in listing.splitlines())
@@ -128,7 +130,7 @@ def compare_partitions(
         gained = [-each % _MODULUS for each in gone]
         replaced = (
             any(() < at < last.get(parent, ()) for parent, at, file in starts if file in added)
-            or gained == _sums({gained[0]: gained[1]})  # An old table was attached.
+            or gained == _sums({gained[0]: gained[1]})  # One existing table was attached.
             or has_copies(list(added.values()), just_dropped)
         )
     if replaced or (drained and not dropped):
@@ -141,12 +143,18 @@ def compare_partitions(
 
 
 def has_dropped(summary: int) -> bool:
-    """Return whether `summary` records a dropped partition that may have had unprocessed rows."""
+    """Return whether a partition that may have had unprocessed rows was dropped.
+
+    `summary` is a digest of the partitions from `compare_partitions()`.
+    """
     return bool(_SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))[1])
 
 
 def has_added(before: int, summary: int) -> bool:
-    """Compare two digests of the partitions, and return whether `summary` has a newer partition."""
+    """Return whether a partition was added between two checks.
+
+    `before` and `summary` are the older and the newer digest from `compare_partitions()`.
+    """
     old, new = (_SUMMARY.unpack(each.to_bytes(_SUMMARY.size))[0] for each in (before, summary))
     return bool(new > old)
 

@@ -21,7 +21,7 @@ from mpqueue.pipeline import ONCE_ID
 
 _PAGE = 20_000
 _PAGE_BYTES = 16 << 20
-_COUNT_MAX = 100_000  # Counting more rows could exceed the timeout.
+_COUNT_MAX = 100_000  # has_rows() gives up above this many rows, to avoid a timeout.
 _OFFSETS = (
     # Appending '' forces the server to read each whole value, which proves that it is readable.
     # Without it, the server could answer from the index and from the lengths stored in each row. It
@@ -53,8 +53,9 @@ def offsets(
     """Yield the offsets of a queue's rows after the offset `after`, in ascending order.
 
     Nothing is yielded if the user may not read the rows. Nothing is yielded either if the column
-    payload or headers seems to have been recreated, which erases its values. Pass `same_columns` to
-    skip that test if neither column was recreated since the rows were written.
+    payload or headers seems to have been recreated, which erases its values. Pass
+    `same_columns=True` to skip the test for a recreated column, if it is already known that neither
+    column was recreated after the rows were written.
     """
     # Force the use of the index. A restored table has no planner statistics, so the server would
     # otherwise sort the table again for each page of results.
@@ -90,7 +91,8 @@ def compare(session: Any, queue: UUID, batch: Sequence[Record]) -> set[Offset]:
     enqueue time, or lacks one of its headers.
     """
     bounds = [queue, *batch[0].offset, *batch[-1].offset]
-    # Read the payloads only if necessary, because the user may lack that privilege.
+    # Read the payloads only if the batch's range has any rows, because the user may not be
+    # permitted to read payloads.
     if not select(session, f"SELECT {_IN_RANGE}", bounds).rowcount:
         return set()
     rows = select(session, f"SELECT epoch, seq, {_VALUES} {_IN_RANGE}", bounds)
@@ -99,7 +101,8 @@ def compare(session: Any, queue: UUID, batch: Sequence[Record]) -> set[Offset]:
         if offset not in found:
             continue
         payload, text, when = found[offset]
-        if isinstance(payload, str):  # allow_weak accepts a text column.
+        # With --allow-weak, the column payload can have the type text.
+        if isinstance(payload, str):
             payload = payload.encode(session.info.encoding)
         if payload != body or abs((when or 0) - enqueued_at) > 1e-3 or _lacks(text, headers):
             raise SinkRefused(
@@ -110,8 +113,8 @@ def compare(session: Any, queue: UUID, batch: Sequence[Record]) -> set[Offset]:
 
 
 def _lacks(text: str | bytes | None, headers: Mapping[str, str]) -> bool:
-    # Ignore the ONCE_ID header, because a queue that was restored from a backup adds it to items
-    # that the original queue sent without it.
+    # Ignore the ONCE_ID header, which identifies the duplicates of an item. A queue that was
+    # restored from a backup adds this header to items that the original queue sent without it.
     try:
         stored = json.loads(as_text(text)) if text else {}
         return any(stored[name] != value for name, value in headers.items() if name != ONCE_ID)

@@ -26,7 +26,7 @@ from mpqueue import _native
 from mpqueue.forward.postgres.partitions import compare_partitions, has_added
 
 ROWS_LIMIT = 1 << 20
-"""The number of rows at which counting stops. It exceeds any count that a receipt can hold."""
+"""The most rows that the sink counts. Any count that a receipt stores is below this limit."""
 # A receipt stores a sequence number modulo this value. The sink writes far fewer items than that
 # between two checks, so the difference between two stored numbers is unambiguous.
 _SEQ_MODULUS = 1 << 27
@@ -45,12 +45,16 @@ class Receipt(NamedTuple):
     default_rows: int = 0
     """The number of the queue's rows in default partitions, up to the item `checked`.
 
-    Readers only delete rows, and the sink adds only later items, so an increase reveals a restore.
+    Readers only delete rows, and the sink adds only later items, so an increase shows that rows
+    were restored from a dump or copied from another partition.
     """
     occupied: int = 0
-    """1 if the queue had rows at the last check or has sent items since then, and otherwise 0."""
+    """1 if the table had rows of the queue at the last check or received any since, else 0."""
     timeline: int = 0
-    """The server's timeline, at most 65,535, or 0 if it is unknown."""
+    """The server's timeline, capped at 65,535, or 0 if it is unknown.
+
+    The timeline is a number that every promotion of a standby increases.
+    """
     partitions: int = 0
     """A 96-bit digest of the table's partitions, which reveals if one is added or replaced."""
 
@@ -91,7 +95,7 @@ def renew(
         timeline: The server's timeline, or 0 if it is unknown.
         count_rows: Counts the queue's rows in the partitions with the given OIDs, up to the given
             sequence number. None in place of the OIDs selects the default partitions.
-        incomplete: Passed to `compare_partitions()`.
+        incomplete: Reports whether a hash partition is missing. See `compare_partitions()`.
     """
     saved, table = Receipt.unpack(previous), _native.xxh64(identity) >> 32 or 1
     if foreign := saved.table != table:
@@ -108,7 +112,8 @@ def renew(
         grown = rows > saved.default_rows and count_rows(None, until) > saved.default_rows
         return grown or bool(added and count_rows(added, seq))
 
-    # The table counts as drained only if it had none of the queue's rows at the last check,
+    # The table is drained if readers had deleted all of the queue's rows, so that replacing a
+    # partition loses nothing. That is so only if it had none of the queue's rows at the last check,
     # received none since, and still has none. Rows that reappear come from a restore.
     drained = previous > 0 and empty and not (saved.occupied or advance)
     used = bool(saved.default_rows or advance)
@@ -130,8 +135,10 @@ def is_former_primary(previous: int, receipt: int, same_cluster: bool) -> bool:
     """Return whether the server is an old primary, given the last and the current receipt.
 
     A server is an old primary if it has the same table or cluster as before, but a lower timeline.
-    The timeline is a number that every promotion of a standby increases. The table alone is not
-    enough, because a repair on the promoted server changes the table's identity only there.
+    The timeline is a number that every promotion of a standby increases.
+
+    Comparing only the tables would miss some old primaries. Answering a possible loss with --acked
+    changes the table's identity on the promoted server, but not on the old primary.
     """
     before, now = Receipt.unpack(previous), Receipt.unpack(receipt)
     return (same_cluster or now.table == before.table) and 0 < now.timeline < before.timeline
@@ -142,7 +149,7 @@ def has_new_partition(previous: int, receipt: int) -> bool:
     return has_added(Receipt.unpack(previous).partitions, Receipt.unpack(receipt).partitions)
 
 
-@lru_cache(maxsize=1)  # Every batch between two checks passes the same value.
+@lru_cache(maxsize=1)  # Cache the result, because `receipt` rarely changes between batches.
 def after_write(receipt: int) -> int:
     """Return `receipt` with `occupied` set, because the table may now have rows of the queue."""
     return Receipt.unpack(receipt)._replace(occupied=1).pack()

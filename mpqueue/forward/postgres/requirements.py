@@ -59,11 +59,15 @@ _REQUIREMENTS = {
         "has an extra NOT NULL column without a default, so it rejects every row; add a default"
     ),
 }
-"""The conditions that both tables and all partitions must meet, with the error text for each."""
+"""The conditions that mpq_source, mpq_message and its partitions must meet.
+
+Each key is an SQL condition, and its value is the error text for a table that fails it.
+"""
 TREE = (
     "ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) || 'mpq_message'::regclass::oid"
 )
-# Lists each table that does not meet the requirements, with the index of the first unmet one.
+# This query lists each table that fails a condition in _REQUIREMENTS, with the number of the first
+# condition that it fails.
 _UNSAFE = (
     "SELECT * FROM (SELECT oid::regclass, array_position(ARRAY["
     + ", ".join(_REQUIREMENTS)
@@ -114,8 +118,12 @@ _ROW_DEPENDENT = {
         "AND attnum = ANY (indkey) AND attname IN ('queue', 'epoch', 'seq')) < 3)"
     ),
 }
-"""The features of mpq_message that can reject a row, with the catalog rows that reveal each."""
-TABLE_ALTERED, ROWS_DISCARDED, ROWS_CHANGED = "55Q01", "55Q02", "55Q03"  # These are SQLSTATEs.
+"""The features of mpq_message that can reject a row, such as a CHECK constraint.
+
+Each feature is paired with the SQL that finds it in the system catalogs.
+"""
+# The custom SQLSTATEs with which the statement from verification() reports its failures.
+TABLE_ALTERED, ROWS_DISCARDED, ROWS_CHANGED = "55Q01", "55Q02", "55Q03"
 
 
 def check_schema_usage(session: Any) -> None:
@@ -193,7 +201,11 @@ def check_tables(session: Any, allow_weak: bool) -> None:
 
 
 def check_triggers(session: Any, allow_weak: bool) -> bool:
-    """Return whether there are triggers. Raise SinkRefused if their effect cannot be verified."""
+    """Return whether the sink's tables have triggers that could change the written rows.
+
+    If so, each write must read its rows back. Raise SinkRefused if the user may not read them,
+    unless `allow_weak` is true.
+    """
     found = bool(session.execute(_TRIGGERS).rowcount)
     if found and not allow_weak:
         purpose = "verify that triggers leave its rows unchanged"
@@ -240,7 +252,7 @@ def verification(
         f"IF {condition} THEN RAISE '{message}' USING ERRCODE = '{state}'; END IF; "
         for condition, message, state in failures
     )
-    # Deferred triggers must run before the checks.
+    # Run any deferred triggers first, so that the checks see their effect on the rows.
     return f"DO $$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; {checks}END $$".encode()
 
 

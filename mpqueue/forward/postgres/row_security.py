@@ -5,8 +5,9 @@ that table's rows begins with `UNFILTERED`. PostgreSQL applies only the policies
 query names, so the policies of a partition have no effect.
 
 Row-level security may apply to mpq_source if the policies permit all of the queue's rows, which
-`check_source()` verifies for each connection. If a policy later hides the offset or the repair
-value, the next check finds a mismatch, and the forwarder stops or reconnects.
+`check_source()` verifies for each connection. A policy may later hide the row with the queue's
+offset, or the row with the random value that is part of the table's identity (see `postgres.sink`).
+The next check then finds a mismatch, and the forwarder stops or reconnects.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ def execute(session: Any, request: str, values: Sequence[object] | None = None) 
         # The statements of one request form a transaction, which limits the scope of SET LOCAL.
         return ClientCursor(session).execute(request, values)
     except errors.InsufficientPrivilege as error:
-        # Callers tolerate a missing privilege, which has the same SQLSTATE.
+        # Row-level security raises the same SQLSTATE as a missing privilege, which callers may
+        # ignore. Raise another exception for it, so that it is not ignored too.
         if error.diag.source_function == "check_enable_rls":
             raise SinkRefused(MESSAGE_REFUSAL) from error
         raise
@@ -56,7 +58,9 @@ def select(session: Any, query: str, values: Sequence[object] | None = None) -> 
 def check_source(session: Any, queue: UUID) -> None:
     """Raise if a policy rejects or hides one of the queue's extra rows in mpq_source.
 
-    Unlike SELECT, an upsert fails if the row exists but is hidden. The upsert is rolled back.
+    The extra rows store metadata, such as the list of omitted items. Each is tested with an upsert,
+    because unlike SELECT, an upsert fails if the row exists but is hidden. The upsert is rolled
+    back.
     """
     if session.execute("SELECT 1 WHERE row_security_active('mpq_source')").rowcount:
         for name in _EXTRA_ROWS:

@@ -20,8 +20,10 @@ BEGIN = b"PGCOPY\n\xff\r\n\0" + bytes(8)
 END = b"\xff\xff"
 """The data that follows the last row."""
 
-_PREFIX = struct.Struct(">hi16siqi")  # Everything before the value of seq.
-_PLAIN = struct.Struct(f">{_PREFIX.size}sqiqii")  # Everything before the payload, without headers.
+# The start of a row: the number of fields, the fields queue and epoch, and the length of seq.
+_PREFIX = struct.Struct(">hi16siqi")
+# All bytes before the payload, in the row for a record that has no headers.
+_PLAIN = struct.Struct(f">{_PREFIX.size}sqiqii")
 _NULL = -1  # The field length that represents NULL.
 
 

@@ -106,10 +106,11 @@ _TABLES = {
     "mpq_message": "queue uuid, epoch bigint, seq bigint, payload bytea NOT NULL, headers json, "
     "enqueued_at timestamptz NOT NULL, PRIMARY KEY (queue, epoch, seq)",
 }
-# _RESET resets the offsets only if mpq_message does not exist. Another forwarder may have just
-# created the table and written to it.
+# _RESET sets every queue's offset to 0 before mpq_message is created. It does nothing if that table
+# exists, because another forwarder may have just created the table and written to it.
 _RESET = "UPDATE mpq_source SET epoch = 0, next_seq = 0 WHERE to_regclass('mpq_message') IS NULL"
-# Stores metadata, such as the list of unsent items, in the host column of an extra mpq_source row.
+# This statement stores a text, such as the list of omitted items, in an extra row of mpq_source.
+# The row describes no queue, so its column `host` is free to hold the text.
 _SET_EXTRA = (
     "INSERT INTO mpq_source (queue, name, host) VALUES (%s, %s, %s) "
     "ON CONFLICT (queue) DO UPDATE SET host = EXCLUDED.host"
@@ -123,8 +124,8 @@ _SOURCE_ACCEPTS_COPY = (
     "SELECT 1 FROM pg_class WHERE oid = 'mpq_source'::regclass AND relkind IN ('r', 'p') "
     "AND NOT row_security_active(oid)"
 )
-# This condition is always true. As a side effect, it enables warnings, which are the only sign that
-# a commit did not wait for the synchronous standby.
+# This SQL condition is always true. As a side effect, it makes the server send warnings to the
+# client. A warning is the only sign that a commit did not wait for the synchronous standby.
 _SHOW_WARNINGS = "set_config('client_min_messages', 'warning', true) <> ''"
 _LOCK = b"LOCK ONLY mpq_message IN ROW EXCLUSIVE MODE; "
 # Use READ COMMITTED, so that the checks in this transaction see every change that was committed
@@ -150,7 +151,8 @@ _CLAIM = (
 )
 _NO_STANDBY = "no synchronous standby has confirmed the last commit; check pg_stat_replication"
 _MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
-# Lists the tables that store rows, and any default partition that is itself partitioned.
+# This subquery lists the tables that store the rows of mpq_message, and any default partition that
+# is itself partitioned. Its result is the `listing` for compare_partitions().
 _PARTITIONS = (
     "(SELECT coalesce(string_agg(concat_ws(' ', oid, coalesce(pg_relation_filenode(oid), oid), "
     "coalesce((SELECT min(inhparent) FROM pg_inherits WHERE inhrelid = oid), 0), "
@@ -158,14 +160,15 @@ _PARTITIONS = (
     "WHERE (relkind <> 'p' OR oid IN (SELECT partdefid FROM pg_partitioned_table)) "
     f"AND oid = ANY ({requirements.TREE}))"
 )
-# Lists the conditions that select the rows of the partitions with the given OIDs. If the argument
-# is NULL, it uses the default partitions and their subpartitions.
+# For each nonempty partition in the argument, a list of OIDs, this query returns the SQL condition
+# that selects the partition's rows. NULL selects the default partitions and their subpartitions.
 _CONSTRAINTS = (
     "SELECT coalesce(pg_get_partition_constraintdef(part), 'true') FROM unnest(coalesce(%s::oid[], "
     "ARRAY(SELECT DISTINCT relid::oid FROM pg_partitioned_table, pg_partition_tree(partdefid) "
     f"WHERE partrelid = ANY ({requirements.TREE})))) AS part WHERE pg_relation_size(part) > 0"
 )
-# The text of a partition's bounds depends on these settings. Unlike UTC, GMT needs no tzdata.
+# PostgreSQL formats a partition's time bounds according to these settings. Fix them, so that
+# unchanged bounds always have the same text. Unlike UTC, GMT needs no tzdata files.
 _FIXED_FORMAT = "SET LOCAL TimeZone = 'GMT'; SET LOCAL DateStyle = 'ISO'"
 _ALL_FILES = (
     "pg_relation_filenode('mpq_message'), (SELECT string_agg(pg_relation_filenode(relid)::text, "
@@ -183,10 +186,10 @@ _IDENTITY = (
     "(SELECT min(xmin::text) FROM pg_depend WHERE refclassid = 'pg_class'::regclass "
     "AND refobjid = 'mpq_message'::regclass AND classid = 'pg_type'::regclass AND deptype = 'i'))"
 )
-# Identifies the table, its files and the running server. Every write checks that this value is
-# unchanged since the last check. Otherwise, the sink would keep writing to a truncated table, and
-# the new rows could hide the loss. The server's start time is included because a connection pooler
-# can switch servers between transactions.
+# This SQL expression identifies mpq_message, its files and the running server. Every write checks
+# that this value is unchanged since the last check. Otherwise, the sink would keep writing to a
+# truncated table, and the new rows could hide the loss. The server's start time is included because
+# a connection pooler can switch servers between transactions.
 _LOCATION = (
     "concat_ws(' ', 'mpq_message'::text::regclass::oid, %s, "
     "extract(epoch FROM pg_postmaster_start_time()))"
@@ -214,7 +217,7 @@ class PostgresTables(BaseSink):
 
     receipt = 0
     _calls_before_commit = True
-    _may_prepare = True  # False once a session has lost a prepared statement.
+    _may_prepare = True  # False once the server has lost a statement that the sink had prepared.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         given = parse(url)
@@ -253,8 +256,9 @@ class PostgresTables(BaseSink):
         self._may_lack_rows = False
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
         self._newest_row: Offset = (0, 0)  # The highest offset in mpq_message at the last check.
-        # The contents of `Source.notes`. The key "postgres" has the system identifier of the
-        # cluster that `receipt` describes, because the receipt has no room for it.
+        # The JSON object that the forwarder saves for this sink (`Source.notes`). Its key
+        # "postgres" has the system identifier of the cluster that `receipt` describes, because the
+        # receipt has no room for that identifier.
         self._noted: dict[str, object] = {}
 
     @property
@@ -263,7 +267,7 @@ class PostgresTables(BaseSink):
 
     @property
     def unverified(self) -> list[str]:
-        """The properties that the last check could not verify."""
+        """Phrases that say what the last check could not verify, for `forward --check`."""
         found = list(self._unverified)
         if self._has_triggers:
             found.append("whether a trigger changes or deletes earlier rows of mpq_message")
@@ -303,7 +307,8 @@ class PostgresTables(BaseSink):
                 for table, columns in _TABLES.items():
                     reset = [_RESET] if table == "mpq_message" else []
                     create = f"CREATE TABLE IF NOT EXISTS {table} ({columns})"
-                    # last_offset() decides whether an existing unlogged table is acceptable.
+                    # Do not fail here if the table exists and is unlogged. last_offset() refuses
+                    # such a table later, unless --allow-weak was passed.
                     with suppress(WeakDurability):
                         database.create(table, *reset, create)
             self._queue = self._claim(source)
@@ -315,7 +320,8 @@ class PostgresTables(BaseSink):
             if self._checking:
                 self._unverified += requirements.check_writable(self._session)
             # The primary cannot see a disconnected standby that has no replication slot. Assume
-            # that one exists if the URL lists one or the previous connection found a failover risk.
+            # that such a standby exists if the URL lists several hosts, or if the previous
+            # connection found that a failover could lose commits.
             expects_standby = bool(self._hosts.standbys or self._rollback_risk)
             self._rollback_risk = find_rollback_risk(self._session, expects_standby)
             if not self._server.cluster:
@@ -325,8 +331,9 @@ class PostgresTables(BaseSink):
         self._require_replicated()
 
     def _note_notice(self, notice: errors.Diagnostic) -> None:
-        # The watchdog restarts its timeout whenever data arrives. Limit that extension, so that a
-        # server that keeps sending notices but no result still times out.
+        # The watchdog restarts its timeout whenever data arrives. Also limit the total time since
+        # the request began, so that a server that keeps sending notices but no result still times
+        # out.
         self._watchdog.limit_request(self._session.requested_at)
         # A commit succeeds with only a warning if its wait for a standby is canceled.
         warning = notice.severity_nonlocalized == "WARNING"
@@ -363,7 +370,8 @@ class PostgresTables(BaseSink):
         Also update `receipt`, with which the next call compares the table. `last` is the offset of
         the last stored record, which must have been read before this call.
 
-        If the server seems to be a former primary, raise SinkUnavailable unless --acked applies.
+        If the server seems to be a former primary, raise SinkUnavailable unless the operator has
+        accepted that server with --acked.
         """
         where = f"{_IDENTITY}, {self._location_query()}, {_PARTITIONS}"
         try:
@@ -372,7 +380,7 @@ class PostgresTables(BaseSink):
                 "(SELECT seq FROM mpq_message WHERE queue = %s ORDER BY epoch, seq LIMIT 1)",
                 [self._queue],
             )
-        except errors.InsufficientPrivilege:  # allow_weak accepts a user who cannot read the table.
+        except errors.InsufficientPrivilege:  # --allow-weak permits a user who cannot read rows.
             *found, oldest = self._fetch_with_repair(f"SELECT {where}, 0")
         # A SQL_ASCII database returns text as bytes.
         repair, self._table, self._location, listing = (
@@ -408,8 +416,8 @@ class PostgresTables(BaseSink):
     def _read_back(self, first: Offset) -> Iterator[Offset]:
         with self._errors():
             arguments = self._watchdog, self._heartbeat, (first[0], first[1] - 1)
-            # Skip the test for recreated columns. Recreating a column changes the table's identity,
-            # and last_offset() has already checked that identity.
+            # Skip the test of whether the column payload or headers was dropped and added again.
+            # That would change the table's identity, which last_offset() has already checked.
             yield from readback.offsets(self._session, self._queue, *arguments, same_columns=True)
 
     def _count_rows(self, partitions: list[int] | None, until: int) -> int:
@@ -432,12 +440,19 @@ class PostgresTables(BaseSink):
 
     @property
     def _repair_key(self) -> uuid.UUID:
-        # This key cannot collide with that of a source, because a source name has no parentheses.
+        # This is the key of the extra mpq_source row that stores a new random value whenever the
+        # operator answers a possible loss with --acked. It cannot collide with the key for a
+        # --name, because a name has no parentheses.
         return uuid.uuid5(self._queue, "(repair)")
 
     def _fetch_with_repair(self, query: str, values: Sequence[object] | None = None) -> Any:
-        """Return the random value of the last repair, followed by the columns of `query`."""
-        # Read mpq_source first, because row-level security may apply to that table.
+        """Run `query`, and return its row with the queue's repair value as an extra first column.
+
+        The repair value is the random text that the sink stores in mpq_source whenever the operator
+        answers a possible loss with --acked. It is "" if that has never happened.
+        """
+        # Read mpq_source before UNFILTERED takes effect. Row-level security is allowed on that
+        # table, but would make the read fail after UNFILTERED.
         nonce = f"SELECT concat((SELECT host FROM mpq_source WHERE queue = '{self._repair_key}'))"
         request = f"{nonce}; {row_security.UNFILTERED}; {_FIXED_FORMAT}; {query}"
         cursor = row_security.execute(self._session, request, values)
@@ -473,8 +488,9 @@ class PostgresTables(BaseSink):
         """Return the position up to which the table's rows are intact and need no resend, or 0.
 
         `verify` computes that position from the offsets of the rows. `records` has the sent records
-        that the queue still stores. The result is 0 if none of them has a row, or if one differs
-        from its row. A nonzero result also sets `_resend_from`.
+        that the queue still stores. The result is 0 if none of those records has a row, or if one
+        differs from its row. If the result is not 0, `_resend_from` is set to the offset that
+        follows it.
         """
         with self._errors(), suppress(SinkRefused):
             found = readback.offsets(self._session, self._queue, self._watchdog, self._heartbeat)
@@ -535,19 +551,20 @@ class PostgresTables(BaseSink):
             with self._errors(), self._watchdog.limit():
                 extra = self._repair_key, "(repair)", uuid.uuid4().hex
                 self._commit(_REPAIR, [epoch, next_seq, self._queue, resend, *extra])
-                # The random value that was just stored is part of the table's identity, so read
-                # that identity again.
+                # The table's identity in `receipt` includes the random value that was just stored
+                # in mpq_source. Call this method again only to update `receipt`.
                 self._table_was_replaced(last)
             if resend and epoch and (self._table, self._location) != before:
                 raise SinkUnavailable("mpq_message was replaced or rewritten while it was read")
         self._offset, self._in_doubt = (epoch, next_seq), False
-        # If mpq_source alone was reset, mpq_message may still have the items after its offset.
+        # The offset in mpq_source is too low if mpq_message has later rows of the queue. That
+        # happens if mpq_source was reset but mpq_message was not.
         self._offset_is_exact = self._newest_row <= (last if epoch else (0, 0))
         return last if epoch else None
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
-        # A batch that was encoded in advance is known to be small.
+        # A batch that _send() encoded in advance is at most _AHEAD_MAX bytes, so skip this check.
         if batch is not self._encoded[0] and total_size(batch) > _BODY_MAX:
             batch = list(takewhile(lambda record: len(record.body) <= _BODY_MAX, batch))
             if not batch:
@@ -614,7 +631,7 @@ class PostgresTables(BaseSink):
             self._commit(_SET_EXTRA, [uuid.uuid5(self._queue, _OMITTED), _OMITTED, text])
 
     def _commit(self, statement: str, values: Sequence[object]) -> None:
-        """Run and commit a statement, so that it cannot overwrite a later connection's changes.
+        """Commit a statement in such a way that a delayed request cannot overwrite newer data.
 
         The request consists of the statement and an empty COPY. The server commits only after it
         has asked for the COPY data and the client has replied. If the network delays the request
@@ -653,7 +670,7 @@ class PostgresTables(BaseSink):
                 ) from error
 
     def _conceal(self, error: psycopg.Error) -> None:
-        """If the items were decrypted, replace the text of `error`, which could quote them."""
+        """If the items were decrypted, replace the text of `error`, which could quote a body."""
         if self._decrypted and error.sqlstate:
             name = error.diag.constraint_name
             error.args = (
@@ -708,7 +725,7 @@ class PostgresTables(BaseSink):
             )
 
     def _send(self, offset: Offset, batch: _Batch, verify: bytes, whole: _Batch) -> int:
-        """In one transaction, update mpq_source and copy the records. Return the inserted count.
+        """In one transaction, store `offset` and copy `batch`. Return the number of new rows.
 
         The statement `verify` runs last, and rolls everything back if it fails. `batch` has the
         records to copy. `whole` is the full batch, including the records that already have a row.
@@ -744,7 +761,7 @@ class PostgresTables(BaseSink):
 
     @contextmanager
     def _errors(self, hidden: str = "") -> Iterator[None]:
-        """Translate PostgreSQL errors to sink errors. `hidden` has server options to redact."""
+        """Translate psycopg errors to sink errors, redacting `hidden`, the URL's `options`."""
         try:
             yield
         except errors.UndefinedTable as error:

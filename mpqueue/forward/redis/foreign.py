@@ -36,7 +36,10 @@ def entry_offset(entry_id: bytes) -> Offset | None:
 
 
 class LastWrite:
-    """The key that records the last id that the forwarder wrote to a stream."""
+    """A second Redis key, which records the last id that the forwarder wrote to a stream.
+
+    If the stream ends at a later id, another client has added entries.
+    """
 
     def __init__(self, client: Any, stream: str, source: Source) -> None:
         self._client, self._stream, self._source = client, stream, source
@@ -59,8 +62,9 @@ class LastWrite:
     def check(self, found: Offset | None, newest: Any, known: int, changed: bool) -> Offset | None:
         """Return the sink offset, or raise SinkRefused if another client may have moved it.
 
-        The result is normally `found`. For the stream of a former UUID or name, the entries that
-        another client has appended are ignored, and the result is the offset of the last write.
+        The result is normally `found`. The exception is a stream that the queue wrote under a
+        former UUID or name. Entries that another client has appended there are ignored, and the
+        result is the offset of the forwarder's last write.
 
         Args:
             found: The offset of the stream's last id, or None if it has never had an entry.
@@ -74,8 +78,9 @@ class LastWrite:
         written = entry_offset(entry[1][b"id"]) if entry else None
         if written and found and written[0] == found[0] and written < found:
             if self._source.inherited:
-                # The queue no longer writes to this stream, so the other client's entries cannot
-                # take the IDs that its next items need.
+                # This stream belongs to a former UUID or name of the queue, so the queue no longer
+                # writes to it. The other client's entries therefore cannot take the IDs of the
+                # queue's next items.
                 return written
             raise SinkRefused(
                 f"another writer has added {count(found[1] - written[1], 'item')} to "
@@ -97,7 +102,11 @@ class LastWrite:
         return found
 
     def contradicts(self, record: Record) -> bool:
-        """Return whether the last write ended at the record's offset, but with another item."""
+        """Return whether the forwarder's last write ended with another item at `record.offset`.
+
+        A queue that was rolled back to a snapshot can reuse an offset. The enqueue times tell the
+        two items apart.
+        """
         if not (when := self._fields.get(b"time")):  # Earlier versions did not record the time.
             return False
         same_offset = entry_offset(self._fields[b"id"]) == record.offset
@@ -107,7 +116,7 @@ class LastWrite:
         """Return whether the item `seq` was sent, but has not yet been confirmed as stored.
 
         The items up to the sequence number `known` count as confirmed. The result is always False
-        for the stream of a former UUID or name.
+        for a stream that the queue wrote under a former UUID or name.
         """
         source = self._source
         confirmed = max(known, source.confirmed[1] if source.confirmed else 0)

@@ -24,15 +24,16 @@ from typing import Any, NamedTuple
 Range = tuple[int, int]
 """The sequence numbers that are above the first value and at most the second."""
 
-# `History.term` has this value after a rollback, until the groups are listed again.
+# `History.term` has this value from when the sink finds that the stream has returned to an older
+# state (a rollback, as after a failover) until it next lists the consumer groups.
 _ROLLED_BACK = -1
-# The history keeps at most this many ranges of entries that are no longer in the stream. They are
-# needed because a rollback can bring those entries back.
+# Each list of ranges in `History` keeps at most this many ranges of trimmed entries. Their acks are
+# still needed, because a failover or restart can bring those entries back.
 _REMOVED_MAX = 16
 
 
 class Group(NamedTuple):
-    """The state of a consumer group at one check."""
+    """What XINFO GROUPS shows about one consumer group at one check of the stream."""
 
     position: int
     """The sequence number of the group's last delivered ID."""
@@ -54,7 +55,7 @@ class Missed(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """What the checks so far have shown about one consumer group."""
+    """A consumer group's position, and the entries that it is known to have read and acked."""
 
     position: int = 0
     counted: bool = False
@@ -64,16 +65,19 @@ class Progress(NamedTuple):
 
     @property
     def start(self) -> int:
-        """The position from which the group has read without a break up to its current position."""
+        """The sequence number at which the group's current unbroken run of reads began.
+
+        For example, it is 30 if the group was created at entry 30 and has read entries 31 to 50.
+        """
         starts = (after for after, until in self.read if after < self.position <= until)
         return next(starts, self.position)
 
     def advance(self, group: Group, last: int, continuous: bool) -> Progress:
-        """Return the progress after another check of a stream that ends at `last`.
+        """Return a copy that is updated with `group`, the consumer group's state at a new check.
 
-        `continuous` is false if a restart, failover or rollback may have happened since the last
-        check. Those events can change the group's count of read entries and clear its list of
-        pending entries.
+        `last` is the sequence number of the stream's last ID. `continuous` is false if a restart,
+        failover or rollback may have happened since the last check. Those events can change the
+        group's count of read entries and clear its list of pending entries.
         """
         position, used, counted = group
         if not used:
@@ -84,21 +88,23 @@ class Progress(NamedTuple):
         # 10 with a known count, the group must have been rewound and have read entries 1 to 10.
         returned = position == self.position == self.start and not self.counted
         if counted and (returned or (continuous and position < self.position)):
-            read = merge([*self.read, (0, position)])  # The group has replayed the stream.
+            # The group was rewound, so assume that it has read every entry up to `position`.
+            read = merge([*self.read, (0, position)])
         elif not continuous:
             read = clip([*self.read, (self.position, position)], 0, position)
         elif position == last and not counted:
-            read = merge(self.read)  # A command moved the group to the last entry.
+            # A command such as XGROUP SETID moved the group to the last entry, without any reads.
+            read = merge(self.read)
         else:
             read = merge([*self.read, (self.position, position)])
         return Progress(position, counted, read, self.acked)
 
 
 class History(NamedTuple):
-    """What the checks so far have shown about one stream."""
+    """The entries of one stream that its consumer groups have read and acked, over all checks."""
 
     term: int = 0
-    """A number that changes at every restart and failover, or 0 if it is unknown."""
+    """A hash that changes at every restart and failover of the server, or 0 if it is unknown."""
     groups: Mapping[str, Progress] = {}
     former: Sequence[Range] = ()
     """The entries that were acked by groups that no longer exist."""
@@ -106,7 +112,7 @@ class History(NamedTuple):
     original: bool = False
     """Whether this is known to be the queue's first stream, and not one that a resend created."""
     postponed: int | None = None
-    """The sequence number after which removed entries have not been checked yet.
+    """The sequence number after which removed entries have not been checked for missed reads.
 
     It is set if the Redis user may not run XINFO GROUPS, and is None otherwise.
     """
@@ -129,13 +135,18 @@ class History(NamedTuple):
     def pending_checked(self, checked: int) -> int:
         """Return the sequence number up to which removed entries were checked for missing acks.
 
-        `checked` is the number up to which removed entries were checked for missing reads. The
-        result is the same, or lower if an earlier check was not permitted to run XPENDING.
+        The sink checks both that a removed entry was read and that it was acked. `checked` is the
+        sequence number that the first check has reached. The result equals `checked`, but is lower
+        if an earlier check was not permitted to run XPENDING.
         """
         return checked if self.unlisted is None else min(checked, self.unlisted)
 
     def roll_back(self, last: int) -> History:
-        """Return the history of the entries that have survived a rollback to `last`."""
+        """Return a copy that omits the entries after the sequence number `last`.
+
+        Call this method if the stream has returned to an older state that ends at `last`, as after
+        a failover.
+        """
         groups = {
             name: Progress(min(position, last), counted, clip(read, 0, last), clip(acked, 0, last))
             for name, (position, counted, read, acked) in self.groups.items()
@@ -146,8 +157,8 @@ class History(NamedTuple):
     def observe(self, groups: Mapping[str, Group], term: int, last: int) -> History:
         """Return the history, updated with `groups`, the current state of each consumer group.
 
-        `term` is the server's current `History.term`, and `last` is the sequence number of the
-        stream's last id.
+        `term` is a hash that changes whenever the server restarts or fails over, and `last` is the
+        sequence number of the stream's last id.
         """
         now = {
             name: self.groups.get(name, Progress()).advance(group, last, 0 != term == self.term)
@@ -156,7 +167,8 @@ class History(NamedTuple):
         gone = [each for name, each in self.groups.items() if name not in now]
         former = merge(chain(self.former, *(each.acked for each in gone)))
         history = self._replace(term=term, groups=now, former=former)
-        if self.term == _ROLLED_BACK:  # The rollback explains why any groups are gone.
+        # Any missing groups vanished in the stream's rollback, and were not destroyed by a reader.
+        if self.term == _ROLLED_BACK:
             return history
         # A group that was destroyed may have acked more entries after the last check, and another
         # group may have continued from there. For example, a group that started at 0 is gone, and

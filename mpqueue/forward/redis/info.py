@@ -13,14 +13,15 @@ NO_ID = b"0-0"
 def may_have_read(group: dict[str, Any]) -> bool:
     """Return whether a group may have read an entry.
 
-    If the result is False, a command such as XGROUP CREATE has set the group's position. That
-    position then does not show that the group has read the earlier entries.
+    `group` is an element of the result of XINFO GROUPS. If this function returns False, a command
+    such as XGROUP CREATE has set the group's last delivered ID. That ID then does not show that the
+    group has read the earlier entries.
     """
     return bool(group["consumers"] or group.get("entries-read", True))  # Redis 7 added the field.
 
 
 def counters(stream: dict[str, Any]) -> Receipt:
-    """Return the receipt for a result of XINFO STREAM."""
+    """Return a stream's current counters as a `Receipt`, given its result of XINFO STREAM."""
     (trimmed, deleted), added = removed_until(stream), stream.get("entries-added", 0)
     removed = max(0, added - stream["length"])
     return Receipt(seq_of(last_id_of(stream)), added, trimmed, deleted % MODULUS, removed=removed)

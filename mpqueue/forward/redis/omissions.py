@@ -11,13 +11,13 @@ from typing import Any
 from mpqueue.forward.redis.info import NO_ID, last_id_of
 from mpqueue.forward.redis.primary import FAILURES, sink_error
 
-# The braces put the key in the same cluster slot as the queue's stream. The prefix differs so that
-# readers that scan for mpq:* do not find it.
+# The braces put the key in the same cluster slot as the queue's stream. The prefix is not "mpq:",
+# so that readers that scan for mpq:* do not mistake this key for a stream of items.
 _KEY = "mpq-omitted:{%s}"
 
 
 def load(client: Any, stream: str) -> str:
-    """Return the list that was saved for a stream, or ""."""
+    """Return the JSON list of omitted items that was saved for `stream`, or "" if there is none."""
     key = _KEY % stream
     try:
         entry = client.exists(key) and client.xinfo_stream(key)["last-entry"]
@@ -29,7 +29,7 @@ def load(client: Any, stream: str) -> str:
 
 
 def save(client: Any, stream: str, text: str) -> None:
-    """Replace the list.
+    """Store `text`, the JSON list of the items that `stream` lacks, in place of the old list.
 
     The entry gets an explicit id, one higher than the previous entry's. If the request is delayed
     until another connection has saved a newer list, Redis rejects that id and keeps the newer list.

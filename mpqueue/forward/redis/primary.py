@@ -90,7 +90,9 @@ _DENIED = (errors.AuthenticationError, errors.AuthorizationError, errors.NoPermi
 class _View(NamedTuple):
     """What one sentinel reports."""
 
-    names: list[str]  # The masters that it monitors. The other fields describe the URL's master.
+    # The names of all masters that the sentinel monitors. The other fields describe only the master
+    # that the URL names.
+    names: list[str]
     epoch: int = -1
     primary: Address = ("", 0)
     is_up: bool = False
@@ -99,11 +101,12 @@ class _View(NamedTuple):
 
 
 class _Shard(NamedTuple):
-    """What one cluster node reports about the stream's slot."""
+    """What one Redis Cluster node reports about the servers for the stream's hash slot."""
 
     primary: Address
     replicas: int
-    nodes: list[Address]  # The nodes that serve a slot, except replicas that have failed.
+    # The cluster's nodes that serve any hash slot, except replicas that have failed.
+    nodes: list[Address]
     ids: frozenset[str] = frozenset()  # The IDs of all nodes, if CLUSTER NODES is permitted.
 
     def is_related(self, other: _Shard) -> bool:
@@ -159,7 +162,9 @@ class Primary:
             "socket_timeout": timeout_s,
             "socket_connect_timeout": timeout_s,
             **parse_url(first),  # type: ignore[no-untyped-call]
-            "retry": Retry(NoBackoff(), 0),  # The forwarder must read the offset before any retry.
+            # Disable redis-py's retries. A failed write may have been stored, so the forwarder must
+            # read the sink offset before it retries.
+            "retry": Retry(NoBackoff(), 0),
             "decode_responses": False,  # XINFO returns binary bodies.
             # Redis 5 lacks RESP3. With RESP3, the client also reconnects by itself after a
             # maintenance notification, and some versions fail on Unix sockets or with Sentinel.
@@ -173,7 +178,8 @@ class Primary:
                 "remove ssl_keyfile"
             )
         try:
-            redis.ConnectionPool(**self._settings).make_connection()  # This does not connect.
+            # Creating a connection object validates the settings, but does not connect.
+            redis.ConnectionPool(**self._settings).make_connection()
         except (TypeError, errors.RedisError):
             raise ValueError(
                 "the Redis client rejects the URL's options; check their names and values, and use "
@@ -190,7 +196,7 @@ class Primary:
         self._listed = [(each.hostname or "localhost", each.port or port) for each in listed]
         self.reached = False  # Whether a primary has ever answered.
         self.replicas = 0  # The number of replicas that the sentinels or the cluster list.
-        # The cluster node's report from which the last connect() took the primary's address.
+        # The cluster node's report (see `_Shard`) in which the last connect() found the primary.
         self._shard = _Shard(("", 0), 0, [])
         # The (address, slot) of each node in the URL that has not answered yet. It is unknown
         # whether those nodes belong to the same cluster.
@@ -274,9 +280,10 @@ class Primary:
                 )
 
     def _has_imported(self, request: tuple[Address, bytes]) -> bool:
-        """Return whether a cluster node is a primary that stores a key without owning its slot.
+        """Return whether a slot migration has left a key on a given cluster node.
 
-        `request` has the node's address and the key.
+        That is the case if the node is a primary and stores the key, but does not own the key's
+        hash slot. `request` has the node's address and the key.
         """
         (host, port), key = request
         pool = redis.ConnectionPool(**{**self._settings, "host": host, "port": port})
@@ -304,7 +311,10 @@ class Primary:
         return Sentinel([address], sentinel_kwargs=settings)
 
     def _list_group(self, address: Address) -> set[object]:
-        """Return the replicas' addresses and the sentinels' IDs, according to one sentinel."""
+        """Return the replicas' addresses and the sentinels' IDs, according to one sentinel.
+
+        `_check_one_group()` uses them to tell whether two sentinels monitor the same servers.
+        """
         with closing(self._sentinel_client(address).sentinels[0]) as sentinel:
             replicas = sentinel.sentinel_slaves(self._master_name)
             found: set[object] = {(each["ip"], each["port"]) for each in replicas}
@@ -314,7 +324,11 @@ class Primary:
             return found
 
     def _check_one_group(self, views: dict[Address, _View]) -> None:
-        """Raise if sentinels that name different primaries have no server or sentinel in common."""
+        """Raise if the URL's sentinels seem to monitor unrelated groups of servers.
+
+        `views` maps each sentinel's address to its report. Two sentinels may name different
+        primaries, as during a failover, but they must then have a server or sentinel in common.
+        """
         if len({view.primary for view in views.values()}) < 2:
             return
         groups = self._groups.ask(list(views))
@@ -400,7 +414,11 @@ class Primary:
             raise combine(answered | failures, "no sentinel can be reached", self.reached)
 
     def _report(self, question: str, servers: list[Address], failed: dict[str, SinkError]) -> None:
-        """Set `unverified` for the `servers` that gave no report. `failed` has their errors."""
+        """Set `unverified` to one phrase for each of the `servers` that gave no report.
+
+        `question` is what could not be checked, such as "belongs to the same cluster". `failed`
+        maps a server's "host:port" to its error.
+        """
         describe = self._reporter.describe
         self.unverified = [describe(question, at, failed.get(at)) for at in map(_show, servers)]
 
@@ -409,7 +427,7 @@ class Primary:
     ) -> dict[str, SinkError]:
         """Return the error of each cluster node whose request has failed."""
         return {
-            # The client raises IndexError if no slot is assigned.
+            # redis-py raises IndexError if no node serves the stream's hash slot.
             _show(at): SinkUnavailable(_CLUSTER_DOWN)
             if isinstance(error, IndexError)
             else sink_error(error, self.reached)
@@ -422,7 +440,8 @@ class Primary:
         settings = self._discovery_settings()
         settings.update({name: self._settings.get(name) for name in ("username", "password")})
         del settings["retry"]  # NodesManager does not retry, and some versions reject this option.
-        # RedisCluster() would also connect to the first shard, and fail if that is down.
+        # Use NodesManager, because RedisCluster() would also connect to the cluster's first shard,
+        # and would fail if that shard is down.
         nodes = [ClusterNode(*address)]  # type: ignore[no-untyped-call]
         cluster: Any = NodesManager(nodes, require_full_coverage=False, **settings)
         with closing(cluster):
@@ -440,8 +459,8 @@ class Primary:
         """Return the reports of the URL's nodes, or raise if they describe different clusters.
 
         `results` maps each (address, slot) that was asked to the node's report or error. `accepted`
-        has any earlier reports with which they must also agree. The nodes that have answered are
-        removed from `_unchecked` and `unverified`.
+        has earlier reports, which must describe the same cluster as the new ones. The nodes that
+        have answered are removed from `_unchecked` and `unverified`.
         """
         answers = {at: each for (at, _), each in results.items() if isinstance(each, _Shard)}
         listed = [(at, each) for at, each in answers.items() if at in self._listed]
@@ -473,9 +492,9 @@ class Primary:
         while chosen or others:
             chosen, others = chosen + others[:_OTHERS_ASKED], others[_OTHERS_ASKED:]
             answers = self._nodes.ask(chosen, lambda result: isinstance(result, _Shard))
-            # Use a report only if it describes the same cluster as the URL's nodes or, if none of
-            # those answered, as the previous report. Another cluster may have taken over the
-            # address of a node that is not in the URL.
+            # Use a report only if it describes the same cluster as the URL's nodes do. If none of
+            # the URL's nodes answered, compare it with the report from the last connection instead.
+            # Another cluster may have taken over the address of a node that is not in the URL.
             trusted = self._check_one_cluster(answers) or [self._shard]
             chosen, results = [], answers.values()
             if shards := [r for r in results if isinstance(r, _Shard) and r.is_related(trusted[0])]:
@@ -541,12 +560,13 @@ def _check_selectors(options: list[tuple[str, str]], **given: str | int | None) 
 
 def rename_command(key: str) -> str:
     """Return the command with which an operator can rename a stream to have its items resent."""
-    # The braces keep the key in its cluster slot. RENAME could overwrite an earlier stream.
+    # The braces keep the new key in the same cluster slot as the old one. Use RENAMENX, because
+    # RENAME could overwrite a stream that was renamed for an earlier resend.
     return f"RENAMENX {key} {{{key}}}.old"
 
 
 def sink_error(error: BaseException, reached: bool, key: str = "the stream's key") -> SinkError:
-    """Translate an exception of the client. `reached` is true if the URL has worked before."""
+    """Translate a redis-py exception. `reached` is true if the URL has worked before."""
     if isinstance(error, errors.RedisClusterException) and error.__cause__:
         error = error.__cause__
     # The reply to an unknown command repeats its arguments, which can include the password.

@@ -30,21 +30,24 @@ old stream can be recognized by its last ID, so the run ID is no longer saved.
 """
 
 _SIZE = 24
-# The tag distinguishes this receipt from the receipts of other sinks.
+# _TAG is a prefix that distinguishes a Redis receipt from those of other sinks. _FIELD_BYTES has
+# the encoded size of each field of `Receipt`.
 _TAG, _FIELD_BYTES = b"r4", (6, 5, 5, 2, 2, 2)
 _DISTANCE_MAX = (1 << 40) - 1
 
 
 class Receipt(NamedTuple):
-    """The counters of a stream at one time."""
+    """A stream's counters from XINFO STREAM, which are saved to detect a loss at a later check."""
 
     seq: int = 0
     """The sequence number of the last item that was added."""
     added: int = 0
     """The number of entries that were ever added, or 0 if the server does not count them."""
     trimmed: int = 0
-    """The sequence number just before the stream's first entry. The sink has already checked the
-    removal of the entries up to this number."""
+    """The sequence number just before that of the stream's first entry.
+
+    The entries up to this number are gone, and the sink has already checked them for a loss.
+    """
     deleted: int = 0
     """The highest sequence number that XDEL has removed, modulo MODULUS."""
     server: int = 0
@@ -65,9 +68,9 @@ class Receipt(NamedTuple):
 
     @classmethod
     def unpack(cls, receipt: int) -> Receipt:
-        """Decode an integer from `pack()`. Return an empty receipt if the tag is not Redis's.
+        """Decode an integer from `pack()`. Return an empty receipt if another sink produced it.
 
-        The forwarder saves `~receipt` if the sink lacks the confirmed record (see
+        The forwarder saves `~receipt` if the sink lacks the last confirmed record (see
         `ledger.invalidated()`). That negative value decodes to the same fields.
         """
         data = BytesIO(max(receipt, ~receipt).to_bytes(_SIZE))
@@ -80,7 +83,7 @@ class Receipt(NamedTuple):
     def is_counted(self) -> bool:
         """Whether `added` is valid. Servers before Redis 7 do not count the added entries.
 
-        After an upgrade, Redis 7 initializes the count to the stream's length.
+        If a server is upgraded to Redis 7, the count starts at the stream's length at that time.
         """
         return bool(self.added or not self.seq)
 
@@ -91,9 +94,11 @@ class Receipt(NamedTuple):
     def may_be_undone(self, now: Receipt, server: int) -> bool:
         """Return whether the current stream may be the incomplete one that a resend replaced.
 
-        `now` has the stream's current counters, and `server` is the hash of the current run ID.
+        A failover or restart can bring that stream back. `now` has the stream's current counters,
+        and `server` is the hash of the server's current run ID, which both events change.
         """
-        if self.server == OUTGROWN:  # The replaced stream ends before `self.seq`.
+        # The incomplete stream ended before `self.seq`, so a lower last ID reveals its return.
+        if self.server == OUTGROWN:
             return now.seq < self.seq
         return self.server not in (0, server)
 
@@ -138,7 +143,9 @@ class Receipt(NamedTuple):
         """
         if not now.added and not (now.seq and self.is_counted):
             return 0
-        change = now.seq - self.seq  # A rollback removes at most one entry per sequence number.
+        # If `change` is negative, the stream was rolled back. That undoes at most one added entry
+        # for each sequence number.
+        change = now.seq - self.seq
         if change > 0:
             spans = sent(self.seq, now.seq) if self.is_counted else ()
             short = now.added - self.added < count_possible(spans)
@@ -157,7 +164,7 @@ class Receipt(NamedTuple):
         if not candidates:
             return 0
         # The receipt has the earlier count of removals only modulo MODULUS. Assume the highest
-        # possible count with that remainder, so that the result is a lower bound.
+        # possible count with that remainder, so that the number of new removals is a lower bound.
         untouched = count_certain(sent(max(self.trimmed, deleted), self.seq))
         limit = min(now.removed, self.added - untouched)
         earlier = max(self.removed, limit - (limit - self.removed) % MODULUS)

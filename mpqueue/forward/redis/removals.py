@@ -16,12 +16,14 @@ from mpqueue.forward.sink import IN_DOUBT, SinkRefused
 
 
 class Comparison(NamedTuple):
-    """What remains valid from the last check of a stream, and what has changed since."""
+    """The changes to a stream since the last check, and the saved data that still applies."""
 
     history: History
-    known: Receipt  # The counters from which to count new removals.
-    checked: int  # The sequence number up to which removals have been examined.
-    moved: bool  # Whether the first entry or the highest deleted ID has changed.
+    # The stream's counters at the last check, or empty ones if those no longer apply. New removals
+    # are counted from these values.
+    known: Receipt
+    checked: int  # The removed entries up to this sequence number were already checked for a loss.
+    moved: bool  # Whether the stream's first entry or highest deleted ID has changed since `known`.
     changed: bool  # Whether there may be removals that no check has examined.
 
 
@@ -30,8 +32,9 @@ def compare(
 ) -> Comparison:
     """Return the `Comparison` of `stream`, a result of XINFO STREAM, with the last check.
 
-    `before` and `history` were saved before this check. `known` equals `before`, unless that
-    receipt describes another stream, in which case `known` is empty.
+    `before` has the stream's counters from the last check, and `history` has the consumer groups'
+    acks up to that check. `known` equals `before`, but is empty if `before` turned out to describe
+    another stream.
     """
     now = counters(stream)
     if known != before:  # The saved counters describe another stream, and so does the history.
@@ -39,8 +42,9 @@ def compare(
     checked = min(now.trimmed, known.trimmed if history.postponed is None else history.postponed)
     if now.seq < before.seq or now.trimmed < before.trimmed:
         history, known = history.roll_back(now.seq), Receipt()
-        # The rollback may have brought back an incomplete stream that the operator had renamed to
-        # force a resend. In that case, all of its removals must be checked again.
+        # The stream has returned to an older state. It may even be an incomplete stream that the
+        # operator had renamed to force a resend. Unless no resend has replaced the stream
+        # (`original`), check all of its removed entries again.
         checked = checked if history.original else 0
     moved = (known.trimmed, known.deleted) != (now.trimmed, now.deleted)
     if history.postponed is not None:
@@ -58,7 +62,10 @@ def refusal(key: str, problem: str) -> SinkRefused:
 
 
 def describe_unconfirmed(key: str, seq: int | None) -> str:
-    """Explain why the stream of a former UUID or name may lack items up to `seq`."""
+    """Return the error text for a stream that may lack items up to the sequence number `seq`.
+
+    The stream is one that the queue wrote under a former UUID or name.
+    """
     return (
         f"{key} may be an incomplete copy: Redis reports too few added entries to confirm that the "
         f"stream received all items up to {seq}. After a restore of the queue, an intact stream "
@@ -68,7 +75,10 @@ def describe_unconfirmed(key: str, seq: int | None) -> str:
 
 
 def describe_extent(missing: int) -> str:
-    """Describe a lower bound on the missing entries for `Source.acked()`, or return "" for 0."""
+    """Return a phrase such as "the stream lacks at least 3 items", or "" if `missing` is 0.
+
+    The sink passes the phrase to `Source.acked()` to describe the extent of a possible loss.
+    """
     return f"the stream lacks at least {count(missing, 'item')}" if missing else ""
 
 
@@ -83,7 +93,8 @@ def describe_loss(key: str, unread: int, ambiguous: bool, undone: bool) -> str:
         unread: A lower bound on the entries that were removed before a group processed them.
         ambiguous: Whether the stream was trimmed beyond a consumer group's position, in a range for
             which the forwarder has no exact record of the items that it sent.
-        undone: Whether a restart or failover may have undone a resend.
+        undone: Whether a restart or failover may have brought back the incomplete stream that a
+            resend had replaced.
     """
     if unread:
         return (

@@ -9,7 +9,7 @@ from redis.exceptions import ResponseError
 
 
 def links(info: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the state of each replication connection."""
+    """Return the fields that INFO lists for each connected replica, such as its `offset`."""
     return [value for value in info.values() if isinstance(value, dict) and "offset" in value]
 
 
@@ -17,8 +17,8 @@ def count(client: Any, info: dict[str, Any]) -> int:
     """Return the number of connected replicas. If it is 0 but one may be offline, return 1.
 
     A replication backlog without a connected replica suggests that a replica has disconnected.
-    However, a backup with `redis-cli --rdb` or an atomic slot migration also leaves a backlog. The
-    command statistics tell these apart, because only replicas use PSYNC.
+    However, a backup with `redis-cli --rdb` or an atomic slot migration also leaves a backlog. INFO
+    commandstats tells these cases apart, because only replicas use the command PSYNC.
     """
     found: int = info.get("connected_slaves") or info.get("repl_backlog_active", 0)
     # If this server was promoted, count its former primary as a replica even while that is offline.

@@ -32,7 +32,10 @@ def refuse_weak(eviction_policy: str, info: dict[str, Any]) -> None:
 
 
 def weak_persistence(settings: dict[str, str], info: dict[str, Any]) -> tuple[str, str] | None:
-    """Return why a crash can lose many entries and the setting that prevents it, or None."""
+    """Return (cause, remedy) if a crash of the server can lose many entries, or else None.
+
+    The remedy is an argument for CONFIG SET, such as "appendonly yes".
+    """
     # Redis reports the append-only file as disabled while it is loading that file.
     disabled = info.get("aof_enabled") == 0 and not info.get("loading")
     if settings.get("appendonly") == "no" or disabled:

@@ -72,10 +72,10 @@ from mpqueue.forward.sink import (
 _OVERHEAD = 1 << 16
 _SIZE_LIMITS = {"proto-max-bulk-len": 512 << 20, "client-query-buffer-limit": 1 << 30}
 """The settings that limit the size of a body, with their defaults."""
-_LOWEST_LIMIT = 1 << 20  # The lowest value that Redis accepts for those settings.
-_PENDING_MAX = 10_000  # The number of pending entries in one response.
-# The number of pending entries that a routine check lists for each group. It limits the cost of the
-# check and the size of the history. Acks of later entries are not recorded until a later check.
+_LOWEST_LIMIT = 1 << 20  # The lowest value that Redis accepts for each of _SIZE_LIMITS.
+_PENDING_MAX = 10_000  # The most pending (read but unacked) entries to list per XPENDING call.
+# The most pending (read but unacked) entries that a routine check lists for each consumer group. It
+# limits the check's cost and the size of `History`. Later entries are examined by a later check.
 _OBSERVED_MAX = 1000
 _RECOUNT_MAX = 10_000  # After a restart, _deficit() reads at most this many entries to count them.
 _ACK_WAIT_S = 1.0  # How long a check waits for a reader to ack entries that it has just trimmed.
@@ -104,7 +104,7 @@ class RedisStream(BaseSink):
         self._last_id = NO_ID
         self._server = 0  # A hash of the server's run ID, which changes at every restart.
         self._hides_skips = False  # Whether the server counts trimmed entries as read by a group.
-        self._term = 0  # A hash that changes at every restart and every promotion.
+        self._term = 0  # A hash that changes at every restart and promotion of the server.
         # For each stream, the last check's `_term` and a map from each consumer group to an upper
         # bound on the number of entries that the group had missed. See _deficit().
         self._deficits: dict[str, tuple[int, dict[str, int]]] = {}
@@ -118,7 +118,7 @@ class RedisStream(BaseSink):
 
     @property
     def receipt(self) -> int:
-        """The stream's counters as one integer, which is saved in order to detect a loss."""
+        """The stream's counters as one integer. The forwarder saves it to detect a later loss."""
         return self._receipt.pack()
 
     def open(self, source: Source) -> None:
@@ -130,8 +130,8 @@ class RedisStream(BaseSink):
         self._sent, self._in_doubt = source.sent, source.in_doubt
         self._count_received, self._heartbeat = source.count_received, source.heartbeat
         self._ledger_end = source.confirmed[1] if source.inherited and source.confirmed else None
-        # Load the saved counts for the stream that is being opened. For other streams, such as that
-        # of a former name, keep the counts in memory, which may be newer.
+        # Use the saved deficits and history for the stream that is being opened. For other streams,
+        # such as that of a former name, prefer the values in memory, which may be newer.
         notes = json.loads(source.notes or "{}")
         saved = notes.get("redis", {})
         self._deficits = saved | self._deficits | {self._key: saved.get(self._key, (0, {}))}
@@ -139,7 +139,7 @@ class RedisStream(BaseSink):
         self._histories = loaded | self._histories | {self._key: loaded.get(self._key, History())}
         try:
             self._client = self._primary.connect(self._key)
-            with suppress(errors.ResponseError):  # The name is optional, and may be denied.
+            with suppress(errors.ResponseError):  # Naming the connection is optional.
                 self._client.client_setname(f"mpqueue-forward:{source.host}:{source.name}")
             # Check that the server is a primary before the test write. A replica or sentinel would
             # reject the write with a less helpful error.
@@ -184,7 +184,7 @@ class RedisStream(BaseSink):
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
-        # The request is encoded here because the client's generic encoder is several times slower.
+        # Encode the request by hand, because redis-py's generic encoder is several times slower.
         entries: list[bytes] = []
         for (epoch, seq), body, headers, _ in batch:
             if len(body) > self._body_max:
@@ -216,7 +216,7 @@ class RedisStream(BaseSink):
             ):
                 conflict, end = WriteConflict(str(error)), _offset(ends[1])
                 if ends[2] and end and end >= batch[0].offset:
-                    conflict._kept = end  # An earlier write has arrived late, so nothing is lost.
+                    conflict._kept = end  # An earlier write arrived late, so nothing is lost.
                 raise conflict from None
             if type(error) is errors.ConnectionError and sum(map(len, entries)) > _LOWEST_LIMIT:
                 raise SinkUnavailable(
@@ -281,7 +281,7 @@ class RedisStream(BaseSink):
             if "Invalid stream ID" in str(error):
                 return
             failure = sink_error(error, reached=True, key=self._key)
-            with suppress(*FAILURES):  # A server that rejects writes can still reveal a loss.
+            with suppress(*FAILURES):  # Add the last ID to the error, as it can reveal a loss.
                 found = self._client.exists(self._key) and self._client.xinfo_stream(self._key)
                 failure._with_offset(_offset(last_id_of(found)) if found else None)
             raise failure from None
@@ -308,7 +308,7 @@ class RedisStream(BaseSink):
         return last
 
     def _check_entries(self, stream: dict[str, Any]) -> None:
-        """Copy the stream's counters to the receipt. Raise SinkRefused if they suggest a loss."""
+        """Update `_receipt` from XINFO STREAM. Raise SinkRefused if entries seem to be lost."""
         before, now, self._stored_until = self._receipt, counters(stream), {}
         known = before.baseline_for(now, self._sent)
         self._check_all_added(stream, known)
@@ -344,8 +344,8 @@ class RedisStream(BaseSink):
         # --acked resend cannot fill the gap, because Redis accepts no id below the last one.
         if self._acked(Doubt.INCOMPLETE, describe_extent(absent)) != "skip":
             raise refusal(self._key, problem)
-        # The operator has accepted the incomplete copy. Clear the flag, or _check_removals() would
-        # require --acked again even if the consumer groups show no sign of a loss.
+        # The operator has accepted the incomplete copy, so forget any loss that an earlier run
+        # suspected. Otherwise, _check_removals() would require --acked again for that suspicion.
         self._in_doubt = False
 
     def _check_removals(
@@ -354,8 +354,8 @@ class RedisStream(BaseSink):
         """Raise SinkRefused if entries may have been removed before a group processed them.
 
         Nothing is raised if --acked skip or --allow-weak accepts the loss. `undone` is true if a
-        restart or failover may have undone a resend. Return the consumer groups (None if the Redis
-        user may not list them), and the name of a command that was denied (or "").
+        restart or failover may have brought back a stream that a resend had replaced. Return the
+        consumer groups (None if listing them is denied), and the name of a denied command (or "").
         """
         history, checked, intact = since.history, since.checked, has_every_entry(stream)
         if (since.changed or history.unlisted is not None) and not intact:
@@ -404,7 +404,7 @@ class RedisStream(BaseSink):
         self._histories[self._key] = history
 
     def _note_unverified_removals(self, stream: dict[str, Any]) -> None:
-        """Add a note to `unverified` unless every removed entry is known to have been acked."""
+        """Tell `forward --check`, through `unverified`, if removed entries may be unacked."""
         (trimmed, deleted), acked = removed_until(stream), self._histories[self._key].acked
         counted = "entries-added" in stream
         removed = not has_every_entry(stream) if counted else self._sent(0, trimmed)
@@ -451,7 +451,7 @@ class RedisStream(BaseSink):
                 if each <= seq:
                     return found
                 found, unread = found + 1, each - 1
-        return found + unread - seq  # A reader may have trimmed the remaining entries just now.
+        return found + unread - seq  # Unseen entries may just have been trimmed.
 
     def _groups(self, stream: dict[str, Any]) -> Any:
         """Return the stream's consumer groups, or None if the user may not list them."""
@@ -471,7 +471,7 @@ class RedisStream(BaseSink):
             )
 
     def _observe(self, stream: dict[str, Any], groups: Any, history: History) -> History:
-        """Return the stream's history, updated with a result of XINFO GROUPS."""
+        """Return `history` with each consumer group's current position, from XINFO GROUPS."""
         states = {
             group["name"].hex(): Group(
                 position=seq_of(group["last-delivered-id"]),
@@ -485,7 +485,7 @@ class RedisStream(BaseSink):
     def _record_acks(
         self, stream: dict[str, Any], groups: Any, before: History, checked: int
     ) -> History:
-        """Return the history `before`, plus the groups' acks of the entries after `checked`."""
+        """Return `before` plus each group's acks of entries above the sequence number `checked`."""
         history, trimmed = self._observe(stream, groups, before), removed_until(stream)[0]
         acked, uncertain, last = dict[str, list[Range]](), list[Range](), seq_of(last_id_of(stream))
         for group in groups:
@@ -515,7 +515,7 @@ class RedisStream(BaseSink):
         return history.record(acked, uncertain, trimmed)
 
     def _pending(self, group: dict[str, Any], after: int, until: int, limit: int) -> list[int]:
-        """Return the sequence numbers of a group's first pending entries in (after, until]."""
+        """Return the seqs of up to `limit` entries in (after, until] that await a group's ack."""
         if not (spans := self._sent(after, until)):
             return []
         ids = (b"%d-%d" % offset_of(each + 1) for each in (spans[0].first, spans[-1].last))
@@ -531,8 +531,8 @@ class RedisStream(BaseSink):
         them), and the name of a command that was denied (or ""). `stream` is the result of XINFO
         STREAM, and `known` has the counters of the last check.
 
-        The groups are read after the stream, so a concurrent reader cannot cause a false alarm.
-        Without groups, the count is 0, because readers that use XREAD leave no trace.
+        XINFO GROUPS runs after XINFO STREAM, so an entry that is read and trimmed in between does
+        not seem lost. Without groups, the count is 0, because XREAD leaves no trace.
         """
         deadline, after = time.monotonic() + _ACK_WAIT_S, history.pending_checked(checked)
         while True:
@@ -608,11 +608,11 @@ class RedisStream(BaseSink):
         group has read 60, and 30 remain for it to read, its deficit is 10.
         """
         if group.get("entries-read") is None:
-            return 0, 0  # Redis will recompute the count and treat all earlier entries as read.
+            return 0, 0  # The read count is unknown. Redis will treat all earlier entries as read.
         lag, last = stream["entries-added"] - group["entries-read"], seq_of(last_id_of(stream))
         delivered, (trimmed, deleted) = seq_of(group["last-delivered-id"]), removed_until(stream)
         start = max(delivered, trimmed)
-        # If the queue was rolled back, the ledger lacks the newest entries and gives no bound.
+        # Use the ledger to bound the unread entries, unless a queue rollback has cut it short.
         listed = self._sent(last - 1, last)
         most = self._source.count_possible(start, last) if listed else max(0, last - start)
         most = min(stream["length"], most)
@@ -630,7 +630,7 @@ class RedisStream(BaseSink):
         return lag - most, max(0, lag - least)
 
     def _deficit_to_save(self, stream: dict[str, Any], group: dict[str, Any], changed: bool) -> int:
-        """Return an upper bound on a group's `_deficit()`, with which the next check compares it.
+        """Return an upper bound on the entries that a group has missed, for the next check to use.
 
         `changed` is true if this check has examined removed entries.
         """
@@ -642,12 +642,12 @@ class RedisStream(BaseSink):
         # deficit, because a later check detects a loss by how much the deficit has grown.
         if not changed:
             return min(most, earlier)
-        # A group that was already past every removed entry cannot have missed any more.
+        # If the group had passed every removed entry at the last check, it has missed no new ones.
         passed = self._checked_position(group) >= max(removed_until(stream))
         return min(most, max(least, earlier)) if passed else most
 
     def _checked_position(self, group: dict[str, Any]) -> int:
-        """Return the position that a group had at the last check."""
+        """Return the sequence number of a group's last delivered entry, as of the last check."""
         return self._histories[self._key].groups.get(group["name"].hex(), Progress()).position
 
     def _count_until(self, entry_id: bytes) -> int:
@@ -678,11 +678,11 @@ class RedisStream(BaseSink):
         return Missed(end - width, end, growth)
 
     def _count_removed_after(self, stream: dict[str, Any], after: int, known: Receipt) -> int:
-        """Return a lower bound on the newly removed entries above the sequence number `after`."""
+        """Return a lower bound on the entries removed since the last check with seq > `after`."""
         (trimmed, deleted), last = removed_until(stream), seq_of(last_id_of(stream))
         counted = known.count_removed_after(after, counters(stream), deleted, self._sent)
         if deleted <= after or deleted % MODULUS == known.deleted:
-            checked = after < deleted <= trimmed  # An earlier check examined that deleted entry.
+            checked = after < deleted <= trimmed  # Omit an entry whose XDEL was seen earlier.
             return max(counted, count_certain(self._sent(after, trimmed)) - checked)
         absent = count_certain(self._sent(after, last)) - int(stream["length"])
         return max(counted, absent, len(self._sent(deleted - 1, deleted)))
@@ -720,7 +720,7 @@ class RedisStream(BaseSink):
             raise SinkRefused(IS_SENTINEL)
         if mode == "cluster" and self._primary.topology != "cluster":
             raise SinkRefused(IS_CLUSTER)
-        # A failover may promote this replica, so the error is treated as temporary.
+        # Raise a temporary error for a replica, because a failover may promote it.
         if info.get("role") == "slave":
             primary = f"{info.get('master_host')}:{info.get('master_port')}"
             text = f"the server is a replica of {primary}"
@@ -755,7 +755,7 @@ class RedisStream(BaseSink):
         major = requirements.major_version(info)
         self._hides_skips = major >= 8 or "valkey_version" in info  # Valkey reports Redis 7.2.
         self._server = min(_native.xxh64(str(info.get("run_id")).encode()) >> 48 or 1, OUTGROWN - 1)
-        # A promotion changes master_replid2. Avoid master_replid, which a backup can change too.
+        # A promotion changes master_replid2. Do not use master_replid, which a backup can change.
         term = f"{info.get('run_id')} {info.get('master_replid2')}"
         self._term = _native.xxh64(term.encode()) if "run_id" in info else 0
         self._rollback_risk = ""
