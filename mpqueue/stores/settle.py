@@ -204,6 +204,8 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._raise_stale(item)
             self._record_failure(item.seq, reason)
             queue._counters["nacked_items"] += 1
+            count = queue._counts.get(item.seq, 0)
+            attributed = item.seq not in queue._unattributed
             if counted:
                 self._fail(item.seq)
             else:
@@ -219,6 +221,11 @@ class SettleMixin(InFlight[T], Generic[T]):
             # On a full store, the nack fails only if the caller passed a nonzero delay. Otherwise
             # it succeeds, and the backoff delay is kept only in memory.
             if not isinstance(error, NoSpace) or (explicit and delay):
+                with self._lock:  # The delivery continues, so it must still count as an attempt.
+                    queue._counters["nacked_items"] -= 1
+                    if item.seq in self._in_flight:
+                        queue._counts[item.seq] = count
+                        self._set_attributed(item.seq, attributed)
                 self._abort_commit([item.seq])
                 raise
         try:

@@ -290,7 +290,7 @@ class CommitCounters:
         path, meta = str(directory / name), str(directory / "meta")
         _uncopied.add(counter_id)
         with (
-            self._tolerating_errors(),
+            self._tolerating_errors(name),
             contextlib.closing(descriptors.open_like(path, meta)) as file,
         ):
             sector = sector_record.pack(counter._asdict())
@@ -302,8 +302,9 @@ class CommitCounters:
 
         The default is the file that this inbox's transactions update.
         """
-        with self._tolerating_errors():
-            with descriptors.closing(open_file(self._directory / (name or self._names[0]))) as file:
+        name = name or self._names[0]
+        with self._tolerating_errors(name):
+            with descriptors.closing(open_file(self._directory / name)) as file:
                 os.fdatasync(file)
             with descriptors.directory(self._directory) as directory:
                 os.fsync(directory)
@@ -463,7 +464,7 @@ class CommitCounters:
         copies, size = {}, sector_record.SIZE
         unreadable = set(self._names)
         for name in self._names:
-            with self._tolerating_errors():
+            with self._tolerating_errors(name):
                 try:
                     data = read_file(self._directory / name)
                 except FileNotFoundError:
@@ -475,7 +476,7 @@ class CommitCounters:
         return copies, unreadable
 
     @contextlib.contextmanager
-    def _tolerating_errors(self) -> Iterator[None]:
+    def _tolerating_errors(self, name: str) -> Iterator[None]:
         """Suppress an OSError in the block, and log it unless it is FileNotFoundError.
 
         A consumer must be able to drain a queue even on a full disk.
@@ -488,7 +489,7 @@ class CommitCounters:
             log.warn_rarely(
                 "%s: the inbox cannot use this file (%s), so it may not detect a rollback of the "
                 "database; check the free space and the permissions of the queue directory",
-                str(self._directory / self._names[0]),
+                str(self._directory / name),
                 error.strerror,
             )
 

@@ -494,6 +494,7 @@ static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
                         consumer->queue->path, (unsigned long long)header->seq, header->length,
                         run->length);
     if (run->count == 0) {
+        consumer->fairness.batch_has_retry = false;
         run->body = body;
         run->seq = header->seq;
         run->stride = out.frame.extent;
@@ -507,7 +508,7 @@ static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
     } else if (mpq_fairness_ends_batch(consumer, &out)) {
         return MPQ_INVALID;
     }
-    consumer->fairness.batch_has_retry = out.attempts >= MPQ_SEPARATE_ATTEMPTS;
+    consumer->fairness.batch_has_retry |= out.attempts >= MPQ_SEPARATE_ATTEMPTS;
     struct mpq_item item;
     take(consumer, &out, &item);
     if (run->count++ == 0)

@@ -254,6 +254,17 @@ def test_a_failing_item_does_not_block_a_full_store(max_attempts: int | None, cl
         assert (consumer.take(0) is None) == (len(queue.dead) == 1) == bool(max_attempts)
 
 
+def test_a_release_that_fails_on_a_full_store_does_not_refund_the_attempt() -> None:
+    store = FullStore()
+    with StoreQueue(store) as queue, queue.consumer() as consumer:
+        queue.put(b"job")
+        store.full = True
+        with pytest.raises(mpqueue.NoSpace), consumer.reserve(0) as item:
+            item.release(60)
+        assert queue.stats().items_nacked == 1
+        assert consumer.reserve(0).attempts == 2
+
+
 def test_a_move_that_commits_despite_ctrl_c_is_complete(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(put: Any) -> None:
         monkeypatch.undo()
