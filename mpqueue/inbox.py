@@ -92,7 +92,7 @@ _INCOMPLETE = -1
 _HASHED = 1 << 62
 # A `seq` from this value up to _HASHED is the time of the item's put. See _put_time().
 _TIMED = 1 << 61
-# These headers can change with each attempt of the producer, so they do not count as content.
+# Tracing headers can differ each time a producer repeats a put, so the content hash omits them.
 _TRACE_HEADERS = ("traceparent", "tracestate", "baggage", "sentry-trace")
 # _dead_letter_conflict() adds this flag to `Item._outputs` of each item that it dead-letters.
 _CONFLICT = "conflict"
@@ -106,7 +106,7 @@ class _Acked(NamedTuple):
     """An acked item whose row in the inbox table the next `Inbox.prune()` will consider."""
 
     key: str
-    explicit: bool  # The key comes from a `once-id` header.
+    explicit: bool  # Whether `key` is a `once-id`, and not the item's ID.
     unique: bool  # The queue cannot contain another item with the same item ID.
 
 
@@ -172,7 +172,8 @@ def _seq_column(item: Item[Any], queue: Queue[Any]) -> int:
         return item.seq
     body = item.body
     if isinstance(codec := getattr(queue, "_bound_codec", None), _Bound):
-        with contextlib.suppress(ValueError, MpqueueError):  # `item.value` reports these errors.
+        # Decryption errors surface in `item.value`.
+        with contextlib.suppress(ValueError, MpqueueError):
             digest = hashlib.sha256(identity(item).encode() + codec.decrypt(body)).digest()
             body = queue._cipher.encrypt_key(digest)
     headers = {name: value for name, value in stored.items() if name not in _TRACE_HEADERS}
@@ -417,7 +418,7 @@ class Inbox:
             if isinstance(failure, DatabaseRolledBack):  # The items are not at fault.
                 for item in batch:
                     item._unreserve()
-                if self._reported_rollback:  # Keep a loop that catches the error from spinning.
+                if self._reported_rollback:  # Slow down a loop that catches this error and retries.
                     time.sleep(_ROLLBACK_PAUSE_S)
                 self._reported_rollback = True
             # Any of the items may be at fault. Exit them all with the same exception, so that the
@@ -538,7 +539,7 @@ class Inbox:
         return self._consumer.queue._files_uuid, identity(item)
 
     def _insert_row(self, item: Item[Any]) -> float | None:
-        """Insert the item's row and return its `marked_at`, or return None for a duplicate."""
+        """Insert the item's row and return `marked_at`, its timestamp, or None for a duplicate."""
         # Item IDs are reused if the queue's files are restored to an earlier state. A row with this
         # ID belongs to a different item if it records another put time, or was written before this
         # item was put. Replace such a row, so that this item is not skipped as a duplicate. Put
@@ -615,7 +616,7 @@ class Inbox:
                 "transaction was rolled back; raise an exception to retry an item, or dead-letter "
                 "it before entering the block"
             )
-        if fresh and not self._allow_weak:  # The settings can change at any time.
+        if fresh and not self._allow_weak:  # Check again, since database settings can change.
             database.require_durable(self._database, allow_weak=False)
             self._database.require_atomic()
         if self._unlogged and fresh:
@@ -681,10 +682,10 @@ class Inbox:
             MpqueueError: `consumer.checkpoint()` failed.
         """
         self._collect_enclosed()
-        # Read the queue's state before calling checkpoint(), which makes acks durable. A row is
-        # then never deleted because of an ack that a power cut could still undo.
-        # Check for dead letters before calling _counter_stats(). In the opposite order, both calls
-        # would miss a dead letter that is redriven in between.
+        # Read the queue's floor (in `now`) before checkpoint() makes the acks durable. A row is
+        # then never deleted because of an ack that a power cut could still undo. Check for dead
+        # letters before calling _counter_stats(). In the opposite order, both calls would miss a
+        # dead letter that is redriven in between.
         has_dead_letters = self._has_dead_letters()
         now = self._consumer.queue._counter_stats()
         queue, table = self._consumer.queue._files_uuid, self._table

@@ -54,7 +54,7 @@ from mpqueue.pipeline import _with_identity
 __all__ = ["Outbox", "Relay", "TransactionError", "WeakDurability"]
 
 _TABLE = "mpqueue_outbox"
-_KEY_LENGTH_MAX = 36  # In PostgreSQL, a row's key is a UUID.
+_KEY_LENGTH_MAX = 36  # The length of a row's `key`, which is a UUID in PostgreSQL.
 _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
 _LOCK_WAIT_S, _LOCK_WAIT_MAX_S = 1.0, 30.0
@@ -67,7 +67,9 @@ _LOCKED_ROWS_MAX = 10_000
 _STATE_ROW_BYTES, _STATE_BYTES_MAX = 64, 4 << 20
 _IS_OUTBOX = "cannot watch {}, which is the outbox or shares its rows; name a table of your own"
 _WATCH_CHECK_S = 10.0
-_MIGRATION_S = 60.0  # How long a running relay waits for watch() after a table is recreated.
+# How many seconds a relay tolerates a watched table whose triggers are missing before it fails.
+# This gives a migration that recreates the table time to call Outbox.watch() again.
+_MIGRATION_S = 60.0
 
 
 class Outbox:
@@ -127,13 +129,14 @@ class Outbox:
                 an attached SQLite database that cannot be committed atomically. No row was added.
         """
         self._database.require_transaction()
-        if not self._allow_weak:  # The settings can change at any time.
+        if not self._allow_weak:  # Check again, since the database's settings can change.
             _database.require_durable(self._database, allow_weak=False)
             self._database.require_atomic()
         text = json.dumps(dict(headers)) if headers else None
         if text:
             check_json_keys(text.encode())
-            # Fail now, and not later in the relay, which adds headers that contain the row's key.
+            # Check the size of the headers now, so that the relay does not refuse the row later.
+            # Include the `once-id` and `once-check` headers, which the relay will add.
             extension.pack_headers(_with_identity("0" * _KEY_LENGTH_MAX, b"", json.loads(text)))
         self._database.run(
             f"INSERT INTO {self._table} (body, headers) VALUES (?, ?)",
@@ -192,7 +195,8 @@ class Outbox:
         )
         found = self._database.read(query, [self._table])[0]
         schema, name, owner, superuser = map(_database.text, found)
-        # Qualify the names, so that the triggers do not depend on the writer's search_path.
+        # Qualify the names with the schema, so that the triggers do not depend on the search_path
+        # of the session that fires them.
         outbox, function, add, scratch = (
             f'{schema}."{name}{suffix}"' for suffix in ("", "_watch", "_watch_add", "_lastval")
         )
@@ -207,7 +211,7 @@ class Outbox:
         query = f"{tree} SELECT 1 FROM tree WHERE relid = ?::text::regclass"
         if any(self._database.read(query, pair) for pair in ([watched, outbox], [outbox, watched])):
             raise ValueError(_IS_OUTBOX.format(watched))
-        # Remove the triggers of earlier calls, which may have used another name of the table.
+        # Remove the triggers of earlier watch() calls, even if the table had a different name then.
         query = (
             f"{tree} SELECT format('DROP TRIGGER %I ON %s', tgname, tgrelid::regclass) FROM "
             "pg_trigger JOIN tree ON relid = tgrelid "
@@ -298,9 +302,10 @@ class Relay:
     """
 
     relayed: int = 0
-    """The number of rows that were put."""
+    """The number of rows that this relay has put into the queue."""
     skipped: int = 0
-    """The number of rows that were skipped because a relay had put but not yet deleted them."""
+    """The number of times that a row was not put, because this relay or an earlier one had already
+    put it without deleting it."""
     refused: int = 0
     """The number of invalid or oversized rows. They stay in the table, with the reason in its
     `refused` column."""
@@ -337,18 +342,22 @@ class Relay:
         warn_if_missing(self._database, table)
         self._table = create_table(self._database, table)
         self._name = table if self._database.kind == "sqlite" else self._table
-        self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
-        # When each SQLite table was found to have a trigger that can hide changes from the outbox.
+        # The monotonic time at which each watched table was found to lack a trigger of watch().
+        self._incomplete: dict[str, float] = {}
+        # The monotonic time at which each SQLite table was found to have an application trigger
+        # that can hide changes from the outbox.
         self._hidden: dict[str, float] = {}
         self._locked_rows = 0  # The number of rows that the last step found locked.
-        self._lockers: set[Any] = set()  # The transactions seen competing for the table's lock.
+        # The PostgreSQL transactions that _lock_wait() has seen competing to lock the outbox table.
+        self._lockers: set[Any] = set()
         self._next_check = 0.0
         self._warned_full = False
-        self._blocked: Full | LockTimeout | None = None  # The error that ended the last step.
+        # The error of the put that timed out in the last step(), if any.
+        self._blocked: Full | LockTimeout | None = None
         self._release = self._acquire_lock(table, monotonic() + wait)
         source = ascii((queue.uuid, self._database.address(), self._table)).encode()
         self._put_path = Path(queue.path, f"relay-{_native.xxh64(source):016x}").absolute()
-        # The id and fingerprint of each row that was put but not yet deleted.
+        # The `_identify()` pair of each row that was put but not yet deleted.
         self._put = {(number, digest) for number, digest in state_file.load(self._put_path)}
         self._saved: set[tuple[int, int]] | None = None
         self._epoch = queue._counter_stats().epoch
@@ -383,7 +392,7 @@ class Relay:
                 - A put or the flush failed.
                 - For 60 seconds, a watched table has lacked the triggers of `Outbox.watch()`, or
                   has had another trigger that can hide its changes.
-                - A policy or trigger keeps the relay from reading or deleting rows.
+                - Row-level security or a trigger keeps the relay from reading or deleting rows.
         """
         # Validate the timeout here. If the put rejected it with a ValueError, the relay would blame
         # the row and flag it as refused.
@@ -455,7 +464,10 @@ class Relay:
         return self._finish(done, refused)
 
     def _require_access(self) -> None:
-        """On PostgreSQL, raise if the relay cannot delete rows, or a policy may hide some."""
+        """On PostgreSQL, raise if the relay cannot delete rows, or may be unable to see some.
+
+        Rows can be hidden by row-level security.
+        """
         if self._database.kind != "postgres":
             return
         # This fails on a standby, and for a role without the DELETE privilege.

@@ -211,7 +211,8 @@ def put(
         queue._await_flush(ticket)
     if queue.options.durability not in ("sync", "group"):
         queue._flush_puts()
-    # Record the output last, so that the caller can repeat a put that failed.
+    # Add the output's `once-id` to `_outputs` only now that the put has succeeded, so that the
+    # caller can repeat a put that failed.
     item._outputs.add(key)
     # An earlier delivery may have put the same `part`. If the body has changed since then, or the
     # item was requeued, this output may be new work that an inbox will not apply. The output may

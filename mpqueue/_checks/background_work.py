@@ -38,17 +38,19 @@ _STARTERS = _COROUTINE_STARTERS | {
 # result is discarded. map() counts only for a `concurrent.futures` executor, because Pool.map()
 # waits for the work.
 _MAPS = {"map", "imap", "imap_unordered"}
-# A starter must be defined in one of these packages. Elsewhere, a method such as Celery's
-# apply_async() may store the job durably before it returns.
+# A function that is named in _STARTERS or _MAPS counts as starting background work only if one of
+# these packages defines it, or if it is a method of an event loop. A method from another package,
+# such as Celery's apply_async(), may store the job durably before it returns.
 _PACKAGES = {
     *("concurrent", "multiprocessing", "threading"),
     *("asyncio", "trio", "anyio", "twisted", "tornado", "distributed", "gevent"),
 }
-# The calls that return the current event loop. A starter that is called on their result, as in
-# `get_running_loop().create_task()`, need not be defined in _PACKAGES, because another package such
-# as uvloop may implement the loop.
+# The calls that return the current event loop. A method in _STARTERS that is called on such a loop,
+# as in `get_running_loop().create_task()`, need not be defined in _PACKAGES, because another
+# package such as uvloop may implement the loop.
 _LOOP_GETTERS = "get_running_loop()", "get_event_loop()", "IOLoop.current()"
-# The names of the calls that neither process an item nor wait for a result.
+# The names of "bookkeeping" calls, which neither process an item nor wait for a result. A block
+# with only these calls and background work is refused.
 _BOOKKEEPING = {
     *("debug", "info", "warning", "error", "format"),
     *("len", "str", "int", "bytes", "loads", "decode", "Path", "partial"),
@@ -90,8 +92,8 @@ def _starter_at(frame: FrameType, candidates: dict[int, list[str]]) -> str | Non
         return None
     if all(_is_starter(partial(source.look_up, frame), name) for name in names):
         return names[0]
-    # At least one of the calls does not start background work, so the block is allowed. Looking up
-    # the names is slow, so do not check this block again.
+    # At least one of the calls does not start background work, so the block may ack. Looking up the
+    # names is slow, so do not check this block again.
     for line in [line for line, each in candidates.copy().items() if each is names]:
         candidates.pop(line, None)
     return None
@@ -289,11 +291,12 @@ def _only_starters(block: ast.With) -> list[str]:
             item = argument
     uses_item = _dependency_test([item], nodes)
     uses_result = _dependency_test(starters, nodes)
-    # `logged_at` is the line of the first statement that logs the item. For some items, logging may
-    # be all the processing that is needed. For example, a block may log the item, run `if not
-    # urgent: continue`, and then submit an alert. The background work is optional there, so the
-    # block is allowed. A `continue`, `break` or `return` that comes before the logging is assumed
-    # to skip invalid input, and does not make the background work optional.
+    # `logged_at` is the line of the first expression statement that uses the item but not the
+    # background work, such as a logging call. For some items, logging may be all the processing
+    # that is needed. For example, a block may log the item, run `if not urgent: continue`, and then
+    # submit an alert. The background work is optional there, so the block is allowed. A `continue`,
+    # `break` or `return` that comes before the logging is assumed to skip invalid input, and does
+    # not make the background work optional.
     statements = (each for each in block.body if isinstance(each, ast.Expr))
     logged_at = next((x.lineno for x in statements if uses_item(x) and not uses_result(x)), inf)
 
@@ -307,7 +310,8 @@ def _only_starters(block: ast.With) -> list[str]:
                 may_be_result = isinstance(owner, ast.Subscript) or uses_result(owner)
                 return uses_item(owner) and not may_be_result
             case ast.Call(func=ast.Attribute(_, "exception")):
-                # Future.exception() waits for the result, whereas Logger.exception() has a message.
+                # Logger.exception(message) only logs, whereas Future.exception() waits for the
+                # work. Tell them apart by the argument and by the object that is called.
                 return bool(node.args) and not uses_result(node.func)
             case ast.Call(func=ast.Attribute(_, "acquire"), args=[]):
                 # An acquire() before the work is started only limits the number of pending jobs. An
@@ -318,18 +322,23 @@ def _only_starters(block: ast.With) -> list[str]:
             case ast.Call():
                 name = called_name(node)
                 return name in _BOOKKEEPING or (name in _TRACKING and uses_result(node))
-            case ast.Assign():  # An assignment such as `shelf[key] = value` can save the item.
+            case ast.Assign():
+                # An assignment such as `shelf[key] = value` may store the item, which counts as
+                # processing it.
                 return all(map(_is_variable, node.targets)) or uses_result(node)
             case ast.AugAssign() | ast.AnnAssign():
                 return _is_variable(node.target) or not uses_item(node)
             case ast.comprehension(ifs=[_, *_]) if logged_at <= node.iter.lineno:
                 return False
-            # A loop over the item's data, as in `for part in item.value`, is bookkeeping. Any other
-            # loop may be waiting for the work to finish.
+            # A loop over the item's data, as in `for part in item.value`, neither processes the
+            # item nor waits. Any other loop may be waiting for the work to finish.
             case ast.For() | ast.comprehension():
                 return uses_item(node.iter) and not uses_result(node.iter)
             case ast.If() | ast.IfExp() | ast.BoolOp() | ast.Match() | ast.ExceptHandler():
-                return not uses_result(node)  # Conditional work, such as an alert, may be optional.
+                # Background work that is started conditionally, such as an alert, may be optional.
+                # A branch that contains such work, or uses its result, therefore makes the block
+                # acceptable.
+                return not uses_result(node)
             case ast.Continue() | ast.Break() | ast.Return():
                 return uses_result(node) or not logged_at < node.lineno < starters[-1].lineno
         return not isinstance(node, (ast.Delete, *_MAY_WAIT))
@@ -362,7 +371,7 @@ def _dotted_name(call: ast.Call, nodes: list[ast.AST]) -> str:
 def _dependency_test(
     sources: Sequence[ast.expr], nodes: list[ast.AST]
 ) -> Callable[[ast.AST], bool]:
-    """Return a function that tells whether a node depends on one of the expressions in `sources`.
+    """Return a function that tests whether a syntax tree uses one of the expressions in `sources`.
 
     The dependency can be indirect, through a variable that is assigned in `nodes`.
     """
@@ -413,5 +422,7 @@ def _is_starter(look_up: Callable[[str], object], name: str) -> bool:
     while type(value).__name__ in ("FunctionWrapper", "BoundFunctionWrapper"):
         value = getattr(value, "__wrapped__", None)
     is_code = issubclass(type(value), FunctionType | MethodType | type)
-    packages = {"concurrent"} if last == "map" else _PACKAGES  # Pool.map() waits for the results.
+    # map() counts only for a `concurrent.futures` executor, because multiprocessing's Pool.map()
+    # waits for the results.
+    packages = {"concurrent"} if last == "map" else _PACKAGES
     return is_code and str(value.__module__).partition(".")[0] in packages

@@ -25,8 +25,9 @@ from mpqueue._native import interrupts, is_shutdown, signals_handled
 from mpqueue._util import log
 
 RELEASE_LOOP = 1000  # Releasing one item this many times in a row causes a warning.
-# After this many retries of a `with item:` block whose delivery has ended, each retry sleeps. The
-# value must not exceed 127, where the C extension stops counting.
+# If the application keeps re-entering a `with item:` block whose delivery has ended,
+# throttle_retry() starts to sleep after this many retries. The value must not exceed 127, where the
+# C extension stops counting the retries.
 _RETRY_LOOP = 100
 _RETRY_PAUSE_S = 0.01
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
@@ -36,7 +37,7 @@ _canceling_loops: WeakSet[Any] = WeakSet()
 
 
 class _Exits(threading.local):
-    """The items whose `with` block has ended in sys.exit() in this thread, as (UUID, seq)."""
+    """The recent items whose `with` block ended in sys.exit() in this thread: (queue UUID, seq)."""
 
     def __init__(self) -> None:
         self.items: deque[tuple[object, int]] = deque(maxlen=1024)
@@ -88,7 +89,9 @@ def is_shared(error: object, depth: int = 0) -> bool:
     # group cancels all of its tasks when one of them fails.
     asyncio: Any = sys.modules["asyncio"]
     this = asyncio.current_task(loop)
-    if task_groups.is_aborting(this):  # The other tasks may have ended already.
+    if task_groups.is_aborting(this):
+        # The task's group has canceled all of its tasks. The search below could miss the other
+        # tasks, because they may have ended already.
         return True
     if loop not in _canceling_loops:
         if not any(task.cancelling() for task in asyncio.all_tasks(loop) if task is not this):
@@ -99,7 +102,7 @@ def is_shared(error: object, depth: int = 0) -> bool:
 
 
 def is_repeated_exit(uuid: object, seq: int, error: object) -> bool:
-    """Return whether `error` is this thread's second sys.exit() in the block of item `seq`.
+    """Return whether `error` is this thread's second sys.exit() in the `with` block of item `seq`.
 
     An exit normally counts as a shutdown, which returns the item to the queue without a backoff. A
     second exit for the same item shows that the first did not stop the thread, for example because
@@ -189,9 +192,9 @@ def throttle_retry(path: str, seq: int, acked: bool, refusals: int) -> None:
     """Warn that the application keeps retrying a `with item:` block whose delivery has ended.
 
     Each retry raises StaleItem, and `refusals` is the number of earlier retries. A retry decorator
-    hides that exception, and may retry forever without a delay. To limit the CPU use of such a
-    loop, this function also sleeps briefly. It does not sleep for the first _RETRY_LOOP retries,
-    because sleeping can block an event loop.
+    hides StaleItem, and may retry forever without a delay. To limit the CPU use of such a loop,
+    this function also sleeps briefly. It does not sleep for the first _RETRY_LOOP retries, because
+    sleeping can block an event loop.
 
     If the item is already `acked`, the warning is omitted, because report_reentry() logs its own.
     """

@@ -14,7 +14,7 @@ _GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
 def check_block(depth: int = 0) -> bool:
-    """Raise UnsettledItem if the block that the caller is entering would ack too early.
+    """Raise UnsettledItem if the `with item:` block being entered would ack too early.
 
     If the block is allowed, also arrange to flush its files and check its database transactions
     before the ack.

@@ -26,15 +26,20 @@ _ITEM_METHODS = "reserve", "process", "once"
 
 @dataclass
 class _Block:
-    """A `with` statement, and the dotted names that are related to it."""
+    """A `with` statement that may enter an item, and the dotted names in and around it.
 
-    outer: list[str]  # The names in the enclosing `with` statements of the same function.
-    own: list[str]  # The names in the statement's context managers, in order.
+    The names, such as "self.db", are looked up later to find files and database connections.
+    """
+
+    # The dotted names in the context managers of the enclosing `with` statements in the same
+    # function.
+    outer: list[str]
+    own: list[str]  # The dotted names in this statement's context managers, in order.
     inner: list[str]  # The names in `own`, plus those in the nested `with` statements.
     node: ast.With
     # The names in `outer` that are bound with `as`, such as `db` in `with connect() as db:`.
     opened: frozenset[str]
-    # The remaining fields are set when the block is first entered.
+    # watch_resources() fills in the remaining fields when the statement first runs.
     used: resources.Resources | None = None
     files: set[str] | None = None  # The names that may refer to buffered files.
     has_databases: bool = True
@@ -58,9 +63,9 @@ def watch_resources(frame: FrameType) -> None:
     if (block := blocks.get(line := frame.f_lineno)) is None:
         return
     values = _possible_databases(frame, block) if block.has_databases or block.connections else []
-    # Compute `has_databases` before `values` is filtered below. The filter drops the connections
-    # that other threads or tasks may be using, but `has_databases` is cached for later entries of
-    # this block, when those threads or tasks may have ended.
+    # Compute `has_databases` before the connections that other threads or tasks may be using are
+    # removed from `values`. The result is cached for later runs of this block, and by then those
+    # threads or tasks may have ended.
     has_databases = any(map(late_commit.is_database, values))
     if (files := block.files) is None:
         block.has_databases, block.connections = has_databases, _possible_connections(frame, block)
@@ -80,9 +85,9 @@ def watch_resources(frame: FrameType) -> None:
         return
     # This block uses no file or database. Looking up names is slow, so remove the block from the
     # cache of blocks to check. Two other kinds of `with` statements need no check either, and are
-    # removed too. One is a statement that encloses this block or is nested in it, and uses no names
-    # beyond this block's (`covered`). The other is a statement whose context managers are known not
-    # to be items.
+    # removed too. One encloses this block or is nested in it, and writes to or executes SQL on only
+    # the names that this block does (`covered`). The other has only context managers that are known
+    # not to be items.
     used, last_line = _used_by(frame, block), block.node.end_lineno or line
     for first_line, each in blocks.copy().items():
         overlaps = first_line <= last_line and line <= (each.node.end_lineno or first_line)
@@ -125,12 +130,15 @@ def _possible_connections(frame: FrameType, block: _Block) -> list[str]:
 
 
 def _finder(frame: FrameType, names: list[str]) -> Callable[[], list[object]] | None:
-    """Return a function that looks up connections when the block ends, or None without `names`."""
+    """Return a function that looks up the connections called `names` when the block ends.
+
+    Return None if `names` is empty.
+    """
     return partial(late_commit.connections_in_caller, frame.f_code, names) if names else None
 
 
 def _used_by(frame: FrameType, block: _Block) -> resources.Resources:
-    """Return the resources of a block that `frame` is entering. The result is cached."""
+    """Return the names of the files and connections that `block` uses. The result is cached."""
     block.used = block.used or _search(frame, block)
     return block.used
 
@@ -192,10 +200,10 @@ def _is_item(frame: FrameType, name: str) -> bool:
 
 @code_cache
 def nested_blocks(code: CodeType) -> dict[int, _Block]:
-    """Return the `with` blocks of `code` that may need a check, by line number.
+    """Return the `with` blocks of `code` that may use files or databases, by line number.
 
     The dictionary is cached. watch_resources() deletes a block from it after finding that the block
-    needs no check.
+    has nothing to flush or check before an ack.
     """
     return _blocks_of(code).copy()
 
@@ -217,7 +225,10 @@ def _blocks_of(code: CodeType) -> dict[int, _Block]:
 def _blocks_in(
     node: ast.AST, outer: list[str], opened: frozenset[str]
 ) -> Iterator[tuple[int, _Block]]:
-    """Yield the blocks in `node` with their lines. `outer` and `opened` are as in `_Block`."""
+    """Yield `(line, block)` for each `with` statement in `node` that may enter an item.
+
+    `outer` and `opened` describe the `with` statements around `node`, like the fields of `_Block`.
+    """
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
         outer, opened = [], frozenset()
     own: list[str] = []

@@ -39,9 +39,10 @@ _WRAPPERS = (
     ("tempfile", "_TemporaryFileWrapper", "file"),
     ("codecs", "StreamReaderWriter", "stream"),
 )
-STDOUT = "<stdout>"  # The output of print(). This cannot be the name of a variable.
-# An output gets this suffix, as in "self.log?", if the application catches and ignores its write
-# errors. A failure to flush such an output does not prevent the ack.
+# The name that stands for the destination of a plain print(). No variable can have this name.
+STDOUT = "<stdout>"
+# The dotted name of a file gets this suffix, as in "self.log?", if the application catches and
+# ignores its write errors. A failure to flush such a file does not prevent the ack.
 OPTIONAL = "?"
 
 # Concurrent flushes of a text file could reorder its data, so each file has a lock.
@@ -50,7 +51,7 @@ os.register_at_fork(after_in_child=_locks.clear)
 
 
 def output_of(call: ast.Call) -> ast.AST | None:
-    """Return the expression that a call writes to, or None."""
+    """Return the expression that a call writes to, such as `log` in `log.write(line)`, or None."""
     name, options = source.called_name(call), {each.arg: each.value for each in call.keywords}
     target = None
     if name in _METHODS:
@@ -64,12 +65,12 @@ def output_of(call: ast.Call) -> ast.AST | None:
         target = None if flushes else options.get("file", ast.Name(STDOUT))
     if isinstance(target, ast.Attribute) and target.attr == "buffer":
         target = target.value
-    # Python flushes stderr after every line.
+    # Ignore stderr, because Python flushes it after every line.
     return None if source.dotted_name(target) == "sys.stderr" else target
 
 
 def may_be_file(frame: FrameType, output: str) -> bool:
-    """Return whether an output refers to a buffered file, or has no value yet."""
+    """Return whether the dotted name `output` refers to a buffered file, or has no value yet."""
     value = _value_of(frame, output)
     return value is None or is_file(value)
 
@@ -80,7 +81,7 @@ def is_file(value: object) -> bool:
 
 
 def flush_in_caller(code: CodeType, outputs: Iterable[str]) -> None:
-    """Flush the outputs of the innermost running call of `code`. Raise OSError if that fails."""
+    """Like flush(), but look up `outputs` in the innermost running call of `code`, if any."""
     if frame := frame_of(code):
         flush(frame, outputs)
 
@@ -96,7 +97,8 @@ def _file_of(value: Any) -> Any:
         if type(value) is getattr(sys.modules.get(module), kind, None):
             return _file_of(vars(value).get(attribute))
     if type(value) is _csv.Writer:
-        # A CSV writer has no attribute for its file, but refers to the file's write() method.
+        # A CSV writer has no attribute for its file. It does hold the file's bound write() method,
+        # so find the file through that method.
         methods = (getattr(each, "__wrapped__", each) for each in gc.get_referents(value))
         return next(filter(None, (_file_of(getattr(x, "__self__", None)) for x in methods)), None)
     with suppress(ValueError):  # The file was detached.
@@ -109,7 +111,10 @@ def _file_of(value: Any) -> Any:
 
 
 def flush(frame: FrameType, outputs: Iterable[str]) -> None:
-    """Flush the outputs of `frame`. Raise OSError if that fails, unless the output is optional."""
+    """Flush the files that the dotted names in `outputs` refer to in `frame`.
+
+    Raise OSError if a flush fails, unless the name has the suffix OPTIONAL.
+    """
     for output in outputs:
         ignored = [OSError] if output.endswith(OPTIONAL) else []
         if file := _file_of(_value_of(frame, output)):

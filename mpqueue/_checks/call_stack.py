@@ -36,7 +36,9 @@ _RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "outcome", "uv
 # How long an executor's thread waits for the task that submitted its call to reach the `await`.
 _SUSPEND_SECONDS = 1.0
 has_gil = getattr(sys, "_is_gil_enabled", lambda: True)
-_last_call = threading.local()  # The last executor call in this thread, and its awaiting task.
+# The cache of calling_task(): weak references to the future of this thread's latest executor call,
+# and to the task that awaits that call.
+_last_call = threading.local()
 
 Sites = list[tuple[CodeType, int]]
 """The code and current bytecode offset of some functions on a call stack, outermost first."""
@@ -44,15 +46,16 @@ Sites = list[tuple[CodeType, int]]
 
 @dataclass(slots=True)
 class Stack:
-    """The callers of a function."""
+    """The frames of a function's callers, and the task on whose behalf they are running."""
 
     frames: list[FrameType]  # Innermost first, including the frames of awaiting coroutines.
     task: Any  # The asyncio or Trio task that is waiting for this thread, or None.
-    error: BaseException | None  # The exception that the awaiting coroutines are handling.
+    # The exception that the coroutines awaiting this thread or task are handling, or None.
+    error: BaseException | None
 
     @property
     def caller(self) -> CodeType | None:
-        """The innermost function, or None in a thread that C code has started."""
+        """The code of the innermost caller, or None in a thread that C code has started."""
         return self.frames[0].f_code if self.frames else None
 
     def sites(self, limit: int | None = None) -> Sites:
@@ -63,13 +66,14 @@ class Stack:
 def capture(depth: int) -> Stack:
     """Return the current call stack, extended with any coroutines that await this thread.
 
-    The stack omits this function and its nearest `depth` callers. It then also omits frames until
-    it reaches one that is outside mpqueue's packages `_core` and `_checks`.
+    The stack omits this function and its nearest `depth` callers. It also omits the next frames, up
+    to the first one that is outside mpqueue's packages `_core` and `_checks`.
 
     In an executor's thread, the call may wait briefly for the submitting task to reach its `await`.
 
-    The result's `error` is the exception that the awaiting coroutines are handling, or None. It is
-    determined only once for each asyncio task or executor call, and later calls reuse that value.
+    The result's `error` is the exception that the awaiting coroutines are handling, or None. That
+    exception is determined only once for each asyncio task or executor call, and later calls reuse
+    that value.
     """
     frame = sys._getframe(depth).f_back
     while frame is not None and frame.f_globals.get("__package__") in _OWN_PACKAGES:
@@ -93,14 +97,14 @@ def capture(depth: int) -> Stack:
     awaiting, error = _suspended_stack(task.get_coro()) if task else ([], None)
     inherited = task and _inherited_error(task)
     # One executor call can run capture() several times. Save the awaiting task's exception the
-    # first time, and report the same one afterward. If the task fails later, for example through a
-    # timeout, the work in this thread is not affected.
+    # first time, and report the same one afterward. A later failure of that task, such as a
+    # timeout, then does not count as a failure of the work in this thread.
     future._mpqueue_error = error = getattr(future, "_mpqueue_error", error or inherited)
     return Stack(frames + awaiting, task, error)
 
 
 def _work_item(frames: Iterable[FrameType]) -> Any:
-    """Return the ThreadPoolExecutor's record of the call that this thread is running, or None."""
+    """Return the `_WorkItem` of the ThreadPoolExecutor call that runs in this thread, or None."""
     for frame in frames:
         if frame.f_code.co_qualname == "_WorkItem.run" and _package(frame) == "concurrent":
             return frame.f_locals["self"]
@@ -194,7 +198,7 @@ def _inherited_error(task: Any) -> BaseException | None:
 
 
 def _guarding_future(future: Any) -> Any:
-    """Return the future that shield() or wait_for() completes when `future` is done, or None."""
+    """Return the future that shield() or wait_for() has created to wait for `future`, or None."""
     for callback, _ in getattr(future, "_callbacks", None) or ():
         if getattr(getattr(callback, "func", None), "__name__", "") == "_release_waiter":
             return callback.args[0]
@@ -237,7 +241,7 @@ def is_application(frame: FrameType) -> bool:
 
 
 def is_application_module(name: str) -> bool:
-    """Like is_application(), but take the name of a module."""
+    """Return whether a module is outside the standard library, mpqueue, AnyIO, Trio and uvloop."""
     return name.partition(".")[0] not in _RUNNERS
 
 
@@ -267,7 +271,7 @@ def calling_task() -> Any:
     target = getattr(threading.current_thread(), "_target", None)
     if not is_default and getattr(target, "__module__", None) != "concurrent.futures.thread":
         return None
-    # capture() is slow, so reuse its result for as long as the executor runs the same call.
+    # capture() is slow, so reuse the task that it found until this executor call has ended.
     last = getattr(_last_call, "references", None)
     if last and (future := last[0]()) and not future.done():
         return last[1] and last[1]()
@@ -327,7 +331,8 @@ def _trio_task(frames: list[FrameType]) -> Any:
         lowlevel.current_trio_token()  # This succeeds only in the thread of the event loop.
         return None
     for value in values:
-        # Trio keeps the task in a list, and replaces it with None if the task stops waiting.
+        # Trio keeps the waiting task in a list, and replaces that element with None if the task
+        # stops waiting for this thread.
         if type(value) is list and value and isinstance(task := value[0], lowlevel.Task):
             deadline = monotonic() + _SUSPEND_SECONDS
             while getattr(task.coro, "cr_running", False) and _pause(deadline):
@@ -343,7 +348,7 @@ def _awaiting_task(future: Any, work: Any) -> Any:
     call appears to come from asyncio, this function therefore waits up to _SUSPEND_SECONDS for the
     task. It waits only the first time that capture() examines each future.
 
-    `work` is the ThreadPoolExecutor's record of the call, or None in an AnyIO thread.
+    `work` is the ThreadPoolExecutor's `_WorkItem` for the call, or None in an AnyIO thread.
     """
     deadline = 0 if hasattr(future, "_mpqueue_error") else monotonic() + _SUSPEND_SECONDS
     while _wrapper(future) is None:
@@ -365,7 +370,7 @@ def _awaiting_task(future: Any, work: Any) -> Any:
 
 def _wrapper(future: Any) -> Any:
     """Return the future that asyncio.wrap_future() has created for `future`, or None."""
-    if hasattr(future, "get_loop"):  # AnyIO uses an asyncio future directly.
+    if hasattr(future, "get_loop"):  # The future of an AnyIO call is already an asyncio future.
         return future
     for callback in getattr(future, "_done_callbacks", ()):
         if getattr(callback, "__module__", None) == "asyncio.futures":

@@ -102,7 +102,8 @@ class ControlFlow:
             if function.opname.startswith("LOAD_") and function.argval in ("exit", "_exit")
             if "CONST" not in function.opname and "FAST" not in function.opname
             if argument.opname.startswith("LOAD_") and argument.argval not in (0, None)
-            if argument.opname not in ("LOAD_ATTR", "LOAD_METHOD")  # `exit.set()` is not an exit.
+            # Exclude `exit.set()` and the like, where `exit` is a variable.
+            if argument.opname not in ("LOAD_ATTR", "LOAD_METHOD")
         }
 
     def successful_exits(self) -> set[int]:

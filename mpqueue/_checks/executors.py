@@ -1,8 +1,8 @@
 """Refuse to ack an item whose work an executor rejected because the program is stopping.
 
 A `concurrent.futures` executor rejects new work once the main thread has ended or has left the
-executor's `with` block, but the other threads keep running. A worker thread that logs its errors
-and continues would then ack the whole backlog without processing it. A worker that needs no
+executor's `with` block, but the other threads keep running. An application thread that logs its
+errors and continues would then ack the whole backlog without processing it. A thread that needs no
 executor must still be able to drain the queue, so only an actual rejection prevents the ack.
 
 An executor rejects work by raising RuntimeError from `submit()`. If the application catches that
@@ -91,9 +91,9 @@ def _restore_interrupt_flag() -> None:
     """Make sure that a program that Ctrl-C has ended still exits by SIGINT, and not with status 1.
 
     CPython sets an internal flag if the main script ends with KeyboardInterrupt, and then kills
-    itself with SIGINT at exit. Older versions clear that flag whenever exec() or eval() runs a
-    string, as namedtuple() does while a module is being imported. Raising KeyboardInterrupt inside
-    exec() sets the flag again.
+    itself with SIGINT at exit. Older versions of CPython clear that flag whenever exec() or eval()
+    runs a string, as namedtuple() does while a module is being imported. Raising KeyboardInterrupt
+    inside exec() sets the flag again.
     """
     # Python sets `sys.last_value` when an uncaught exception ends the program. An interactive
     # prompt, Tkinter and others also set it but keep running, so rule those cases out.
@@ -127,7 +127,7 @@ def _recording(submit: Callable[..., Any], was_signaled: Callable[[], bool]) -> 
 
 
 def _is_stopping(error: RuntimeError, was_signaled: Callable[[], bool]) -> bool:
-    """Return whether the rejection `error` seems to result from the end of the program.
+    """Return whether submit() seems to have raised `error` because the program is stopping.
 
     At any other time, a rejection is an ordinary error, which the application may handle.
     """
@@ -146,16 +146,16 @@ def _is_stopping(error: RuntimeError, was_signaled: Callable[[], bool]) -> bool:
 
 
 def has_rejected() -> bool:
-    """Return whether an executor has rejected any of this thread's work."""
+    """Return whether an executor has rejected this thread's work while the program was stopping."""
     return hasattr(_this_thread, "rejected_at")
 
 
 def refuse_rejected(before: int) -> None:
-    """Raise SystemExit if an executor has rejected this thread's work since it got its item.
+    """Raise SystemExit if an executor has rejected this thread's work on the current item.
 
-    SystemExit is used because `except Exception` does not catch it. With an ordinary exception, a
-    worker thread that catches its errors would keep running. It would fail every item until the
-    item became a dead letter, and could keep the process alive forever.
+    SystemExit is used because `except Exception` does not catch it. With an ordinary exception, an
+    application thread that catches its errors would keep running. That thread would fail every item
+    until the item became a dead letter, and could keep the process alive forever.
 
     `before` is the value of `uncommitted.puts_started()` when the item was received. That counter
     also increases with each rejection.
@@ -167,9 +167,9 @@ def refuse_rejected(before: int) -> None:
         return
     if getattr(_this_thread, "stopped", False):
         time.sleep(_PAUSE_S)  # Keep a loop that also catches SystemExit from spinning.
-    # Set `stopped`, so that this thread's next call sleeps. Do not set it in a thread of a
-    # ThreadPoolExecutor. The executor catches SystemExit and runs its next job, but it has only a
-    # finite number of jobs left, so sleeping would only delay the exit.
+    # Set `stopped`, so that this thread's next call sleeps. Do not set `stopped` in a thread of a
+    # ThreadPoolExecutor. Such a thread survives SystemExit and runs the next submitted call, but
+    # only a finite number of calls are left, so sleeping would only delay the exit.
     pooled = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
     _this_thread.stopped = threading.current_thread() not in pooled
     log.warn_rarely(

@@ -45,7 +45,8 @@ class _Deferral(threading.local):
 
 
 _deferral = _Deferral()
-_has_raised = False  # Whether the handler of a counted signal has raised an exception.
+# Whether the application's handler for SIGINT, SIGTERM, SIGHUP or SIGQUIT has raised an exception.
+_has_raised = False
 
 
 def was_signaled() -> bool:
@@ -104,7 +105,8 @@ def defer_signals(on_raise: Callable[[Any, Any], None] | None = None) -> Callabl
     def decorate(function: F) -> F:
         @wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            # On first use, this wraps the installed signal handlers so that they can be postponed.
+            # Call interrupts() only for its side effect. Its first call wraps the installed signal
+            # handlers, so that they can be postponed.
             interrupts()
             result = None
             _deferral.depth += 1
@@ -147,7 +149,8 @@ class Condition:
             return waiter.acquire(True, timeout)
         finally:
             # Defer signals again before calling anything. Python can run a signal handler at any
-            # call, and its exception would keep the lock from being taken again.
+            # call, and an exception from the handler would keep this method from taking the lock
+            # again.
             _deferral.depth += depth
             self._lock.acquire()
             if waiter in self._waiters:
@@ -184,7 +187,7 @@ def watch(number: int) -> bool:
     This function also installs the hooks of the modules `executors` and `unawaited`.
     """
     # After a signal, the main thread may end or shut its executors down. The executors then reject
-    # the work of the other threads, so start to watch for that too.
+    # the work of the other threads, so start to record such rejections too.
     executors.watch(was_signaled)
     # The check for a missing `await` is unrelated to signals. It is installed here because every
     # kind of consumer calls this function before its first ack.

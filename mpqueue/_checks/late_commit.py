@@ -56,7 +56,10 @@ def connections_in(node: ast.AST) -> list[ast.AST]:
 
 
 def names_in(entry: ast.withitem) -> list[str]:
-    """Return the names in a context manager: "t", "db.begin" and "db" for `db.begin() as t`."""
+    """Return the dotted names in one context manager of a `with` statement.
+
+    For `db.begin() as t`, they are "t", "db.begin" and "db".
+    """
     nodes = [entry.context_expr, entry.optional_vars]
     if isinstance(call := entry.context_expr, ast.Call):
         nodes.append(call.func)
@@ -76,7 +79,10 @@ def is_sequential() -> bool:
 
 
 def unshared(values: Iterable[object]) -> list[object]:
-    """Return the values on which no other thread or task could have begun a transaction."""
+    """Return the connections in `values` that no other thread or task could be using.
+
+    If no other thread or task is running, return all of `values`, whatever their types.
+    """
     if _runs_tasks():
         return []
     if threading.active_count() == 1:
@@ -112,10 +118,11 @@ def _runs_tasks() -> bool:
 
 
 def connection_of(value: Any) -> object:
-    """Return `value` if it is a driver's connection, or its connection if it is a cursor.
+    """Return the sqlite3, psycopg or psycopg2 connection that `value` is or is a cursor of.
 
-    Return None otherwise. SQLAlchemy begins transactions implicitly, so its objects are checked
-    only if a `with` statement refers to them.
+    Return None for any other value, including SQLAlchemy's objects. SQLAlchemy begins transactions
+    implicitly, so its objects are checked for uncommitted writes only if a `with` statement refers
+    to them.
     """
     if _is_instance(value, _CURSORS):
         return value.connection
@@ -123,15 +130,17 @@ def connection_of(value: Any) -> object:
 
 
 def connections_in_caller(code: CodeType, names: list[str]) -> list[object]:
-    """Return the unshared connections that `names` now refer to in the running call of `code`.
+    """Return the connections that `names` now refer to in the running call of `code`.
 
-    A name that refers to another kind of object is removed from `names`.
+    A connection is omitted if it cannot have uncommitted writes, or if another thread or task could
+    be using it. A name that refers to another kind of object is removed from `names`.
     """
     if (frame := frame_of(code)) is None:
         return []
     values = {name: source.look_up(frame, name) for name in names.copy()}
     names[:] = [name for name, value in values.items() if may_be_connection(value)]
-    # unshared() is slow for a new SQLite connection, so skip those that have nothing to check.
+    # unshared() is slow for a new SQLite connection, so first drop the connections that cannot have
+    # uncommitted writes.
     return unshared(filter(_may_have_writes, map(connection_of, values.values())))
 
 
@@ -203,7 +212,7 @@ def commit_check(
 def _keeps_writes(
     database: Any, changes: int | None, exempt: Container[int], run_tasks: RunTasks | None
 ) -> bool:
-    """Like `_has_writes()`, but give other threads and tasks time to commit their transaction."""
+    """Like `_has_writes()`, but first give other threads and tasks time to commit the writes."""
     if _is_instance(database, _PSYCOPG) and id(database) not in exempt:
         if not (transaction := postgres_state.writing_transaction(database)):
             return False
@@ -222,9 +231,9 @@ def _keeps_writes(
 def _pauses(run_tasks: RunTasks | None, may_sleep: bool) -> Iterator[None]:
     """Yield repeatedly, and pause before each yield so that other code can end its transaction.
 
-    A pause runs the other tasks with `run_tasks`. If there are none and `may_sleep` is true, it
-    sleeps instead, so that other threads can run. The iteration stops after _SHARED_WAIT_S, or as
-    soon as there is no task or thread to wait for.
+    A pause runs the other tasks with `run_tasks`. If there are no such tasks and `may_sleep` is
+    true, it sleeps instead, so that other threads can run. The iteration stops after
+    _SHARED_WAIT_S, or as soon as there is no task or thread to wait for.
     """
     deadline = time.monotonic() + _SHARED_WAIT_S
     while time.monotonic() < deadline:
@@ -257,10 +266,15 @@ def _django_atomic() -> object:
 
 
 def _databases_of(value: object) -> list[Any]:
-    """Return the connections or sessions whose transactions `value` controls."""
+    """Return the connections or sessions that `value` stands for in a `with` statement.
+
+    A connection or session stands for itself. Django's `atomic` stands for the Django connections
+    that are in an atomic block. For any other value, the result is empty.
+    """
     if value is _django_atomic():
         wrappers = sys.modules["django.db"].connections.all(initialized_only=True)
-        # Django's TestCase runs each test in a transaction that is never meant to be committed.
+        # Ignore the atomic blocks of Django's TestCase, which runs each test in a transaction that
+        # is never meant to be committed.
         return [
             each.connection
             for each in wrappers
@@ -296,12 +310,13 @@ def _begin(database: Any, exempt: Container[int]) -> tuple[sqlite_state.State | 
 def _begin_late(
     connection: Any, exempt: Container[int]
 ) -> tuple[sqlite_state.State | None, int | None]:
-    """Like `_begin()`, but for a connection that was found only after the work had used it."""
+    """Like `_begin()`, but for a connection found only after the work on the item has ended."""
     if not _is_instance(connection, _SQLITE):
         return None, None
     state = sqlite_state.state_of(connection)
     if state.unchecked_since is None and _has_writes(connection, None, exempt):
-        # Use the baseline 0, so that the ack of a retry is refused too if these writes are still
+        # The connection's `total_changes` at the start of the work is unknown, so use 0. All of its
+        # changes then count as new, and the ack of a retry is refused too if these writes are still
         # uncommitted.
         state.unchecked_since = 0
     return state, state.unchecked_since
@@ -354,7 +369,10 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
 
 
 def is_writing(connection: Any) -> bool:
-    """Return whether a driver's connection has a write transaction, even one without changes."""
+    """Return whether a SQLite or PostgreSQL connection has a write transaction open.
+
+    For SQLite, a transaction that holds the write lock counts even if it has changed no rows.
+    """
     if is_postgres(connection):
         return _has_postgres_writes(connection)
     return _in_transaction(connection) and _writes_to_file(connection)
@@ -373,9 +391,9 @@ def is_postgres(value: object) -> bool:
 def _has_postgres_writes(connection: Any) -> bool:
     if _is_instance(connection, _PSYCOPG):
         return bool(postgres_state.writing_transaction(connection))
-    # Skip the check under gevent, because its query could deadlock. During the query, psycopg2's
-    # wait callback would switch to another greenlet. If that greenlet used the same connection, it
-    # would block the whole thread on the connection's mutex.
+    # Under gevent, report no writes, because the query that detects them could deadlock. During the
+    # query, psycopg2's wait callback would switch to another greenlet. If that greenlet used the
+    # same connection, it would block the whole thread on the connection's mutex.
     if sys.modules["psycopg2.extensions"].get_wait_callback() and _runs_tasks():
         return False
     return postgres_state.has_psycopg2_writes(connection)

@@ -9,8 +9,8 @@ _IDLE, _IN_TRANSACTION = 0, 2  # These are PQTRANS_IDLE and PQTRANS_INTRANS in l
 # temporary. Having an ID does not prove such a change, because a transaction also gets one for row
 # locks, sequences, temporary tables and writes that were rolled back to a savepoint. The query
 # therefore examines the locks. INSERT, UPDATE and DELETE take a RowExclusiveLock. TRUNCATE and
-# CREATE take an AccessExclusiveLock, but so does LOCK TABLE, which changes nothing. That lock
-# counts only if the table's catalog row has changed too.
+# CREATE take an AccessExclusiveLock, but so does LOCK TABLE, which changes nothing. An
+# AccessExclusiveLock therefore counts only if the table's catalog row has changed too.
 _WRITING_TRANSACTION = """
     SELECT txid_current_if_assigned() FROM pg_locks JOIN pg_class ON pg_class.oid = relation
     WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg_backend_pid()
@@ -22,7 +22,7 @@ _WRITING_TRANSACTION = """
 
 
 def in_transaction(connection: Any) -> bool:
-    """Return whether a connection is in a transaction that can be examined."""
+    """Return whether a connection is in a transaction in which a query can be sent now."""
     return _status(connection) == _IN_TRANSACTION
 
 
@@ -52,7 +52,8 @@ def outcome(connection: Any, transaction: int) -> bool | None:
 def _query(connection: Any, query: str, *statuses: int) -> bytes:
     """Return the first value of a query's result, or b"" if there is none.
 
-    The query runs only if the psycopg connection is not in use and has one of the `statuses`.
+    The query runs only if the psycopg connection is not in use and its transaction status is one of
+    `statuses`.
     """
     # Send the query through libpq instead of a psycopg cursor. If another thread had just
     # committed, a cursor would begin a new transaction and leave it open. That thread's later `with

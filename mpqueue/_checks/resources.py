@@ -41,34 +41,43 @@ LookUp = Callable[[str], object]
 
 # used_by() reads source files while an item is in flight, so it examines only this many functions.
 _FUNCTIONS_MAX = 128
-# A function is examined again for each different set of arguments. These are the limits for one
-# function and for all of them.
+# used_by() examines a function once for each different set of arguments. It does so at most
+# _REPEATS_MAX times for one function, and stops repeating functions after _CALLS_MAX examinations
+# in total.
 _REPEATS_MAX, _CALLS_MAX = 64, 512
-_NAMES_MAX = 16  # The most names that one expression is translated into.
+_NAMES_MAX = 16  # The most dotted names that _Search.names_of() returns for one expression.
 _DECORATORS_MAX = 8
 _IO_ERRORS = frozenset({"OSError", "IOError", "ConnectionError", "BrokenPipeError"})
 _ALL_ERRORS = frozenset({"Exception", "BaseException"})
 
 
 class Resources(NamedTuple):
-    """The dotted names that may refer to the files and connections of some code."""
+    """The dotted names that may refer to the files and database connections that some code uses."""
 
-    outputs: set[str]  # The names that the code writes to.
-    connections: set[str]  # The names on which the code executes SQL.
+    outputs: set[str]  # The dotted names that the code writes to, as in `self.log.write()`.
+    connections: set[str]  # The dotted names on which the code executes SQL.
 
 
 class _Scope(NamedTuple):
-    """A piece of code, and the facts that translate its names into the outermost caller's."""
+    """A piece of code to search: either the code passed to used_by() or a function that it calls.
+
+    The code passed to used_by() is the "outermost caller". The fields translate a called function's
+    variables into dotted names that the outermost caller can look up.
+    """
 
     node: ast.AST
-    function: str = ""  # The name of the function, or "" for the outermost caller.
+    function: str = ""  # The dotted name of the function, or "" for the outermost caller.
     local_names: frozenset[str] = frozenset()
-    arguments: tuple[tuple[str, str], ...] = ()  # Pairs of a parameter and a name of its argument.
-    is_optional: bool = False  # Whether a caller ignores the I/O errors of this code.
+    # Pairs of a parameter and a dotted name of the value that is passed for it.
+    arguments: tuple[tuple[str, str], ...] = ()
+    is_optional: bool = False  # Whether a caller catches and ignores the I/O errors of this code.
 
 
 class _Search:
-    """Translates expressions and follows calls. See `used_by()` for the arguments."""
+    """Follows calls, and translates expressions into dotted names that can be looked up later.
+
+    See `used_by()` for the arguments.
+    """
 
     def __init__(self, look_up: LookUp, module: object) -> None:
         self._look_up, self._module = cache(look_up), module
@@ -77,16 +86,20 @@ class _Search:
         self._variables: dict[tuple[_Scope, str], list[str]] = {}
         self._globals: dict[tuple[str, int, str], str] = {}
         self._returned: dict[_Scope, list[str]] = {}
-        self._active: set[ast.AST] = set()  # The functions whose results are being translated.
+        # The functions whose return values _results() is translating. This stops recursion.
+        self._active: set[ast.AST] = set()
 
     def follow_new_objects(self) -> None:
-        """Start again with fresh limits, and also translate the calls of classes from now on."""
+        """Clear the cached translations, and from now on translate `Job()` into "Job.<+>" too."""
         self._follows_new_objects = True
         self._variables.clear()
         self._returned.clear()
 
     def names_of(self, node: ast.AST | None, scope: _Scope) -> list[str]:
-        """Return the outermost caller's names for the values that an expression may have."""
+        """Return the dotted names by which the code passed to used_by() can reach `node`'s value.
+
+        `node` is an expression in `scope`. It can have several names, as `a or b` does.
+        """
         with suppress(*source.UNREADABLE, TypeError):
             return list(dict.fromkeys(self._translate(node, scope)))[:_NAMES_MAX]
         return []
@@ -136,10 +149,11 @@ class _Search:
         return ""
 
     def _aliases(self, variable: str, scope: _Scope) -> list[str]:
-        """Return the names of the values that are passed or assigned to `variable` in `scope`."""
+        """Return the dotted names of the values passed or assigned to `variable` in `scope`."""
         if (scope, variable) not in self._variables:
             names = [name for parameter, name in scope.arguments if parameter == variable]
-            # Save the list before it is complete, to end the recursion for `node = node.next`.
+            # Save the list before it is complete, so that an assignment such as `node = node.next`
+            # does not cause endless recursion.
             self._variables[scope, variable] = names
             for value in self._assignments(scope.node).get(variable, ()):
                 names += self.names_of(value, scope)
@@ -166,7 +180,7 @@ class _Search:
         return name if is_first or not module else f"{module}.{variable}"
 
     def _results(self, functions: Iterable[_Scope]) -> Iterator[str]:
-        """Yield the names of the values that `functions` may return."""
+        """Yield the dotted names of the values that `functions` may return."""
         for function in functions:
             is_new = function not in self._returned and function.node not in self._active
             if is_new and len(self._returned) < _CALLS_MAX:
@@ -178,12 +192,16 @@ class _Search:
             yield from self._returned.get(function, ())
 
     def callees(self, call: ast.Call, called: list[str], caller: _Scope) -> Iterator[_Scope]:
-        """Yield the helpers that `call` may run. `called` has the names of `call.func`."""
+        """Yield a scope for each of the application's functions that `call` may run.
+
+        `called` has the dotted names of the expression `call.func`.
+        """
         targets = self._targets(call.func, called, caller)
         helpers = [x for x in targets if x[0] and _is_helper(self._look_up(x[0]), self._module)]
         if not helpers:
             return
-        # Translate the arguments only once. Nested calls would otherwise take exponential time.
+        # Translate the arguments once for all of `helpers`. Nested calls would otherwise take
+        # exponential time.
         known = takewhile(lambda each: not isinstance(each, ast.Starred), call.args)
         passed = [self.names_of(x, caller) for x in known]
         named = {x.arg: self.names_of(x.value, caller) for x in call.keywords if x.arg}
@@ -193,7 +211,7 @@ class _Search:
     def _targets(
         self, called: ast.AST, names: list[str], caller: _Scope
     ) -> Iterator[tuple[str, list[str]]]:
-        """Yield the result of `_unwrap()` for each function that the expression may refer to."""
+        """Yield the name of each function that `called` may refer to, and its names for `self`."""
         match called:
             case ast.Attribute(ast.Call(ast.Name("super")), method):
                 (own_class,) = self.names_of(ast.Name("__class__"), caller)
@@ -216,9 +234,10 @@ class _Search:
     def _enter(
         self, name: str, passed: list[list[str]], named: dict[str, list[str]]
     ) -> Iterator[_Scope]:
-        """Yield the scope of the function `name` if it is a helper.
+        """Yield a scope for the function `name` if it belongs to the application.
 
-        `passed` has the names of each positional argument, and `named` those of each keyword one.
+        `passed` has the dotted names of each positional argument, and `named` has those of each
+        keyword argument.
         """
         if _is_helper(function := self._look_up(name), self._module):
             code = function.__code__
@@ -230,16 +249,17 @@ class _Search:
 
 
 def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resources:
-    """Return the resources of `nodes` and of the application's functions that they call.
+    """Return the names of the files and connections that the syntax trees in `nodes` use.
 
     `look_up` returns the current value of a dotted name in `nodes`, and `module` is the name of
-    their module. A call is followed only if the called name already refers to a function.
+    their module. The search includes the application's functions that `nodes` call, but a call is
+    followed only if the called name already refers to a function.
     """
     scopes, search = list(map(_Scope, nodes)), _Search(look_up, module)
     found = _collect(scopes, search, look_up)
     # Follow the methods of objects that the code creates, as in `Job().run()`, only in a second
-    # pass. Such methods can be numerous, and could otherwise use up _FUNCTIONS_MAX and _CALLS_MAX
-    # before the search reaches the functions that the code calls directly.
+    # pass. Such methods can be numerous, and could otherwise exhaust the limits _FUNCTIONS_MAX and
+    # _CALLS_MAX before the search reaches the functions that the code calls directly.
     if search.has_seen_class:
         search.follow_new_objects()
         for names, more in zip(found, _collect(scopes, search, look_up), strict=True):
@@ -248,9 +268,10 @@ def used_by(nodes: Iterable[ast.AST], look_up: LookUp, module: object) -> Resour
 
 
 def _needs_instance(name: str, look_up: LookUp) -> bool:
-    """Return whether `name` is an attribute that the class lacks, such as "Job.<+>.buffer".
+    """Return whether `name` is an instance attribute that its class lacks, as in "Job.<+>.buffer".
 
-    Such a name never has a value, so looking it up before each ack would only waste time.
+    "Job.<+>" is looked up as the class Job, so such a name never has a value. Looking it up before
+    each ack would only waste time.
     """
     kind, is_new, rest = name.removesuffix(buffered_output.OPTIONAL).partition(f".{source.NEW}.")
     if not is_new or rest.startswith("<"):
@@ -259,9 +280,13 @@ def _needs_instance(name: str, look_up: LookUp) -> bool:
 
 
 def _collect(scopes: list[_Scope], search: _Search, look_up: LookUp) -> Resources:
-    """Return the resources of `scopes` and of their helpers, in a breadth-first search."""
+    """Return the names of the files and connections that `scopes` and their callees use.
+
+    The calls are followed breadth-first.
+    """
     found, pending = Resources(set(), set()), deque(scopes)
-    seen: dict[object, set[object]] = {}  # The sets of arguments for each function.
+    # For each function, the sets of arguments with which it has been examined.
+    seen: dict[object, set[object]] = {}
     while pending:
         scope = pending.popleft()
         for node in late_commit.connections_in(scope.node):
@@ -279,7 +304,11 @@ def _collect(scopes: list[_Scope], search: _Search, look_up: LookUp) -> Resource
 
 
 def _add_call(seen: dict[object, set[object]], function: object, arguments: object) -> bool:
-    """Add a call to `seen`, unless it is already there or exceeds a limit. Return True if added."""
+    """Record in `seen` that `function` is called with `arguments`. Return whether that is new.
+
+    Return False, and record nothing, if the call would exceed _FUNCTIONS_MAX, _REPEATS_MAX or
+    _CALLS_MAX.
+    """
     if (calls := seen.get(function)) is None:
         has_room = len(seen) < _FUNCTIONS_MAX
     else:
@@ -311,7 +340,10 @@ def _has_parameters(code: CodeType) -> bool:
 
 
 def _definer(instance: object, after: object, method: str) -> int:
-    """Return the MRO index of the class in which `super(after, instance)` finds a method, or 0."""
+    """Return the MRO index of the class in which `super(after, instance)` finds `method`.
+
+    Return 0 if no class has the method.
+    """
     is_past = False
     for index, kind in enumerate(type(instance).__mro__):
         if is_past and method in vars(kind):
@@ -323,8 +355,8 @@ def _definer(instance: object, after: object, method: str) -> int:
 def _calls_in(scope: _Scope) -> Iterator[tuple[ast.Call, bool]]:
     """Yield each call in `scope`, and whether the application ignores its I/O errors."""
     # In a helper function, `except Exception` usually surrounds a best-effort write, so it counts
-    # as ignoring I/O errors. In the outermost caller, it does not count. There it usually surrounds
-    # all of the work, whose output must not be lost.
+    # as ignoring I/O errors. In the code that was passed to used_by(), `except Exception` does not
+    # count, because there it usually surrounds all of the work, whose output must not be lost.
     errors = _IO_ERRORS | _ALL_ERRORS if scope.function else _IO_ERRORS
     pending = deque([(scope.node, scope.is_optional)])
     while pending:
@@ -367,9 +399,10 @@ def handler_connections(handler: object) -> Callable[[], Iterator[object]] | Non
 
 
 def _unwrap(name: str, look_up: LookUp) -> tuple[str, list[str]]:
-    """Return the name of the function that a call of `name` runs, and of its `self` argument.
+    """Return the dotted name of the function that a call of `name` runs, and that of its `self`.
 
-    The second result is a list, which is empty if the function is not called as a method.
+    The name for `self` is returned in a list, which is empty if the function is not called as a
+    method.
     """
     owner, _, attribute = name.rpartition(".")
     value, bound = look_up(name) if name else None, []

@@ -27,9 +27,11 @@ from mpqueue._util import log
 UNREADABLE = SyntaxError, ValueError, RecursionError, SystemError, ImportError
 _VARIABLE_LOADS = frozenset({"LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_GLOBAL", "LOAD_NAME"})
 
-# These parts of a dotted name select objects that are not attributes.
-CACHED = "<=>"  # The result in the cache of a function that has no parameters.
-NEW = "<+>"  # A future instance of a class. The class stands in for it, to find its methods.
+# Special parts of a dotted name, as in "get_db.<=>". follow() does not treat them as attributes.
+CACHED = "<=>"  # The cached result of a `functools.cache` function that has no parameters.
+# An instance that a call of the class will create. follow() uses the class in its place, which is
+# enough to find the instance's methods.
+NEW = "<+>"
 _LOCAL_INIT = inspect.getattr_static(_local, "__init__")
 
 
@@ -144,8 +146,9 @@ def look_up(frame: FrameType, name: str) -> object:
         # must not be emptied.
         and sys.getrefcount(variables) == 3
     ):
-        # Before Python 3.13, the frame keeps this copy of its variables. Empty the copy, so that it
-        # does not keep an object such as a file alive after the application has dropped it.
+        # Before Python 3.13, `frame.f_locals` is a copy of the variables, and the frame keeps it.
+        # Empty the copy, so that it does not keep an object such as a file alive after the
+        # application has dropped that object.
         for variable in code.co_varnames + code.co_cellvars + code.co_freevars:
             variables.pop(variable, None)
     return follow(value, attributes)
@@ -178,7 +181,7 @@ def module_name(function: FunctionType) -> str:
 
 
 def module(name: str) -> object:
-    """Return the module that a result of `module_name()` refers to, or None."""
+    """Return the imported module for a name such as "@app/jobs" from module_name(), or None."""
     return sys.modules.get(name[1:].replace("/", ".")) if name.startswith("@") else None
 
 
@@ -189,7 +192,7 @@ def follow(value: object, attributes: Iterable[str]) -> object:
 
     - "<log>" is a global or nonlocal variable of a function.
     - "<1>" is the class at that index in an object's method resolution order.
-    - CACHED is the result in a function's cache, and NEW is the class itself.
+    - "<=>" (CACHED) is the cached result of a function, and "<+>" (NEW) leaves a class as it is.
     """
     for attribute in attributes:
         if attribute == NEW:
@@ -216,7 +219,8 @@ def follow(value: object, attributes: Iterable[str]) -> object:
 
 def _thread_variables(local: Any) -> dict[str, object]:
     """Return the attributes that a `threading.local` has in the current thread."""
-    # The first access in a thread would run the __init__() method of a subclass.
+    # Skip a subclass of `threading.local` that defines __init__(). The first access in a thread
+    # would run that method, and this module must not run the application's code.
     if inspect.getattr_static(type(local), "__init__") is not _LOCAL_INIT:
         return {}
     variables: dict[str, object] = _local.__getattribute__(local, "__dict__")

@@ -12,10 +12,10 @@ from typing import Any
 
 @dataclass
 class State:
-    """The information that is kept about one connection."""
+    """What the checks for uncommitted writes remember about one sqlite3 connection."""
 
     reference: Callable[[], Any]  # Returns the connection, or None if it has been freed.
-    # The connection's `total_changes` at the start of the oldest work that has not passed the
+    # The connection's `total_changes` before the oldest work on an item that has not yet passed the
     # check for uncommitted writes, or None if there is no such work.
     unchecked_since: int | None = None
     is_confined: bool | None = None  # The cached result of is_confined().
@@ -25,7 +25,7 @@ _states: weakref.WeakKeyDictionary[Any, State] = weakref.WeakKeyDictionary()
 
 
 def state_of(connection: Any) -> State:
-    """Return the state of a connection, and create it on first use."""
+    """Return the `State` of a sqlite3 connection, and create that object on first use."""
     from mpqueue._util.sqlite_locks import statement_cache, weak_reference
 
     if (key := statement_cache(connection)) is None:

@@ -40,13 +40,16 @@ class Verdict(enum.IntEnum):
     PLAIN = 0  # The item is finished, and later task_done() calls from this function need no check.
     # The item is finished, but later task_done() calls from this function must be checked again.
     FINISHED = 1
-    # The call can be reached only by catching one of the exceptions in _INTERRUPTS.
+    # The task_done() call can be reached only after catching an exception such as KeyboardInterrupt
+    # (see _INTERRUPTS), so the work on the item was interrupted.
     INTERRUPTED = 2
-    # The function may have yielded or returned the value, and its caller may not have processed it.
+    # The function may have yielded or returned the value from get(), and its caller may not have
+    # processed that value.
     YIELDS = 3
 
 
-# The code objects that need no checking, by id(). Most frames are skipped with one lookup here.
+# The code objects, by id(), that cannot reach task_done() with an unprocessed item; see
+# _new_offsets(). Most frames are skipped with one lookup here.
 _unchecked: dict[int, weakref.ref[CodeType]] = {}
 
 
@@ -77,7 +80,7 @@ class TaskFlow:
         `frames` is the stack of the get() call. A function needs checking if it is a generator, is
         a `__next__()` or `__anext__()` method, or mentions one of the exceptions in _INTERRUPTS.
 
-        This method also records the state of the caller's database connections.
+        This method also prepares to check the caller's database connections for uncommitted writes.
         """
         if frames:
             task_resources.begin_work(frames[0])
@@ -92,7 +95,8 @@ class TaskFlow:
         Return the most severe `Verdict` of the callers in `frames`. Instead of returning YIELDS,
         raise UnsettledItem, because the call might ack an unprocessed item.
 
-        This method also flushes the caller's files and, if `is_last_item`, checks its transactions.
+        This method also flushes the caller's files. If `is_last_item`, which means that no other
+        item is unfinished, it checks the caller's connections for uncommitted writes too.
         """
         has_resources = frames and task_resources.finish_work(frames[0], is_last_item)
         worst = Verdict.FINISHED if has_resources else Verdict.PLAIN

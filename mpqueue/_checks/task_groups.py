@@ -39,8 +39,8 @@ def _wrap(task_group: Any) -> None:
         requested = group._parent_cancel_requested
         original(group, child)
         if group._exiting and group._parent_cancel_requested and not requested:
-            # The group has just canceled its parent task. Clear the group's record of that, so that
-            # only the code below calls uncancel().
+            # The group has just canceled its parent task. Clear the group's
+            # `_parent_cancel_requested` flag, so that only the code below calls uncancel().
             group._parent_cancel_requested, group._mpqueue_requested = False, True
         if not group._tasks and vars(group).pop("_mpqueue_requested", False):
             group._parent_task.uncancel()

@@ -29,21 +29,26 @@ _commit_check: ContextVar[tuple[int, Callable[[], None] | None, bool]] = Context
 
 
 class _Names(NamedTuple):
-    """The dotted names that may refer to a function's files and connections.
+    """The dotted names of the files and connections that a caller of task_done() may use.
 
-    The lists are cached. A name is removed once it is seen to refer to another kind of object.
+    The lists are cached. A name is removed from its list once it is seen to refer to something
+    other than the file or connection that the list is for.
     """
 
-    outputs: list[str]  # The names that the work writes to.
-    entered: list[str]  # The names in the `with` statements that contain a task_done() call.
-    connections: list[str]  # The names on which the work executes SQL.
+    outputs: list[str]  # The names that the function writes to, as in `log.write()`.
+    # The names in the `with` statements around task_done() that may refer to databases.
+    entered: list[str]
+    connections: list[str]  # The names on which the function executes SQL.
     # The names in the `with` statements around task_done() that may refer to files. They are
     # flushed even if no write to them was found in the source code.
     entered_files: list[str]
 
 
 def begin_work(frame: FrameType) -> None:
-    """Record the state of the database connections of a function that calls get()."""
+    """Prepare the check for uncommitted writes that finish_work() runs at task_done().
+
+    `frame` is the function that is calling get().
+    """
     names = _names_of(frame)
     if not (names.entered or names.connections):
         return
@@ -80,8 +85,8 @@ def finish_work(frame: FrameType, is_last_item: bool) -> bool:
         buffered_output.flush(frame, files)
     if names.entered or names.connections:
         owner, check, was_sequential = _commit_check.get()
-        # If get() was called in another frame, such as that of a comprehension, no state was saved
-        # for this one. Stop checking this function's transactions.
+        # If get() was called in another frame, such as that of a comprehension, begin_work()
+        # prepared no check for this frame. Stop checking this function's transactions.
         if owner != id(frame):
             names.entered.clear()
             names.connections.clear()
@@ -109,7 +114,8 @@ def _find_names(frame: FrameType) -> _Names:
             look_up, module = partial(source.look_up, frame), frame.f_globals.get("__name__")
             outputs, connections = resources.used_by(work, look_up, module)
             entered = sorted(_entered_in(function))
-            # With several queues, the uncommitted writes could belong to another queue's item.
+            # If the function calls task_done() on several queues, uncommitted writes could belong
+            # to another queue's item, so check no connections.
             if len(_task_queues(function)) > 1:
                 return _Names(sorted(outputs), [], [], entered)
             return _Names(sorted(outputs), entered, sorted(connections), entered.copy())

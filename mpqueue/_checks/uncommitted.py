@@ -46,7 +46,8 @@ _KEEP_SECONDS = 10.0
 # The key under which `_Puts` records an async put method that was called without `await`. Such a
 # put never runs, so its entry prevents the ack even if the application catches the TypeError.
 _DISCARDED = 1
-# The state of an unfinished put that can never finish, because its batch or coroutine was freed.
+# The result of `_Puts.state()` for an unfinished put that can never finish, because its batch or
+# coroutine was freed.
 _ABANDONED = object()
 
 _UNCOMMITTED = "appended to a batch that is not committed", "Commit the batch"
@@ -58,7 +59,7 @@ _FAILED = "ran a put in a task that failed, and did not retrieve the exception",
 class _Step(NamedTuple):
     """The actions that must run before one block acks its item. See before_ack()."""
 
-    number: int  # Comes from the same counter as the serial numbers of puts.
+    number: int  # The step's serial number, from the counter that also numbers the puts.
     actions: Sequence[Callable[[], None]]
     frame_id: int
     offset: int  # The bytecode offset at which the frame entered the item.
@@ -73,15 +74,21 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     """
 
     prune_at = _PRUNE_MIN
-    block: object = None  # Identifies the job or `with item:` block that the task entered last.
+    # The identifier of the job or `with item:` block that the task entered last, from
+    # begin_block().
+    block: object = None
     # The key of a put that was still unfinished when an item was acked, or 0. Until that put
     # finishes or is abandoned, no ack is refused because of an unfinished put. The exception from a
     # refusal could discard the acked item's output; see record_unchecked_ack().
     unfinished_at_ack: object = 0
-    steps: tuple[_Step, ...] = ()  # The steps that have not run yet, oldest first.
+    # The actions from before_ack() that have not run yet, oldest first.
+    steps: tuple[_Step, ...] = ()
 
     def state(self, key: object) -> object:
-        """Return a false value if the put is finished or unknown, else _ABANDONED or True."""
+        """Return True if the put `key` is unfinished, or _ABANDONED if it can never finish.
+
+        Return a false value if the put is finished or unknown.
+        """
         return (entry := self.get(key)) and entry[1]()
 
     def can_finish(self, key: object) -> bool:
@@ -188,9 +195,10 @@ _thread_puts: ContextVar[tuple[int, _Puts] | None] = ContextVar("mpqueue_puts", 
 # block. Child tasks inherit this variable, and use it to add their puts to the parent's.
 _block: ContextVar[tuple[_Puts, object] | None] = ContextVar("mpqueue_block", default=None)
 put_caller: ContextVar[int] = ContextVar("mpqueue_put_caller", default=0)
-"""Identifies the task that called the current async put.
+"""The id() of the task that called the current async put.
 
-That is not always the task that runs the put: `gather(q.put(a), q.put(b))` runs each in a new task.
+The calling task is not always the task that runs the put: `gather(q.put(a), q.put(b))` runs each in
+a new task.
 """
 
 
@@ -207,10 +215,11 @@ def _own_puts() -> _Puts:
 
 
 def begin_block(number: int = 0) -> int:
-    """Record that the caller starts to process an item. Return the number of puts started so far.
+    """Record that the caller starts to process an item, and return `puts_started()`.
 
-    The puts of asyncio tasks that the caller creates from now on belong to that item. The C
-    extension passes the serial `number` of the `with` block.
+    The puts of asyncio tasks that the caller creates from now on belong to that item. `number`
+    identifies the `with item:` block, and comes from the C extension. If it is 0, a new identifier
+    is created.
     """
     if call_stack.running_loop():
         task_groups.repair()
@@ -303,13 +312,15 @@ def before_ack(frame: FrameType, actions: Sequence[Callable[[], None]]) -> None:
     """
     puts = _own_puts()
     new = _Step(count_put(), actions, id(frame), frame.f_lasti)
-    # Remove the steps that failed blocks have left behind. A step is normally removed when it runs
-    # just before the ack, but a failed block never acks. Such a step is obsolete once its frame has
-    # entered the same block again or has returned.
+    # Remove the steps (the actions from earlier calls of this function) that failed blocks have
+    # left behind. A step is normally removed when it runs just before the ack, but a failed block
+    # never acks. Such a step is obsolete once its frame has entered the same block again or has
+    # returned.
     steps = [s for s in puts.steps if (s.frame_id, s.offset) != (new.frame_id, new.offset)]
     older, newest = steps[:-_SUSPENDED_STEPS_MAX], steps[-_SUSPENDED_STEPS_MAX:]
-    # A frame that is not on the stack has usually returned. It can also be a suspended generator,
-    # so the newest steps are kept in any case.
+    # Keep an older step only if its frame is still on the stack, because any other frame has
+    # usually returned. That frame could also be a suspended generator, so the newest steps are kept
+    # in any case.
     running = {id(each) for each, _ in walk_stack(frame)} if older else ()
     puts.steps = *(step for step in older if step.frame_id in running), *newest, new
 
@@ -415,7 +426,8 @@ def recorded(function: F) -> F:
         puts, number = _own_puts(), count_put()
         put = run(id(call_stack.calling_task()), puts, number, args, options)
         alive = weakref.ref(put)
-        # Negate the key, so that it cannot collide with the id() of a batch or a connection.
+        # The put's key is its serial number, negated so that it cannot collide with the keys of
+        # other puts, which are the id() of a batch's list or of a connection.
         puts.add(-number, number, lambda: alive() is not None or _ABANDONED, _NOT_AWAITED)
         _share_with_parent(puts, -number)
         return WatchedCoroutine(put, lambda: _cancel_unstarted(puts, number))
@@ -429,7 +441,7 @@ def recorded(function: F) -> F:
 
 
 def _failure_state(reference: Callable[[], Any], kind: type, ignored: set[type]) -> object:
-    """Return the state of a put that raised an exception of type `kind` in a task of its own.
+    """Return whether a put that raised `kind` in a task of its own still prevents an ack.
 
     `reference` is a weak reference to the task. While the task exists, the result is True if it has
     ended with such an exception and no code has retrieved the exception.
@@ -471,16 +483,18 @@ def _release_later(holder: list[Any], seconds: float) -> None:
         if (task := alive()) is None:
             ignored.add(kind)
         elif (inherited := _block.get()) and inherited[0].block is inherited[1]:
-            # The application may still retrieve the exception, or drop the task without doing so.
+            # The application still refers to the task. It may yet retrieve the exception, or drop
+            # the task without doing so, so check again later.
             task.get_loop().call_later(seconds, _release_later, [task], seconds)
 
 
 def _is_canceled(number: int) -> bool:
-    """Return whether the put with this serial number is a canceled task that has not ended yet."""
+    """Return whether put `number` runs in a task that has been canceled but has not ended yet."""
     loop = call_stack.running_loop()
     for task in sys.modules["asyncio"].all_tasks(loop) if loop else ():
         frame = getattr(task.get_coro(), "cr_frame", None)
-        # A task that has not started can be identified only by the arguments of its coroutine.
+        # A task that has not started has no `_mpqueue_put` attribute yet, so read the put's number
+        # from the arguments of the task's coroutine.
         argument = frame and frame.f_globals is globals() and frame.f_locals["number"]
         if getattr(task, "_mpqueue_put", argument) == number:
             return bool(task.cancelling())
@@ -497,7 +511,7 @@ def _source(key: Any) -> Any:
 
 
 def _in_running_child(key: Any) -> bool:
-    """Return whether a key of `_Puts` belongs to a child task that has not ended."""
+    """Return whether the put with this `_Puts` key was made by a child task that has not ended."""
     child = key[1]() if isinstance(key, tuple) else None
     return bool(child and not child.done())
 
@@ -525,7 +539,8 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     `before` is the value that `puts_started()` returned when the item was received. `exempt` has
     the id() of each connection whose transaction will be committed before the ack.
 
-    This function also runs the steps from before_ack(), and the checks of two other modules:
+    This function also runs the actions that before_ack() has registered, and the checks of two
+    other modules:
 
     - `unawaited` raises UnsettledItem if the caller has discarded a coroutine without `await`.
     - `executors` raises SystemExit if an executor has rejected the caller's work.
@@ -564,7 +579,7 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
 
 
 def refuse_ack(seq: int) -> None:
-    """Raise UnsettledItem for an explicit ack during the item's inbox transaction."""
+    """Raise UnsettledItem, because item `seq` was explicitly acked inside its inbox transaction."""
     raise UnsettledItem(
         f"cannot ack item {seq} inside Inbox.once() or once_many(), because the transaction could "
         "still be rolled back. Nothing was acked. Remove the ack call; the `with` block acks the "

@@ -29,12 +29,14 @@ _CALLBACK_RUNNERS = {"Future._invoke_callbacks", "Future.add_done_callback"}
 
 
 class Unwinding(NamedTuple):
-    """An exception that is ending the caller's work, and the thread in which it was raised."""
+    """An exception that is ending the caller's work on an item, and the thread that raised it."""
 
     kind: type[BaseException]
-    thread: int  # The value of `threads.current.key`.
+    thread: int  # The ID of the thread or greenlet, from `threads.current.key`.
     notes: dict[str, Any]  # The exception's __dict__, in which count() keeps its counter.
-    canceled_by: str = ""  # The result of job_cancellation(), if `forwarding` has saved it.
+    # The class name of the cancellation or timeout that ended the job, or "". The `forwarding`
+    # decorator saves it from job_cancellation().
+    canceled_by: str = ""
 
     @property
     def is_failure(self) -> bool:
@@ -66,8 +68,9 @@ class Unwinding(NamedTuple):
 
 
 _forwarded: ContextVar[Unwinding | None] = ContextVar("mpqueue_unwinding", default=None)
-# For each asyncio task, the number of cancellation requests last seen and a description of the
-# latest one. The description becomes None if the task catches the cancellation and continues.
+# For each asyncio task, the last seen value of `task.cancelling()` and an `Unwinding` for the
+# latest cancellation. The `Unwinding` is replaced by None if the task catches the cancellation and
+# continues.
 _cancellations: WeakKeyDictionary[Any, tuple[int, Unwinding | None]] = WeakKeyDictionary()
 # A weak reference to the current task, set once that task has been canceled. asyncio.to_thread()
 # copies context variables, so code in the thread can find the task here.
@@ -128,10 +131,10 @@ def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException |
         if frame and _is_caller(frame, error, stack):
             level = list(seen.values()).count(frame)
             # `level` is the number of `except` or `finally` clauses that are running inside this
-            # exception's clause. It can be too high, because `seen` may include exceptions whose
-            # clauses have ended. _propagates() would then find no clause at that level, and this
-            # exception would be ignored. Ignoring a SystemExit, KeyboardInterrupt or GeneratorExit
-            # could ack interrupted work, so limit `level` to 1 for those types.
+            # exception's clause. The number can be too high, because `seen` may include exceptions
+            # whose clauses have ended. _propagates() would then find no clause at that level, and
+            # this exception would be ignored. Ignoring a SystemExit, KeyboardInterrupt or
+            # GeneratorExit could ack interrupted work, so limit `level` to 1 for those types.
             if isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit):
                 level = min(level, 1)
             propagates = _propagates(frame.f_code, frame.f_lasti, level)
@@ -142,9 +145,9 @@ def _unhandled(innermost: BaseException, stack: Stack | None) -> BaseException |
                 propagates = False
         elif error is sys.exception():
             # Another thread or task has raised the same exception object, which overwrote its
-            # traceback and `__context__`. They no longer describe the caller, so examine the call
-            # stack instead. The exception counts as handled only if exactly one exception handler
-            # is running and that handler does not re-raise.
+            # traceback and `__context__`. Those attributes no longer describe the caller, so
+            # examine the call stack instead. The exception counts as handled only if exactly one
+            # exception handler is running and that handler does not re-raise.
             callers = (each for each, _ in walk_stack(sys._getframe()))
             clauses = [_propagates(f.f_code, f.f_lasti, n) for f in callers for n in (0, 1)]
             propagates = any(clauses) or clauses.count(False) != 1
@@ -197,8 +200,9 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
             if isinstance(source, greenlet) and source.ready():
                 killed = isinstance(source.value, sys.modules["gevent"].GreenletExit)
                 return True, interruption() if killed else _failure(source.exception)
-    # A done callback receives the future as an argument, but can assign another value to that
-    # variable. Therefore also read the future from the frame that is running the callback.
+    # A done callback receives the future as an argument, but may have assigned another value to
+    # that parameter. Therefore also read the future from the frame of the `Future` method that
+    # called the callback.
     for frame in stack.frames:
         if frame.f_code.co_qualname in _CALLBACK_RUNNERS:
             passed: Any = [frame.f_locals.get("self")]
@@ -248,9 +252,9 @@ def job_cancellation() -> str:
 
     Return "" if there is none, or if it is part of a shutdown.
 
-    This also works in the thread of `finally: await asyncio.to_thread(q.task_done)`. There it
-    reports the exception that the `forwarding` decorator saved when the task evaluated
-    `q.task_done`.
+    This also works in the thread of `finally: await asyncio.to_thread(q.task_done)`. In that
+    thread, this function reports the exception that the `forwarding` decorator saved when the task
+    evaluated `q.task_done`.
     """
     error = sys.exception()
     kinds = ["trio.Cancelled", "gevent.Timeout"]
@@ -273,15 +277,15 @@ def _cancellation() -> Unwinding | None:
     task_done(). Second, the event loop runs the caller as a callback during an orderly shutdown. A
     callback is not part of a task, so CancelledError is never raised in it.
 
-    Return a description of the interruption, or None. A task's cancellation is recorded when it is
-    first seen here, and is reported only until that task next suspends itself.
+    Return an `Unwinding` for the cancellation, or None. A task's cancellation is recorded when it
+    is first seen here, and is reported only until that task next suspends itself.
     """
     if (loop := running_loop()) is None:
         # No loop runs in this thread, so the caller may be in `await to_thread(...)`. Report the
-        # cancellation of the task that made that call, if `_cancellations` still has it. Usually it
-        # does not, because the `await` suspends the task and the call_soon() callback below then
-        # clears the record. From Python 3.14 on, however, the `await` does not suspend the task if
-        # the thread finishes quickly.
+        # cancellation of the task that made that call, if `_cancellations` still has it. Usually
+        # the cancellation is gone, because the `await` suspends the task and the call_soon()
+        # callback below then clears it. From Python 3.14 on, however, the `await` does not suspend
+        # the task if the thread finishes quickly.
         task = (reference := _canceled_task.get()) and reference()
         return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]

@@ -25,8 +25,9 @@ _VARIABLES = "_FAST", "_DEREF", "_CLOSURE", "_NAME", "_GLOBAL"
 def failed_on_result(got_at: Sites) -> bool:
     """Return whether the failing statement uses the result of the get() call at `got_at`.
 
-    The failure is the exception that is being handled. Return False if there is none, or if no
-    application function from `got_at` is still on the stack.
+    The failing statement is the one that raised the exception now being handled, and `got_at` is
+    the call stack of the get(). Return False if no exception is being handled, or if no application
+    function from `got_at` is still on the stack.
     """
     error, gets = sys.exception(), dict(got_at)
     for frame, _ in walk_stack(sys._getframe()) if error else ():
@@ -63,7 +64,8 @@ def _uses_result(code: CodeType, call: int, use: int) -> bool:
         if ended_line and line != ended_line:
             depends = False
         ends = each.opname.startswith(("STORE_", "POP_"))
-        # Since Python 3.12, a comprehension stores its variables in the middle of a statement.
+        # Since Python 3.12, a comprehension stores its variables in the middle of a statement, so a
+        # store inside a comprehension does not end the statement.
         ended_line = line if ends and not any(_contains(x, each) for x in inlined) else None
         if each.opname.startswith("POP_JUMP") and previous != "CHECK_EXC_MATCH":
             last_read = depends
@@ -80,7 +82,8 @@ def _uses_result(code: CodeType, call: int, use: int) -> bool:
                         depends, ended_line = False, None
                     last_read = depends = depends or derived[name]
     # In `if job.is_bad: raise Error`, the `raise` statement does not use the value, but the
-    # condition before it does. For a `raise`, therefore, use the most recent condition or read.
+    # condition before it does. For a `raise`, therefore, return `last_read`, which describes the
+    # most recent condition or statement that read a variable in `derived`.
     raises = flow.instructions[end].opname == "RAISE_VARARGS"
     return start < end and (last_read if raises else depends)
 

@@ -55,7 +55,7 @@ def destroy_checked(path: Path, check: Callable[[], None]) -> None:
 
 
 def inspect(path: Path) -> mpqueue.reader.Inspection:
-    """Open a read-only view of a queue without attaching to it or changing any file.
+    """Open a queue for reading its items and counters, without joining it or changing any file.
 
     Args:
         path: The queue directory. The queue may be in use.
@@ -86,10 +86,10 @@ def repair(path: Path, *, dry_run: bool = False) -> Repair:
 
     Args:
         path: The queue directory.
-        dry_run: Report the findings without changing anything.
+        dry_run: Report the corruption and losses without changing anything.
 
     Returns:
-        A summary of the findings and repairs.
+        The numbers of intact, lost and torn items, and which repairs were made.
 
     Raises:
         QueueInUse: A process has the queue open.

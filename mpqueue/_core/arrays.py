@@ -61,7 +61,7 @@ def reserve(
     try:
         found = consumer._reserve_run(ReservedArray, min(n, _ROWS_MAX), kind.itemsize, timeout)
     except ValueError as error:
-        if type(error) is ValueError:  # A subclass such as Closed is not a size mismatch.
+        if type(error) is ValueError:  # Only a plain ValueError means a wrong item length.
             _nack_other_length(consumer, kind.itemsize)
         raise
     row = numpy.empty(1, kind)  # numpy turns a shape in the dtype into extra dimensions.
@@ -78,7 +78,8 @@ def _nack_other_length(consumer: _native.Consumer[Any], size: int) -> None:
     """
     if (item := consumer.reserve(0)) is None:
         return
-    if len(item.body) == size:  # Another thread has already reserved the item of the wrong length.
+    # If this item has the right length, another thread has reserved the one that did not.
+    if len(item.body) == size:
         item.release()
         return
     problem = f"the next item, seq {item.seq}, has {len(item.body)} bytes, not {size}"

@@ -163,17 +163,20 @@ def _take_snapshots(
 
 
 class _Snapshot:
-    """The state of one queue directory, as captured by read_acks() and then lock_segments()."""
+    """One queue's acks and locked segment files, as captured for a backup.
+
+    Call read_acks(), then lock_segments(), and then write() to create the copy.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._meta, _ = read_meta(directory)
-        # Maps the number in each locked segment file's name to its descriptor.
+        # Maps the generation of each locked segment to its open file descriptor.
         self._files: dict[int, int] = {}
         self._control: Control
         self._end = self._claimed = self._listed = 0
         self._segments_missing = False
-        self._contents: dict[str, bytes] = {}  # The files `keys` and `inbox-*`, by name.
+        self._contents: dict[str, bytes] = {}  # The data of the files `keys` and `inbox-*`.
         self._uuid = uuid4().bytes  # The copy's own UUID.
 
     def close(self) -> None:
@@ -187,7 +190,7 @@ class _Snapshot:
         return self._claimed - self._control.totals["resolved_items"]
 
     def read_acks(self) -> None:
-        """Lock the full segments so that their files cannot be reused, and then read the acks.
+        """Lock the segments before the tail's segment against reuse, and then read the acks.
 
         Items that are acked later remain unacked in the copy.
         """
@@ -283,8 +286,8 @@ class _Snapshot:
         """Write and sync all files of the copy, with `meta` last.
 
         `target` is an existing directory, which gets the mode of the queue's directory. The files
-        `forward` and `logd`, which record the items that were forwarded, are written only if
-        `with_forward_state` is true.
+        `forward` and `logd`, which record the items that the forwarder and `mpqueue logd` have
+        sent, are written only if `with_forward_state` is true.
         """
         os.chmod(target, self._directory.stat().st_mode & 0o7777)
         last, offset = layout.position_parts(self._end)
@@ -298,7 +301,7 @@ class _Snapshot:
             with self._file(target / layout.segment_name(generation)) as out:
                 if generation < window and self._is_trimmed(generation):
                     _copy_sparse(descriptor, out, size)
-                elif size:  # Corruption can leave an empty file.
+                elif size:  # Skip the copying if corruption has left the segment file empty.
                     # Allocate the whole file, or later puts into it could fail on a full disk.
                     os.posix_fallocate(out, 0, size)
                     _copy(descriptor, out, 0, min(size, offset) if generation == last else size)
@@ -388,8 +391,8 @@ class _Snapshot:
         """Return the contents for the copy's `forward` file, which records what was forwarded.
 
         With this file, `mpqueue forward` resumes at the same point on the copy as on the original.
-        If the original has no such file, the result records only the queue's default name in a
-        sink.
+        If the original has no such file, the result records only the default name under which a
+        sink would store the original's items, so that the copy uses the same name.
         """
         lineage = {self._meta.uuid, *dict(self._meta.previous_uuids)}
         try:
@@ -415,7 +418,7 @@ class _Snapshot:
 
         Item IDs start with the queue's UUID. The original and the copy both continue from the same
         sequence number, so with one UUID they could give different items the same ID. The copy
-        therefore gets a new UUID. It records the original's UUID and current epoch in
+        therefore gets a new UUID. The original queue's UUID and epoch are added to the record's
         `previous_uuids`, so that the items that were copied keep their IDs.
 
         One backup can be restored several times, and each restored queue needs a different UUID
@@ -437,7 +440,8 @@ class _Snapshot:
         # last items, and a seal would make it appear complete.
         values["sealed"] &= self._meta.sealed
         values["own_uuid"] = self._uuid
-        values["intent"] = b""  # An unfinished recovery concerns only the original's files.
+        # Clear the intent record, because an unfinished recovery concerns only the original queue.
+        values["intent"] = b""
         values["previous_uuid_count"] = len(previous)
         values["previous_uuids"] = b"".join(
             layout.PREVIOUS_UUID.pack({"uuid": bytes.fromhex(uuid), "epoch": epoch})
@@ -472,7 +476,7 @@ class _Snapshot:
             return any(frame.kind == LOST and frame.generation == last for frame in scan)
 
     def _cursor(self, acks: Acks) -> bytes:
-        """Encode the snapshot's acks and counters as a record for `cursor`, the file of acks."""
+        """Encode `acks` and the queue's counters as one cursor slot for the copy's `cursor`."""
         control = self._control
         bitmap, values = acks.bitmap(), control.values
         head = {
@@ -622,13 +626,13 @@ def _staging_directory(target: Path) -> Iterator[Path]:
             if path.exists() and os.path.samestat(path.stat(), os.fstat(fd)):
                 _clear(path)
                 path.rmdir()
-            else:  # The block has already renamed the directory.
+            else:  # The `with` block failed after it had renamed the directory to `target`.
                 error.add_note(f"{target} may not survive a power cut; delete it and try again")
             raise
 
 
 def _publish(directory: Path, target: Path, owner: os.stat_result) -> None:
-    """Rename a finished backup and give its directories to the queue's owner.
+    """Rename the finished backup `directory` to `target`, and give it to the queue's owner.
 
     The owner changes last. A backup that runs as root would otherwise write into a directory that
     another user controls, and that user could redirect the writes with symbolic links.
@@ -656,7 +660,7 @@ def _is_leftover(path: Path) -> bool:
 
 
 def _clear(path: Path) -> None:
-    """Delete only the files that a backup writes, starting with `meta`."""
+    """Delete a partial backup's files from `path`, starting with `meta`. Keep any other file."""
     for name in FILES:
         (path / name).unlink(missing_ok=True)
     for file in list(path.iterdir()):

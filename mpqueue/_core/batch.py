@@ -27,7 +27,7 @@ T = TypeVar("T", default=bytes)
 # Each thread has one such list. It contains an error message if another thread has discarded items
 # that this thread appended, and is otherwise empty.
 _Loss = list[str]
-# A pending item: its body, deduplication key and delay, and the `_Loss` of its thread.
+# An uncommitted item: its body, deduplication key and delay, and the appending thread's `_Loss`.
 _Entry = tuple[bytes, bytes | str | None, float | None, _Loss]
 # A commit may wait this much longer than its timeout for another thread's commit to end. Without
 # this margin, a commit with a timeout of 0 would fail on any contention, and a commit to a full
@@ -66,18 +66,21 @@ class Batch(Generic[T]):
         self._queue = queue
         self._timeout = timeout
         self._entries: list[_Entry] = []
-        # The value of puts_started() when the last successful commit began. The check before an ack
-        # compares it with the value at each append, to tell which appends are committed. It is in a
-        # list because record_append() keeps a reference and must see later changes.
+        # The value of the counter puts_started() when the last successful commit began. Before an
+        # item is acked, this is compared with the counter's value at each append, to tell which
+        # appends are committed. It is in a list so that record_append() sees later changes.
         self._committed = [0]
         self._process = process_key()
         self._committing = threading.RLock()
-        self._removing = threading.RLock()  # Held briefly, unlike `_committing`.
+        # Held briefly while entries are taken out of `_entries` or put back after a failed commit.
+        self._removing = threading.RLock()
         self._moving = [False, False]  # [a commit is in progress, a discard is in progress]
         self._thread = threading.local()
         # The thread ID, the asyncio task and the thread's `_Loss` list for each open `with` block.
         self._blocks: list[tuple[int, object, _Loss]] = []
-        self._failure: MpqueueError | None = None  # The last error that emptied the batch.
+        # The error of the last commit that failed and emptied the batch. Commits that were waiting
+        # for that commit raise it too.
+        self._failure: MpqueueError | None = None
         self.seqs: range | list[int] | None = None
 
     @overload
@@ -211,7 +214,7 @@ class Batch(Generic[T]):
                 elif not results:
                     self._notify_threads(entries, error)
                     if isinstance(error, MpqueueError):
-                        self._failure = copy.copy(error)  # The copy keeps no traceback alive.
+                        self._failure = copy.copy(error)  # Unlike `error`, a copy has no traceback.
                 raise
             self.seqs, self._committed[0] = results[0], appends
         finally:
@@ -277,10 +280,10 @@ class Batch(Generic[T]):
                 # items and can still fail, and _commit() waits for it.
                 if self._entries or self._process == process_key():
                     self._commit(even_if_empty=False)
-                discard = False  # Another thread may have appended during the commit.
+                discard = False  # Keep any items that another thread appended during the commit.
             elif kind is GeneratorExit or (isinstance(error, SystemExit) and not error.code):
-                # Warn about the discarded items, because these exceptions produce neither a
-                # traceback nor a failing exit status.
+                # Warn that the batch's items are discarded, because GeneratorExit and sys.exit(0)
+                # produce neither a traceback nor a failing exit status.
                 self._warn_discarded(len(self), f"call commit() before {error!r} ends the block")
         finally:
             if discard:

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 T = TypeVar("T", default=bytes)
 
 DIRECTORY = "dead"
-_BATCH_SIZE = 256  # The number of dead letters that share one flush.
+_BATCH_SIZE = 256  # The number of dead letters that are moved or deleted as one batch.
 _ROLE_TIMEOUT_S = 10.0  # How long a redrive or deletion waits for another one to finish.
 PARKED = "parked"
 """The `reason` of an item that `Consumer.park()` set aside. `DeadLetters.sweep()` keeps it."""
@@ -139,7 +139,7 @@ class DeadLetters(Generic[T]):
 
     @property
     def queue(self) -> mpqueue.Queue[Any] | None:
-        """A raw handle on the dead-letter queue, or None if that queue does not exist yet.
+        """A `raw=True` handle on the dead-letter queue, or None if that queue does not exist yet.
 
         Use it to set options such as `capacity`. It is opened on first access, which can raise the
         same errors as `Queue`, and is closed together with the main queue.
@@ -149,8 +149,8 @@ class DeadLetters(Generic[T]):
             try:
                 cached._check_exists()
                 cached._check_path()
-                # Discard the handle if only `dead/` is gone. If the main queue's `meta` is gone
-                # too, the whole queue was moved, and the handle still works.
+                # Discard the cached handle if only the directory `dead/` is gone. If the main
+                # queue's `meta` is gone too, the whole queue was moved, and the handle still works.
                 stale = not os.path.isdir(self.path) and os.path.exists(f"{owner.path}/meta")
             except QueueRemoved:  # The directory was deleted or replaced.
                 stale = True
@@ -169,13 +169,13 @@ class DeadLetters(Generic[T]):
                 except NoSpace:
                     if self._count_in_files():
                         raise
-                    return None  # `dead/` has no items, so a full disk interrupted its creation.
+                    return None  # `dead/` is empty, so assume that it was never fully created.
                 opened._cipher = owner._cipher
                 owner._dead = opened
         return owner._dead
 
     def _exists(self) -> bool:
-        """Return whether the dead-letter queue exists. One that has lost its `meta` file counts.
+        """Return whether the dead-letter queue exists, even if it has lost its `meta` file.
 
         Raise QueueRemoved if the main queue has had dead letters and is no longer at its path.
         """
@@ -208,7 +208,7 @@ class DeadLetters(Generic[T]):
         return 0 if queue is None else len(queue)
 
     def _count_in_files(self) -> int:
-        """Count the dead letters without opening their queue, which may need disk space."""
+        """Count the dead letters in their files, because opening the queue can need disk space."""
         with mpqueue.reader.inspect(self.path) as view:
             return view.counts().depth
 
@@ -286,9 +286,9 @@ class DeadLetters(Generic[T]):
             select: A predicate, a collection of `DeadLetter` objects or item IDs, or None for all
                 dead letters. The selection is made before anything is moved.
             limit: The maximum number of dead letters to move. The oldest are moved first.
-            timeout: The number of seconds after which the call no longer waits for space or for
-                another call, or None to wait for space indefinitely. By default, the call does not
-                wait for space. It never waits more than 10 seconds for another call.
+            timeout: The number of seconds to wait in total, or None to wait indefinitely for space.
+                By default, the call does not wait for space. It waits up to 10 seconds for another
+                redrive or deletion to end, or `timeout` seconds if that is less.
 
         Returns:
             The number of items moved.
@@ -303,7 +303,7 @@ class DeadLetters(Generic[T]):
         return self._process(_matching(select), limit, _RedriveTarget(self._queue, timeout))
 
     def _unpark(self, select: Select | None, timeout: float | EllipsisType | None) -> int:
-        """Redrive the parked items in `select`."""
+        """Redrive the parked items that `select` matches, or all parked items if it is None."""
         choose = _matching(select, PARKED)
         return self._process(choose, None, _RedriveTarget(self._queue, timeout))
 
@@ -336,7 +336,7 @@ class DeadLetters(Generic[T]):
         return self._process(None, None, None)
 
     def sweep(self, *, older: float | None = None, keep: int | None = None) -> int:
-        """Delete old dead letters. Parked items are neither deleted nor counted.
+        """Delete old dead letters. Parked items are not deleted and do not count toward `keep`.
 
         Without arguments, `older` is the `dead_retain` option, and nothing is deleted if that
         option is not set. With both arguments, a dead letter is deleted only if both select it.
@@ -371,7 +371,7 @@ class DeadLetters(Generic[T]):
         return self._queue.options.dead_retain
 
     def _sweep_quietly(self) -> None:
-        """Delete dead letters older than `dead_retain`, if it is set, and only log a failure.
+        """Delete dead letters older than `dead_retain`, if set. Log errors instead of raising.
 
         The search ends at the first dead letter that has not expired, so that frequent checkpoints
         do not read all of them.
@@ -407,7 +407,7 @@ class DeadLetters(Generic[T]):
             raise Closed(f"{self._queue.path}: this handle was closed; open the queue again")
         if queue is None:
             return 0
-        end = queue._counter_stats().next_seq  # Exclude dead letters that arrive during the wait.
+        end = queue._counter_stats().next_seq  # Ignore dead letters that arrive after this point.
         timeout = _ROLE_TIMEOUT_S if target is None else target.role_timeout
         work: _Pass | None = None
         with (
@@ -444,7 +444,7 @@ class DeadLetters(Generic[T]):
     def _candidates(
         self, queue: Any, selection: _Collection, end: int
     ) -> tuple[array[int], Callable[[Item[Any]], bool]]:
-        """Return the sorted seqs below `end` that may match, and a function to confirm a match."""
+        """Return the sorted seqs below `end` that `selection` may include, and an exact test."""
         keys = _keys_of(selection.members)
         seqs = {one[0] for one in keys if isinstance(one, tuple)}
         if ids := {one for one in keys if isinstance(one, str)}:
@@ -495,8 +495,8 @@ class DeadLetters(Generic[T]):
                 busy.args = (busy.errno, busy.strerror)
                 raise
             with consumer:
-                consumer._supervise(0)  # Include the dead letters that have no attempts left.
-                consumer._keep_order()  # Include those that an earlier consumer has delayed.
+                consumer._supervise(0)  # Also deliver dead letters that have no attempts left.
+                consumer._keep_order()  # Also deliver dead letters that a past consumer delayed.
                 yield consumer
 
     def __repr__(self) -> str:
@@ -505,7 +505,7 @@ class DeadLetters(Generic[T]):
 
 @dataclass
 class _Collection:
-    """The dead letters or IDs that the user selected, and a `reason` they must have, if any."""
+    """A `select` argument that lists dead letters or IDs, and an optional `reason` to match."""
 
     members: Iterable[DeadLetter | str]
     reason: str | None
@@ -523,7 +523,7 @@ def _matching(select: Select | None, reason: str | None = None) -> _Choose | _Co
 
 
 class _RedriveTarget:
-    """The queue to which dead letters are redriven, and the items selected for it so far."""
+    """The destination queue and time limits of one redrive, and the dead letters seen so far."""
 
     def __init__(self, queue: mpqueue.Queue[Any], timeout: float | EllipsisType | None) -> None:
         self.queue = queue
@@ -589,7 +589,7 @@ class _Pass:
             try:
                 item = self._consumer._redrive_next(0 if wanted is None else wanted[index])
             except Sealed:
-                if len(self._consumer.queue):  # The handle was shut down before it was drained.
+                if len(self._consumer.queue):  # Dead letters remain, so the pass is incomplete.
                     raise
                 break
             if item is None:
@@ -598,7 +598,7 @@ class _Pass:
                 self._consumer._redrive_skip(item)
                 break
             listed = True
-            if wanted is not None:  # Some of the seqs may have been removed or become corrupt.
+            if wanted is not None:  # `wanted` may list dead letters that are deleted or corrupt.
                 index = bisect_left(wanted, item.seq, index)
                 if listed := index < len(wanted) and wanted[index] == item.seq:
                     index += 1
@@ -613,7 +613,7 @@ class _Pass:
         self._settle()
 
     def outcome(self) -> str:
-        """Return a summary of the work done so far, to be added to an error."""
+        """Return text for an error that says how many dead letters were moved or deleted."""
         verb = "deleted" if self._target is None else "moved"
         copied = "; others may be in both queues" if self._target and self._selected else ""
         return f"{count(self.done, 'dead letter', 'were')} {verb}{copied}"
@@ -625,7 +625,7 @@ class _Pass:
     def _settle(self) -> None:
         """Move the collected dead letters to the main queue, or delete them if there is no target.
 
-        Duplicates are then deleted, unless a dead letter with the same ID could not be moved.
+        Then delete each of `_duplicates`, unless a dead letter with the same ID could not be moved.
         """
         if self._target is None:
             self.done += self._ack(self._selected)
@@ -657,7 +657,7 @@ class _Pass:
                 continue
             self.done += number
             del items[:number]
-            if not number:  # The first item was corrupt.
+            if not number:  # Nothing was moved, which means that the first item is corrupt.
                 self._unmoved.add(items.pop(0).id)
 
     def release(self) -> None:
@@ -734,7 +734,7 @@ def _keys_of(select: object) -> _Keys:
         )
     if isinstance(select, Mapping):
         for one, value in select.items():
-            if type(value).__name__ in ("bool", "bool_") and not value:  # This includes numpy.
+            if type(value).__name__ in ("bool", "bool_") and not value:  # Python or numpy bool.
                 raise TypeError(
                     f"select maps {one!r:.100} to False, but every key of a mapping is selected; "
                     "pass a list of the selected ids"
@@ -759,13 +759,13 @@ def _key_of(one: object) -> str | tuple[int, str]:
 def records_of(
     view: Inspection, from_seq: int = 0, puts: UnfinishedPuts | None = None
 ) -> Iterator[QueueRecord]:
-    """Yield the intact items in a view of a dead-letter queue from `from_seq` on. Log corruption.
+    """Yield the intact dead letters from `from_seq` on, and log a warning if any are corrupt.
 
-    If `puts` is given, it records the first unfinished put that the scan skips.
+    `view` is from inspect(). If given, `puts` records the first unfinished put that the scan skips.
     """
     try:
         yield from view._items(from_seq, puts=puts)
-    finally:  # The caller may stop early.
+    finally:  # Log the corruption even if the caller stops iterating early.
         if view.unreadable:
             text = "%s: %s corrupt and left out; run `mpqueue verify --deep` for details"
             log.warn(text, view.path, count(view.unreadable, "dead letter", "are"))

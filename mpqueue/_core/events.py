@@ -67,8 +67,8 @@ def report_events(
             "producers repeat earlier puts",
             path,
         )
-    # A backup never contains the file `dead/control`. If it exists when a backup is first opened,
-    # the backup was copied over an existing queue whose dead-letter queue remains.
+    # A backup never contains the file `dead/control`. If that file exists when a backup is first
+    # opened, the backup was copied over an existing queue whose dead-letter queue remains.
     replaced = events & _native.EVENT_RESTORED and os.path.exists(f"{path}/dead/control")
     if replaced and not queue._counter_stats().dead_items:
         log.warn(
@@ -116,7 +116,7 @@ def report_events(
             f"process {producer}" if producer else "an unknown process",
             producer or "PID",
         )
-    # Skip this warning if the semaphore could not be created, which was already logged.
+    # If the semaphore could not be created, skip this warning. semaphore.ensure() logs that case.
     if events & _native.EVENT_NO_SEMAPHORE and queue._has_semaphore:
         log.warn_if_configured(
             "%s: the semaphore is missing or differs from the one that other processes use. "

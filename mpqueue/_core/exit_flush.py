@@ -38,7 +38,7 @@ def _flush_all() -> None:
         try:
             queue._flush_at_exit()
         except QueueRemoved:
-            pass  # A temporary directory is often deleted before the process exits.
+            pass  # This is normal for a queue in a temporary directory that was already deleted.
         except (MpqueueError, OSError) as error:
             log.warn("the flush at exit failed, so recent puts may not be on disk: %s", error)
     tasks.warn_at_exit()

@@ -31,7 +31,7 @@ T = TypeVar("T", default=bytes)
 
 __all__ = ["IterationMixin", "LoopState", "ack_on_read", "release_if_interrupted"]
 
-# How often a waiting loop checks the items that the caller has not settled yet.
+# How often a loop that is waiting for an item checks whether the caller has dropped an earlier one.
 _CHECK_INTERVAL_S = 0.1
 _DRAIN_FLUSH_S = 1.0  # How long drain() waits for an unfinished put before it flushes.
 _DRAIN_POLL_S = 0.002
@@ -96,13 +96,13 @@ class LoopState(Generic[T]):
             elif not item.settled:
                 item.release()
                 self._dropped.append(item.seq)
-        # Drop this reference, or the traceback of the error below would keep the item alive.
+        # Delete the local variable, or the traceback of the error below would keep the item alive.
         del item
         if self._dropped:
             raise self._error()
 
     def _end_step(self, item: Item[T] | None) -> None:
-        """Remember the item that was just reserved, so that the next step can check it.
+        """Remember the item that was just reserved, so that _begin_step() can detect a drop.
 
         If the caller dropped an earlier item during the reserve, return the new item to the queue
         and raise UnsettledItem instead. The same happens if `item` is a redelivery and
@@ -158,7 +158,8 @@ class LoopState(Generic[T]):
         now = time.monotonic()
         delays = [each for each in getattr(self._queue, "options", self._queue).backoff if each]
         count, since, last = _drops.get(self._queue.uuid, (0, now, now))
-        # Restart the count after a long time without errors, because the faulty loop has stopped.
+        # If no item has been dropped for a long time, assume that the faulty loop has stopped, and
+        # restart the count of UnsettledItem errors.
         if now - last > 2 * max(delays, default=0):
             count = 0
         count, since = count + 1, now if count < _DROP_LOOP else since
@@ -263,7 +264,7 @@ class _Drain(_Follow[T]):
             item: Item[T] | None = found
             if item is not None or self._dropped or not (incomplete or isolating):
                 return item
-            if not isolating:  # A producer is in the middle of a put.
+            if not isolating:  # The pass is waiting for a producer to finish a put.
                 deadline = deadline or deadline_after(_DRAIN_FLUSH_S)
                 if not time_left(deadline):
                     if not warned:
@@ -319,7 +320,7 @@ def ack_on_read(item: Item[T]) -> Item[T]:
         return item
     except BaseException as error:
         if isinstance(error, MemoryError):
-            if item._acked:  # Raising would lose the item.
+            if item._acked:  # The item has left the queue, so raising would lose it.
                 return item
             item._unreserve()
             raise

@@ -104,7 +104,7 @@ class KeptItems:
           that is part of an orderly shutdown.
         """
         if reason := unwinding.job_cancellation():
-            with suppress(MpqueueError, OSError):  # Do not mask the cancellation.
+            with suppress(MpqueueError, OSError):  # Let the cancellation propagate instead.
                 if not blame.is_shutdown_since(sys.exception(), item._signals):
                     item.nack(reason=reason)
                 elif sys.exception() is not None:
@@ -156,11 +156,11 @@ class KeptItems:
                 self.failed.pop(item, None)
 
     def nack_all(self) -> None:
-        """Nack and forget the kept items, including those that were waiting to be dead-lettered.
+        """Nack and forget all items in `by_seq`, even those that are waiting to be dead-lettered.
 
         Do nothing if the process is exiting after Ctrl-C.
         """
-        if is_exiting_after_ctrl_c():  # A redelivery now would only waste an attempt.
+        if is_exiting_after_ctrl_c():  # A nack would use up an attempt for nothing.
             return
         with self._lock:
             items, self.by_seq = self.by_seq, {}

@@ -21,7 +21,8 @@ _PUT_TIMEOUT_S = 1.0  # How long to wait for a producer that is in the middle of
 def purge(opening: AbstractContextManager[Consumer[Any]]) -> int:
     """Durably discard the ready and delayed items now in the queue, and return their number.
 
-    `opening` is a context manager that yields the consumer, and closes a temporary one on exit.
+    `opening` is a context manager that yields the consumer to purge with. If it had to open that
+    consumer, it closes the consumer on exit.
 
     Raise TimeoutError if a producer's unfinished put keeps later items from being discarded.
     """

@@ -88,7 +88,10 @@ def absolute_path(path: Path) -> bytes:
 
 
 def _with_fast_path(name: Literal["get", "task_done"], parameters: str) -> _native.FastMethod:
-    """Build get() or task_done(), using C for the simple case and StdlibMixin for the rest."""
+    """Build a get() or task_done() method that tries the C fast path, then `StdlibMixin`.
+
+    The fast path applies while one thread handles one item at a time.
+    """
     doc = f"{name}($self, /, {parameters})\n--\n\n{inspect.getdoc(getattr(StdlibMixin, name))}"
     return _native.FastMethod(name, vars(StdlibMixin)[name], doc)
 
@@ -145,7 +148,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
     """
 
     __module__ = "mpqueue"
-    _final_stats: dict[str, int] | None = None  # _complete_stats() of a closed handle, cached.
+    # The statistics of a closed handle, cached once the queue has been reopened to count its
+    # delayed items.
+    _final_stats: dict[str, int] | None = None
 
     @overload
     def __init__(
@@ -261,7 +266,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         try:
             if self._codec is not None or (codec is None and not raw and stored["codec"]):
                 self._use_codec(stored["codec"])
-            warn_if_ignored(self.path, self._given, stored)  # A warning filter can make this raise.
+            # This is inside the `try` because a warning filter can turn the warning into an error.
+            warn_if_ignored(self.path, self._given, stored)
         except BaseException:
             super().close()
             raise
@@ -294,7 +300,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
         If none was passed, use `name`, the codec name that is stored in the queue.
 
-        Encryption keys are checked again, in case the queue was replaced since the first check.
+        Encryption keys are checked again, in case the queue was replaced after
+        _check_stored_codec() checked them.
         """
         if self._codec is None:
             self._codec = registry.recorded(name, self.path)
@@ -613,7 +620,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     @property
     def options(self) -> Options:
-        """A snapshot of the current options."""
+        """A copy of the queue's current options. It does not reflect later changes."""
         return from_native(self._options())
 
     def set_options(self, **changes: Any) -> None:
@@ -687,7 +694,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         """Flush this handle's puts and close it. Other handles are not affected.
 
         The handle's consumer is also closed, so items in flight will be delivered again. Calls that
-        are blocked in other threads raise Closed. Views stay valid. Closing twice has no effect.
+        are blocked in other threads raise Closed. Zero-copy views of item bodies stay valid.
+        Closing twice has no effect.
 
         Raises:
             FlushFailed: The flush failed. The handle is closed anyway.

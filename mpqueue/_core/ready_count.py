@@ -15,13 +15,15 @@ from typing import Any
 
 from mpqueue._util.deadlines import monotonic
 
-_WAIT_SECONDS = 1.0  # This is far longer than a put takes, unless its producer has been stopped.
+# How long a non-blocking get() waits for an unfinished put. This is far longer than a put takes,
+# unless its producer has been suspended.
+_WAIT_SECONDS = 1.0
 _POLL_SECONDS = 0.02
 _LAST_WAIT_SECONDS = 0.002
 
 
 class ReadyCount:
-    """Remembers which items qsize() has reported on one handle."""
+    """Remembers which items a handle's qsize() has counted, so that get_nowait() waits for them."""
 
     # qsize() has counted the items below this sequence number, so get_nowait() waits for them. The
     # value 0 means that there is nothing to wait for.

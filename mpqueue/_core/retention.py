@@ -39,7 +39,7 @@ def _suspend_expiry(queue: Queue[Any], min_retain_s: float = 0) -> Iterator[None
         yield
     finally:
         _suspended.remove(queue)
-        # Let retained items expire again, unless another thread is forwarding with this handle.
+        # Let retained items expire again, unless another such block is active for this handle.
         if queue not in _suspended:
             with suppress(Closed):
                 queue._limit_retention(0)
@@ -47,7 +47,7 @@ def _suspend_expiry(queue: Queue[Any], min_retain_s: float = 0) -> Iterator[None
 
 
 def sparing_retained(queue: Queue[Any]) -> AbstractContextManager[None]:
-    """Return a context manager that keeps retained items from expiring during maintenance.
+    """Return a context manager that keeps retained items from expiring inside its block.
 
     It has an effect only if the queue has a `forward` or `logd` file. A forwarder or logd may then
     still need to write those items again.
@@ -76,5 +76,5 @@ def forwarder_consumer(
 
 
 def is_forwarding(consumer: Consumer[Any]) -> bool:
-    """Return whether a forwarder is using `consumer`, and so has its state file open."""
+    """Return whether a forwarder is using `consumer`, and so has the file `forward` open."""
     return consumer in _forwarding

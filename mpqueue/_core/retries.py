@@ -62,7 +62,8 @@ JOB_FILE_SIZE = 80
 
 def _inherited_job() -> str:
     value = os.environ.get(JOB_VARIABLE, "")
-    # The path is in /proc. If the worker has exited, it can lead to anything, such as a pipe.
+    # A pool's worker sets the variable to a path in /proc. If that worker has exited, the path can
+    # refer to anything, such as a pipe, so open only a regular file.
     if value.startswith("/") and os.path.isfile(value):
         with contextlib.suppress(OSError), open(value, "rb") as file:
             return file.read(JOB_FILE_SIZE).decode("latin-1")
@@ -93,7 +94,10 @@ def key_seqs(uuid: str, item_id: str, seq: int) -> set[int]:
 
 
 def describe_job(uuid: str, items: Iterable[tuple[str, int]]) -> str:
-    """Return the queue's UUID and the key_seqs() of a job's items, which are given as (ID, seq)."""
+    """Return a string that identifies a job's items, each of which is given as (item ID, seq).
+
+    The string has the queue's UUID and the key_seqs() of each item, separated by spaces.
+    """
     return " ".join([uuid, *(str(seq) for item in items for seq in key_seqs(uuid, *item))])
 
 
@@ -129,10 +133,10 @@ def is_current(read_id: object) -> bool:
 
 
 def suggests_retry(delayed: object) -> bool:
-    """Return whether a put has a delay, or is made while handling the current item's failure.
+    """Return whether a put looks like a retry of the item that the caller is processing.
 
-    Any exception other than Empty counts as such a failure, unless it was already being handled
-    when the work on the item began.
+    That is the case if the put is `delayed`, or is made while an exception is being handled. Empty
+    does not count, nor does an exception that was already being handled when the work began.
     """
     if delayed:
         return True
@@ -161,7 +165,7 @@ def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, read_
 
 
 def _is_job(uuid: str, seq: int) -> bool:
-    """Return whether this process runs the job of an item, or stores the output of that job."""
+    """Return whether this process runs the job of item `seq`, or reads its output from a pipe."""
     job = running_job()
     return (job.startswith(uuid) and f" {seq} " in f"{job} ") or is_piped_job(uuid, seq)
 
@@ -174,7 +178,10 @@ def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
 
 @functools.lru_cache(256)
 def warn_same_key(path: str) -> None:
-    """Warn about a discarded put that may be a retry. lru_cache limits this to once per queue."""
+    """Warn that a put that may be a retry was discarded as a duplicate.
+
+    lru_cache limits the warning to once per queue.
+    """
     log.warn(
         "%s: a put was discarded as a duplicate of an item that was already delivered. If it was "
         "meant to retry the item, that retry will not happen; nack the item or use a different "

@@ -1,4 +1,4 @@
-"""Restore a missing or corrupt `meta` file from the snapshot that every segment carries.
+"""Restore a missing or corrupt `meta` file from the copy (snapshot) in every segment's header.
 
 Segments are the files that hold the items. A snapshot holds the queue's identity, hash seed, codec
 and options as they were when the segment was created, or at a later rotation of the encryption key.
@@ -34,14 +34,14 @@ from mpqueue.reader.files import (
 from mpqueue.reader.segment import list_segments, read_roll
 
 # A restored `meta` skips this many sequence numbers, because more may have been issued after the
-# snapshot was taken. The margin is far more than one segment can hold, so no sequence number is
-# issued twice.
+# segment's copy of `meta` was made. The margin is far more than one segment can hold, so no
+# sequence number is issued twice.
 _SEQ_MARGIN = 1 << 32
 _META_BYTES = 2 * layout.PAGE
 
 
 def restore_meta(directory: Path, *, dry_run: bool) -> None:
-    """Restore `meta` durably if it is lost and a segment has a snapshot of it.
+    """Restore `meta` durably if it is missing or corrupt and a segment's header has a copy.
 
     The restored queue is unsealed, and a warning is logged. On a full disk, the file `control` is
     truncated to free space, so a repair must follow. A queue that is being destroyed is left
@@ -117,7 +117,7 @@ def warn_of_unknown_losses(directory: Path) -> bool:
         if (control := read_control(directory, meta)) and control.current:
             return False
     except (FormatError, NotAQueue, OSError):
-        return False  # The repair that follows reports these errors.
+        return False  # mpqueue.repair() reports these errors in its next step.
     log.warn(
         "%s: cannot determine whether the items before the oldest remaining segment were acked or "
         "lost, because neither `cursor` nor `control` is usable; if segment files may have been "
@@ -128,7 +128,10 @@ def warn_of_unknown_losses(directory: Path) -> bool:
 
 
 def _refuse_newer_files(directory: Path, meta: Meta) -> None:
-    """Raise FormatError if a newer mpqueue has written to the queue since the snapshot `meta`."""
+    """Raise FormatError if a segment, `cursor` or `control` has a newer format version.
+
+    `meta` is the queue's metadata, as read from the copy in a segment's header.
+    """
     try:
         for generation in list_segments(directory):
             read_roll(directory, generation, meta)
@@ -216,10 +219,12 @@ def _shorten_control(directory: Path) -> None:
 
 
 def _write_meta(directory: Path, values: dict[str, Any], segment: os.stat_result) -> None:
-    """Write a new `meta` file from `values`, with the owner and mode of the segment.
+    """Write a new `meta` file from `values`, the fields of the copy in a segment's header.
+
+    The file gets the owner and mode of `segment`, which is that segment's stat() result.
 
     The stored upper bound on the sequence numbers in use is increased by _SEQ_MARGIN, so that none
-    is issued twice. The queue is unsealed, because a seal in the snapshot may have been undone
+    is issued twice. The queue is unsealed, because a seal recorded in `values` may have been undone
     since. An existing `meta` is kept under another name. Raise NoSpace if the disk is full.
     """
     high_water = values["seq_high_water"] + _SEQ_MARGIN

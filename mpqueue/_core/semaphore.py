@@ -138,6 +138,6 @@ def unlink(name: str) -> bool:
     """Remove the semaphore's name and return whether that succeeded. Open handles keep working."""
     try:
         _unlink(name)
-    except _FAILURES:  # A leftover semaphore is harmless.
+    except _FAILURES:  # Do not raise, because a semaphore that is left behind is harmless.
         return False
     return True

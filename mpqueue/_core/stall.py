@@ -46,11 +46,14 @@ class Stall:
         self._timeout = timeout
         self._first_new_seq: int | None = None
         self._lowest: tuple[float, ...] = (math.inf,) * 3
-        self._removed = 0  # The number of removed items at the time of the last progress.
+        self._removed = 0  # How many items had left the queue when cause() last saw progress.
         self._progress_at = self._consumable_at = 0.0
 
     def cause(self) -> str | None:
-        """Return the reason to give up, or None to keep waiting. Call this after each Full."""
+        """Return why the producer should stop waiting for space, or None if it should keep waiting.
+
+        Call this each time that the put raises Full.
+        """
         stats, now = self._queue.stats(), time.monotonic()
         # An item that was moved to the end of the queue counts as resolved, but frees no space.
         removed = stats.items_resolved - stats.items_moved

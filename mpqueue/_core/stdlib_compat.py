@@ -136,7 +136,8 @@ class StdlibMixin(Generic[T]):
             raise TypeError(f"auto_ack must be True or False, not {auto_ack!r}")
         self._auto_ack = auto_ack
         self._ready_count = ReadyCount()
-        # Keyed by process: a forked child must not use its parent's items or locks.
+        # Both dicts are keyed by process_key(), so that a forked child does not use its parent's
+        # consumer, unfinished items or lock.
         self._tasks: dict[int, Tasks] = {}
         self._role_locks: dict[int, threading.RLock] = {}
 
@@ -156,7 +157,7 @@ class StdlibMixin(Generic[T]):
                 try:
                     tasks = self._tasks[process] = self._new_tasks()
                 except ConsumerBusy:
-                    # A signal handler may have called get() in the meantime.
+                    # A signal handler may have called get(), and opened the consumer, meanwhile.
                     tasks = self._tasks.get(process)
                     if tasks is None:
                         raise
@@ -238,7 +239,7 @@ class StdlibMixin(Generic[T]):
         raise self._deadlock_error(cause)
 
     def _deadlock_error(self, cause: str) -> Full:
-        """Return the error for a put that would wait forever, and restart the stall timer."""
+        """Return the error for a put that would wait forever, and restart the timer of _stall()."""
         self._self_blocked = 0.0, 0.0, 0
         duration = (
             f"at least {NO_PROGRESS_S:g} seconds"
@@ -263,7 +264,7 @@ class StdlibMixin(Generic[T]):
         self._stall_check_at = now + PUT_WARN_SECONDS / 10
         try:
             seconds = self._stall()[0]
-        except MpqueueError:  # The put reports the error itself.
+        except MpqueueError:  # The waiting put will report this error itself.
             return
         if seconds >= PUT_WARN_SECONDS:
             self._stall_check_at = float("inf")

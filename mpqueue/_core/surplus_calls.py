@@ -49,7 +49,7 @@ class SurplusCalls:
     def __init__(self) -> None:
         # Whether check() has ever accepted a task_done() call from a thread that had no item.
         self._accepted = False
-        # For each task that calls get() in a thread, the number of its unfinished items.
+        # For each asyncio task that uses `to_thread(q.get)`, the number of its unfinished items.
         self._owed: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
         # For each task, the call stack of its last get() that raised, and the number of items that
         # get() had returned by then.
@@ -60,7 +60,10 @@ class SurplusCalls:
         self._owed[task] = self._owed.get(task, 0) + 1
 
     def note_failed_get(self, stack: call_stack.Stack, delivered: int) -> None:
-        """Record that get() has raised. `delivered` is the number of items returned so far."""
+        """Record that a get() made for an asyncio task has raised. Ignore other callers.
+
+        `delivered` is the number of items that get() has returned so far.
+        """
         if stack.task:
             self._failures[stack.task] = stack.sites(), delivered
 
@@ -137,7 +140,7 @@ def _pairs_with_get(thread: ThreadState, stack: call_stack.Stack) -> bool:
 
 @code_cache
 def _repeats(code: CodeType, offset: int, get: int | None) -> bool:
-    """Return whether a call can run twice without a get() call in between.
+    """Return whether a call that leads to task_done() can run twice without a get() in between.
 
     `offset` is the bytecode offset of the call in `code`. `get` is the bytecode offset of the get()
     call, or None if no get() call is known in `code`.

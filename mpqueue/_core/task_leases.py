@@ -34,6 +34,6 @@ def lease_timeout(consumer: Any) -> float:
 def set_leases(items: Iterable[Any], seconds: float) -> None:
     """Make the leases of the items expire `seconds` from now. Skip deliveries that have ended."""
     for item in items:
-        with suppress(MpqueueError, MemoryError):  # At worst, the item is delivered again.
+        with suppress(MpqueueError, MemoryError):  # On an error, the previous lease remains.
             if not item.settled:
                 item.extend_lease(seconds)

@@ -23,18 +23,20 @@ class ThreadState:
 
     id: int
     key: int  # Identifies the thread, even after its ID is reused. See `threads.current.key`.
-    got_at: Sites = field(default_factory=list)  # The callers of the thread's last get().
-    failed_get: bool = False  # Whether that call raised an exception.
-    # The number of interruptions, such as Ctrl-C, at the time of the thread's last get().
+    # The code object and bytecode offset of each recorded caller of the thread's last get().
+    got_at: Sites = field(default_factory=list)
+    failed_get: bool = False  # Whether the thread's last get() raised an exception.
+    # The process's count of interrupting signals, such as Ctrl-C, at the thread's last get().
+    # task_done() treats the work as interrupted if the count has changed since then.
     interrupts: int | None = None
     # The process-wide count of started puts at the time of the thread's last get(). task_done()
     # uses it to check that the puts that began after that get() have finished.
     puts_started: int = 0
-    put_blocked_at: float = -math.inf  # When the thread last waited for space.
+    put_blocked_at: float = -math.inf  # When a put in this thread last waited for space.
 
 
 class PerThread(local):
-    """Creates a `state` for each thread, and calls `owner()._thread_ended(state)` when it ends.
+    """Gives each thread a `ThreadState`, and tells `owner()._thread_ended()` when a thread ends.
 
     If C code has started a thread, Python discards the thread's local data after each callback into
     Python, so the thread appears to end every time. As long as the thread has unfinished items, its
@@ -70,7 +72,7 @@ class Delivery:
 class Call(NamedTuple):
     """A task_done() call without an argument."""
 
-    thread: int  # The key of the thread.
+    thread: int  # The `ThreadState.key` of the calling thread.
     delivered: int  # The number of items that get() had returned before this call.
     failure: str | None  # The type name of the ordinary exception that was propagating, if any.
     interrupted: bool = False  # Whether an exit or a cancellation was propagating.
@@ -133,7 +135,7 @@ def explain(path: str, problem: str, unfinished: int, deferred: int) -> str:
 
 
 def reason_for(failure: str) -> str:
-    """Return the dead-letter reason for the name of an exception type."""
+    """Return the dead-letter reason for an item whose work raised the exception named `failure`."""
     reason = f"{failure} was raised before task_done()"
     if failure == "Empty":
         reason += " (if the work had finished, call task_done() in `except Empty`, not `finally`)"

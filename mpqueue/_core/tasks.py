@@ -5,11 +5,11 @@ not identify the item either, because values are passed between threads and asyn
 threads.
 
 Invariants:
-    An item is acked only if it is passed to task_done() or every tracked item is finished.
+    An item is acked only if its value is passed to task_done() or every tracked item is finished.
     Until all are finished, each task_done() call without an argument is counted as a deferred ack.
     No lease of a tracked item expires while an ack is deferred; see task_leases.py.
     A task_done() call that is evidently one too many is rejected; see surplus_calls.py.
-    A possibly interrupted item is not acked. While it is kept in flight, join() ignores it.
+    An item whose work may have been interrupted is not acked. join() ignores it while it is kept.
     An item whose work may have failed with an exception is dead-lettered instead of acked.
     No object in this module refers to the Queue, so dropping the Queue closes its consumer.
 
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
 POLL_SECONDS = 0.1
 WARN_ITEMS = 1000
-UNACKED_MAX = 32768  # Limits the memory that get() uses if task_done() calls are missing.
+UNACKED_MAX = 32768  # get() normally withholds items once this many are unacked, to limit memory.
 _AT_LIMIT = "get() has reached its limit of {:,} unacked items"
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
@@ -79,7 +79,7 @@ PAUSE_MAX_SECONDS = 5.0
 # after a pause has timed out, the next one must wait PAUSE_SPACING times its own length. For
 # example, a pause of 1 second can begin only 20 seconds after the previous pause ended.
 PAUSE_SPACING = 20
-_CALLERS_KEPT = 4  # Enough to look past the wrappers that an application has around get().
+_CALLERS_KEPT = 4  # How many of get()'s calling frames to record. This allows for wrappers.
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
 
@@ -97,7 +97,7 @@ def warn_at_exit() -> None:
 
 
 class Tasks(FastTasks):
-    """The consumer behind get() in one process, and its unacked items. Thread-safe."""
+    """Owns the consumer that get() uses in one process, and tracks unacked items. Thread-safe."""
 
     def __init__(self, consumer: Any, options: Any, nowait: CodeType | None = None) -> None:
         """Take ownership of `consumer`.
@@ -141,7 +141,7 @@ class Tasks(FastTasks):
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
-        # The delivery count and time when get() last gave up waiting for items to finish.
+        # The value of `delivered` and the time when a pause in _pause_to_balance() last timed out.
         self._failed_pause = 0, 0.0
         # None, unless unacked items are blocking a get() or put(). It is then a pair: the total
         # number of get() and task_done() calls so far, and the time when that total last changed.
@@ -173,7 +173,7 @@ class Tasks(FastTasks):
                     raise KeyboardInterrupt
             elif not self.consumer.closed:
                 self.consumer.close()
-        except ReferenceError:  # The StoreQueue was collected first.
+        except ReferenceError:  # The consumer's StoreQueue was already garbage-collected.
             self.consumer._role.closed = True
 
     def warn_unacked(self) -> None:
@@ -197,7 +197,7 @@ class Tasks(FastTasks):
 
     @property
     def unfinished(self) -> int:
-        """The number of get() calls that no task_done() call has matched yet."""
+        """The number of items from get() for which task_done() has not been called yet."""
         with self._lock:
             self._merge_fast_path()
             return self.delivered - self.finished
@@ -252,7 +252,7 @@ class Tasks(FastTasks):
             item = None if self._count or self.kept.by_seq else self.consumer.reserve(0)
             if item is None:
                 item = self._reserve(queue, timeout)
-                if call_stack.discards_result(2):  # Nothing awaits this call any more.
+                if call_stack.discards_result(2):  # `await to_thread(q.get)` was canceled.
                     raise Empty(f"{self._path}: the task that called get() was canceled")
             value = item.value
         except BaseException as error:
@@ -261,7 +261,7 @@ class Tasks(FastTasks):
         thread.failed_get = False
         thread.interrupts = interrupts()
         if queue._auto_ack:
-            self._ack_in_get(item, thread)  # Nothing that can fail may follow the ack.
+            self._ack_in_get(item, thread)  # Ack last, or a later error would lose the item.
             return value
         stack = call_stack.capture(2)
         if (found := unwinding.current(stack)) is not None:
@@ -273,7 +273,7 @@ class Tasks(FastTasks):
             self._surplus.note_get(stack.task)
             items = self._task_items.setdefault(stack.task, deque())
             items.append((item, uncommitted.puts_started()))
-            self._only_item(stack.task)  # Called only to drop entries of settled items.
+            self._only_item(stack.task)  # Called only to prune the task's settled items.
         self._track(item)
         return value
 
@@ -321,8 +321,8 @@ class Tasks(FastTasks):
     def _enter_fast_path(self, stack: call_stack.Stack, thread: ThreadState) -> None:
         """Let the fast path handle this thread's next get() and task_done(), if that is safe.
 
-        `stack` is the call stack of a task_done() call that finished the only item and needed no
-        checks. The caller must hold the lock, and must have called _merge_fast_path().
+        `stack` belongs to a task_done() call that finished the only unfinished item, and whose
+        verdict was `Verdict.PLAIN`. Call this with the lock held, after _merge_fast_path().
         """
         getter, finisher = self._last_caller, stack.caller
         # In `await to_thread(q.task_done)`, the call runs in an executor's thread. A later call in
@@ -343,8 +343,8 @@ class Tasks(FastTasks):
     def _merge_fast_path(self) -> None:
         """Disable the fast path, and copy its state to this object.
 
-        That state consists of the call counts and the unfinished item, if there is one. The caller
-        must hold the lock.
+        That state is the number of get() and task_done() calls that the fast path has handled, and
+        its unfinished item, if any. The caller must hold the lock.
         """
         if (state := self._close_fast_path()) is None:
             return
@@ -359,10 +359,10 @@ class Tasks(FastTasks):
             self._store(item, thread, self.delivered)
 
     def _get_failed(self, item: Any, error: type[BaseException]) -> None:
-        """Record that this thread's get() is raising `error`, so that task_done() can be rejected.
+        """Record that this thread's get() is raising `error`, to catch a task_done() that follows.
 
-        `item` is the item that get() had reserved, or None. It is released unless it caused the
-        error. fast_tasks.c also calls this method.
+        `item` is the item that get() had reserved, or None. It is released, unless `error` is
+        CodecError or MemoryError. fast_tasks.c also calls this method.
         """
         self._leave_fast_path()
         if item is not None:
@@ -372,7 +372,7 @@ class Tasks(FastTasks):
         # A Ctrl-C that ended this get() interrupted no work on an item. Save the current count of
         # interruptions, so that the next task_done() does not take that Ctrl-C for a new one.
         thread.interrupts = interrupts()
-        # Remember the callers, so that a task_done() from them can be rejected.
+        # Record the functions that called this failed get(), in case they call task_done() anyway.
         stack = call_stack.capture(1)
         thread.failed_get, thread.got_at = True, stack.sites()
         self._surplus.note_failed_get(stack, self.delivered)
@@ -422,7 +422,7 @@ class Tasks(FastTasks):
         return self._wait(queue, deadline) if item is None else item
 
     def _ack_in_get(self, item: Any, thread: ThreadState) -> None:
-        with self._lock:  # Count the delivery before the ack, so that join() cannot miss the item.
+        with self._lock:  # Count the item first, or join() could return right after the ack.
             self.delivered += 1
         try:
             self._workers[thread] = self.delivered
@@ -436,7 +436,7 @@ class Tasks(FastTasks):
             raise
 
     def count_done(self) -> None:
-        """Count a task_done() call for an item that get() has already acked."""
+        """Count a task_done() call under `auto_ack`, where get() has already acked the item."""
         with self._lock:
             self.finished = min(self.finished + 1, self.delivered)
         self._share_unfinished()
@@ -460,7 +460,7 @@ class Tasks(FastTasks):
         task_groups.repair()
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
-        # Refuse to ack the only item if the caller has just passed it to a thread or task.
+        # With one item unfinished, raise if the caller has only started work in a thread or task.
         if stack.frames and not found and self._count == 1:
             refuse_early_task_done(stack.frames[0])
         is_last = self._count - self.deferred == 1
@@ -522,7 +522,7 @@ class Tasks(FastTasks):
             release_all([*items, *(failed or ())])
             raise
         finally:
-            with self._lock:  # Count the call after the ack, so that join() cannot return early.
+            with self._lock:  # Count task_done() after the ack, or join() could return early.
                 self.finished += 1
 
     def _finish(
@@ -550,7 +550,7 @@ class Tasks(FastTasks):
             self._surplus.check(thread, stack, self._owed, self._workers)
         if found is None or not found.count(-1):
             call = Call(thread.key, self.delivered, None)
-        # A timeout counts as a failure only if its item is unknown. A known item is retried.
+        # A gevent.Timeout counts as a failure only if it is unknown which item to retry.
         elif found.is_failure or (found.is_timeout and value is ... and self._count > 1):
             own_item = value is ... and failed_on_result(thread.got_at)
             call = Call(found.thread, self.delivered, found.kind.__name__, own_item=own_item)
@@ -573,7 +573,7 @@ class Tasks(FastTasks):
             return items, failed
         try:
             rest = [each for same in self._by_value.values() for each in same]
-            # An interrupted task_done() without an argument could mean any item, so ack none.
+            # If a deferred call followed an interruption, ack no item, as it could concern any one.
             if value is ... and call.interrupted and len(rest) == 1:
                 self.kept.interrupt(rest[0].item)
             elif any(each.interrupted for each in calls):
@@ -678,7 +678,7 @@ class Tasks(FastTasks):
             if self._count or self.kept.by_seq or queue.is_shutdown:
                 stats = queue._quick_stats()
                 if queue.is_shutdown or stats.sealed:
-                    # The first read may have missed a put that came just before the seal.
+                    # Reread `stats`, which may have missed a put that came just before the seal.
                     stats = queue._quick_stats()
                     # Unlike reserve(), get() raises Sealed even if items are still in flight.
                     if queue._immediate_shutdown or stats.depth <= stats.reserved_items:
@@ -746,7 +746,7 @@ class Tasks(FastTasks):
         return bool(self.deferred or not self.finished)
 
     def _relies_on_leases(self) -> bool:
-        """Return whether the program may be skipping task_done() so that leases expire."""
+        """Return whether task_done() may be omitted on purpose, so that a lease causes a retry."""
         return not self._may_owe_acks() and lease_timeout(self.consumer) < math.inf
 
     def _at_limit(self) -> bool:
@@ -755,7 +755,7 @@ class Tasks(FastTasks):
         return self._count - self.deferred >= UNACKED_MAX or not self._may_have_slow_job()
 
     def _may_have_slow_job(self) -> bool:
-        """Return whether the acks may be deferred because a job is still running.
+        """Return whether a job that is still running may be holding up the deferred acks.
 
         If not, the likely cause is that the application omitted a task_done() call.
         """

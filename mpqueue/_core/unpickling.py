@@ -29,7 +29,7 @@ def reopen(kind: type, path: str, settings: dict[str, Any]) -> object:
 
 
 class UnopenedQueue:
-    """A placeholder for a handle that could not be opened. Any use raises the original error.
+    """A placeholder for a handle whose opening raised an error. Any use raises that error.
 
     Unpickling itself must not raise. A worker of `multiprocessing.Pool` exits if it cannot unpickle
     a task, and the parent then waits forever for the result.
@@ -40,7 +40,8 @@ class UnopenedQueue:
         self._arguments = arguments
 
     def _fail(self, *args: object, **kwargs: object) -> NoReturn:
-        raise copy.copy(self._error)  # Raising one object repeatedly would extend its traceback.
+        # Raise a copy, because each raise of the same exception object would extend its traceback.
+        raise copy.copy(self._error)
 
     # A class that accepts either a queue or a path assumes that this object is a path, because it
     # is not a Queue. `__fspath__` therefore raises the original error too.
@@ -56,7 +57,7 @@ class UnopenedQueue:
             def method(*args: object, **kwargs: object) -> NoReturn:
                 self._fail()
 
-            method.__name__ = name  # A bound method is pickled by its name.
+            method.__name__ = name  # Pickling the stub looks it up again by this name.
             return MethodType(method, self)
         return self._fail()
 

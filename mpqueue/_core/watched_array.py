@@ -46,7 +46,7 @@ class _WatchedArray(numpy.ndarray):  # type: ignore[type-arg, unused-ignore]
         return rows
 
     def __array_wrap__(self, array: Any, *_: Any) -> Any:
-        """Return the result of a computation as a plain array or scalar."""
+        """Make numpy operations on this array return a plain, unwatched array or scalar."""
         return numpy.asarray(array)[()]
 
 

@@ -51,7 +51,7 @@ def pack_attempts(attempts: int) -> bytes:
 
 
 def integer(entries: Mapping[int, bytes], kind: int) -> int:
-    """Return the value of a numeric entry, or 0 if the entry is absent."""
+    """Return the integer in the extension entry of type `kind`, or 0 if the entry is absent."""
     return int.from_bytes(entries.get(kind, b"")[:8], "little")
 
 

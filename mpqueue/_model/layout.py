@@ -315,7 +315,7 @@ CONSUMER_COUNTERS: Final = (
     "loss_events",
     "lost_segments",
 )
-"""The counters that have the same name in `control` and in a cursor slot."""
+"""The consumer's counters that have the same name in the control file and in a cursor slot."""
 
 
 def frame_extent(ext_length: int, length: int) -> int:
@@ -329,7 +329,7 @@ def header_seed(hash_seed: int, generation: int, offset: int) -> int:
 
 
 def record_check(words: Sequence[int]) -> int:
-    """Return the checksum of a double-buffered record in `control`.
+    """Return the checksum of a tail record or a consumer record in the control file.
 
     `words` has the record's 64-bit words, except for the checksum itself.
     """

@@ -28,7 +28,7 @@ A byte that differs from a code in only one bit maps to that code.
 
 
 class Mark(NamedTuple):
-    """The state of an item, decoded from the first 8 bytes of the item's frame.
+    """The fields of a mark, decoded from the first 8 bytes of a held or resolved item's frame.
 
     `attempts` counts toward `max_attempts`, and `due` is the time of the retry as Unix time in
     nanoseconds. `number` is the serial number of a "resolved" mark. A field that does not apply is
@@ -49,8 +49,8 @@ def _check_bits(payload: int) -> int:
 def held(attempts: int) -> int:
     """Return the state word for a held item with the given number of attempts.
 
-    The due time in the result is 0, so the item has no retry delay. The value 0 also means that the
-    item's last failure is not known to be its own fault, as after a crash with several items in
+    The due time in the result is 0, so the item has no retry delay. A due time of 0 also means that
+    the item's last failure is not known to be its own fault, as after a crash with several items in
     flight.
     """
     return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD

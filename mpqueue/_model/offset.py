@@ -1,4 +1,4 @@
-"""The position of an item in the history of a queue."""
+"""The Offset type, which identifies an item by its place in the order of a queue's puts."""
 
 Offset = tuple[int, int]
-"""An epoch and a sequence number. Later items compare greater."""
+"""The queue's epoch and an item's sequence number. Later items compare greater."""

@@ -15,7 +15,7 @@ from mpqueue._util import log
 Durability = Literal["none", "interval", "group", "sync"]
 
 DURABILITIES: tuple[Durability, ...] = ("none", "interval", "group", "sync")
-"""The flush policies, indexed by their stored number."""
+"""The durability policies, indexed by the number that the queue's files store for each."""
 
 NO_CODEC = "bytes"
 """The codec name that is reported for a queue without a codec."""
@@ -148,7 +148,7 @@ def delays_of(value: Iterable[float]) -> tuple[float, ...]:
 
 
 def to_native(options: Mapping[str, Any]) -> dict[str, object]:
-    """Convert options to their stored form.
+    """Convert options to the form that the C extension stores, such as durations in nanoseconds.
 
     Raise ValueError if a value has the wrong type or is invalid, and TypeError if a name is
     unknown.
@@ -191,7 +191,7 @@ def to_native(options: Mapping[str, Any]) -> dict[str, object]:
 
 
 def from_native(stored: Mapping[str, Any]) -> Options:
-    """Convert the stored form to Options."""
+    """Convert the dict of options that the C extension returns to Options."""
     values: dict[str, Any] = {
         **stored,
         **{name: stored[f"{name}_ns"] / 1e9 for name in _SECONDS},

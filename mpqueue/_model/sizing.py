@@ -85,7 +85,7 @@ def for_change(changes: Mapping[str, Any], current: Mapping[str, Any]) -> dict[s
 
 
 def check(options: Mapping[str, Any]) -> None:
-    """Raise ValueError if another limit contradicts `max_bytes`."""
+    """Raise ValueError if `max_bytes` is too small for `max_item` or too large for the segments."""
     for check_pair in _CHECKS.values():
         check_pair(options)
 
@@ -162,7 +162,7 @@ def free_on_disk(
 
 
 def is_full(free_bytes: int, backlog_bytes: int, depth: int) -> bool:
-    """Return whether there is no space for another item of the backlog's average size."""
+    """Return whether `free_bytes` is less than the average frame size of the unacked items."""
     return free_bytes < average_frame(backlog_bytes, depth)
 
 
@@ -177,5 +177,5 @@ def expected_frame(backlog_bytes: int, depth: int, total_bytes: int, total_items
 
 
 def average_frame(total_bytes: int, frames: int) -> int:
-    """Return the average size of some frames in bytes, but at least 64, even for no frames."""
+    """Return `total_bytes` per frame, but at least 64. `frames` is a count, and may be 0."""
     return max(64, total_bytes // frames if frames else 0)

@@ -339,13 +339,13 @@ NATIVE_NAMES = {
     "oldest_ready_age_seconds": "oldest_age_ns",
     "flush_seconds": "flush_ns",
 }
-"""The name in the C core of each Stats or Member field that has a different one there."""
+"""Maps a field of Stats or Member to its name in the C core, if the two names differ."""
 
 _MEMBER_SECONDS = ("joined_at", "lock_wait_max_seconds", "flush_seconds")
 
 
 def from_native(stored: Mapping[str, Any]) -> Stats:
-    """Convert a snapshot from the C extension to Stats."""
+    """Convert the dict of statistics that the C extension returns to Stats."""
     values: dict[str, Any] = {}
     for name, kind in Stats.__annotations__.items():
         if name == "durability":
@@ -364,7 +364,7 @@ def from_native(stored: Mapping[str, Any]) -> Stats:
 
 
 def member(entry: Sequence[Any]) -> Member:
-    """Convert a tuple from the C extension, which is in field order, to a Member."""
+    """Convert a tuple from the C extension to a Member. The tuple has Member's field order."""
     values: dict[str, Any] = dict(zip(Member.__annotations__, entry, strict=True))
     values["consumer"] = bool(values["consumer"] & layout.ROLE_CONSUMER)
     for name in _MEMBER_SECONDS:
@@ -381,10 +381,10 @@ def require_delays(stats: dict[str, Any], path: str) -> dict[str, Any]:
 
 
 def with_delays(saved: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
-    """Return a closed handle's saved statistics, with the delay-related fields filled in.
+    """Return a closed handle's saved statistics, adding those that need a scan for delayed items.
 
-    `saved` is the snapshot that `Queue.close()` took. The number of delayed items and the age of
-    the oldest item come from `now`, a snapshot from a newly opened handle.
+    `saved` holds the statistics that `Queue.close()` read. The number of delayed items and the age
+    of the oldest ready item come from `now`, the statistics of a newly opened handle.
     """
     waiting = max(0, saved["depth"] - saved["reserved_items"])
     delayed = min(waiting, now["delayed_items"])

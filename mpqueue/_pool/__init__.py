@@ -5,7 +5,7 @@ modules `pool`, `scheduler`, `worker`, `channel` and `handler` use those two to 
 WorkerPool.
 """
 
-# The exit codes of a run that did not complete every job. `mpqueue.cli` has the other codes.
+# The exit statuses of a run that did not complete every job. `mpqueue.cli` has the other statuses.
 CORRUPT = 5
 UNDECODABLE = 8
 DEAD_LETTERS = 9

@@ -47,7 +47,8 @@ def _close(connections: dict[threading.Thread, Any], failures: list[str]) -> Non
     for connection in connections.values():
         try:
             with suppress(ValueError):  # Another thread has closed the connection.
-                # With `autocommit=False`, a transaction is always open, even without writes.
+                # `in_transaction` alone does not prove that there are writes. With
+                # `autocommit=False`, a transaction is always open, so check for a write lock too.
                 if connection.in_transaction and process_has_write_lock():
                     failures.append("an aiosqlite connection had uncommitted writes")
                 asyncio.run(connection.close())

@@ -75,11 +75,12 @@ Kind = Literal[
 
 
 class Report(NamedTuple):
-    """A message from a worker."""
+    """A message from a worker to the supervisor. `kind` determines which other fields are set."""
 
     kind: Kind
     position: int = 0  # The position of the job in its batch.
-    cause: str = ""  # A one-line description.
+    # A one-line description of the failure, or a path for the kinds "compressing" and "truncated".
+    cause: str = ""
     reason: str = ""  # The text to store with a dead letter.
     details: str = ""  # The traceback. A very long one is truncated.
     delay: float | None = None
@@ -89,7 +90,7 @@ class Report(NamedTuple):
 
 
 def _exit_if_closed(descriptor: int) -> None:
-    """Exit if the application has closed `descriptor`, even if its number is in use again."""
+    """Exit if the application has closed `descriptor`, even if another file now has its number."""
     try:
         if linux.io_signal(descriptor) == _TAG:
             return
@@ -104,8 +105,8 @@ def _exit_if_closed(descriptor: int) -> None:
 def _reopen_stdout() -> None:
     """Reinitialize Python's stdout after descriptor 1 has changed from a file to a pipe.
 
-    The object would otherwise still consider itself seekable. It is modified in place, because a
-    logging handler may already refer to it.
+    `sys.__stdout__` would otherwise still consider itself seekable. The object is modified in
+    place, because a logging handler may already refer to it.
     """
     text = sys.__stdout__
     with contextlib.suppress(ValueError):  # stdout may be closed or detached.
@@ -120,7 +121,7 @@ def _reopen_stdout() -> None:
 
 
 def _store(file: Connection, value: object) -> None:
-    """Replace the contents of the shared file with a pickle of `value`."""
+    """Replace the contents of the in-memory file `file` with a pickle of `value`."""
     with open(file.fileno(), "wb", closefd=False) as stream:
         stream.seek(0)
         reduction.dump(value, stream, pickle.HIGHEST_PROTOCOL)
@@ -166,7 +167,9 @@ class WorkerEnd:
     stdout: Connection | None = None
     delimiter: bytes = b""  # The random bytes that mark the end of each job's output in that pipe.
     failed: bool = False  # Whether a job of the current batch has failed.
-    unusable: bool = False  # Whether the worker must skip all further jobs.
+    # Whether the worker must skip all further jobs, because one of its output files cannot be
+    # written, or a job has left a database connection unusable or in a write transaction.
+    unusable: bool = False
 
     def redirect_stdout(self) -> None:
         """Send stdout to the supervisor, if it collects the output of jobs."""
@@ -205,7 +208,8 @@ class WorkerEnd:
         fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC)
         if self.lifeline.poll():  # The supervisor has already died.
             os._exit(1)
-        self.permits.setblocking(True)  # The application may have set a default socket timeout.
+        # Make the socket blocking even if the application has set a default socket timeout.
+        self.permits.setblocking(True)
         linux.set_io_signal(self.permits.fileno(), _TAG)
         for end in (self.permits, self.batch, self.lifeline):
             os.set_inheritable(end.fileno(), False)
@@ -274,7 +278,8 @@ class Channel:
         self._socket, self._permits = _socket.socketpair()
         permits = socket.socket(fileno=os.dup(self._permits.fileno()))
         for end in (self._socket, self._permits):
-            # Clear any default socket timeout, which would make recv() wait despite MSG_DONTWAIT.
+            # Clear any default socket timeout, because a timeout would make recv() wait despite
+            # MSG_DONTWAIT.
             end.setblocking(True)
         lifeline, self._lifeline = Pipe(duplex=False)
         self.worker_end = WorkerEnd(
@@ -330,7 +335,7 @@ class Channel:
         return [Report(*json.loads(line)) for line in lines]
 
     def close(self) -> None:
-        """Close the channel. This kills the worker's process group if it is still running."""
+        """Close the channel. If the worker is still running, this kills its process group."""
         _channels.discard(self)
         end = self.worker_end
         for each in (self._socket, self._permits, end.permits):

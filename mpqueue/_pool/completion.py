@@ -131,7 +131,7 @@ def finish_initializer(result: Any, run: Callable[[Coroutine[Any, Any, Any]], ob
 
 
 def _wraps_generator(value: object) -> bool:
-    """Return whether `value` comes from a function with a decorator such as @contextmanager."""
+    """Return whether `value` is the result of calling a function decorated like @contextmanager."""
     return type(value).__module__ == "contextlib" and hasattr(value, "gen")
 
 
@@ -148,8 +148,9 @@ def _find_work(result: object) -> list[object]:
     """
     work: list[object] = []
     seen: set[int] = set()
-    # Search the dicts last. Each object is examined only once, so an exception that occurs both
-    # inside and outside a dict must be found outside first, where it counts as a failure.
+    # Search the contents of dicts last. An exception inside a dict is normally ignored, whereas one
+    # outside is a failure. Each object is examined only once, so an exception that occurs in both
+    # places must be found outside the dict first.
     values, in_dicts = deque([result]), deque[object]()
     while values or (values := in_dicts):
         value: Any = values.popleft()
@@ -236,7 +237,8 @@ async def _wait(result: object) -> object:
     """
     errors: list[BaseException] = []
     work = _find_work(result)
-    for value in work:  # The list grows, because a result can contain more work.
+    # `work` grows during the loop, because a future's result can contain more futures.
+    for value in work:
         if isinstance(value, BaseException):
             errors.append(value)
             continue
@@ -285,7 +287,7 @@ async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
     Return the final value of `result`. Raise its error, or a task's unretrieved exception. Raise
     StillRunning if a task outlasts wait_limit(), and UnsettledItem if a put is unfinished. If
     `result` fails, also wait for the tasks before raising, unless `shared_loop` is false, which
-    means that the caller cancels them.
+    means that the caller cancels the tasks.
     """
     import asyncio
 
@@ -307,7 +309,9 @@ async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
     def track(task: Any) -> Any:
         if _job_tasks.get() is tasks:
             tasks.add(task)
-            task._mpqueue_tracked = True  # Make stray_errors.on_loop_error() ignore this task.
+            # Keep stray_errors.on_loop_error() from failing a job because of this task.
+            # _wait_with_tasks() checks the task's exception itself.
+            task._mpqueue_tracked = True
             task.add_done_callback(forget)
         return task
 
@@ -404,7 +408,8 @@ async def _wait_until_idle(
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
     while True:
-        await asyncio.sleep(0)  # A ready callback may start a task.
+        # Let the callbacks that are ready run first, because they may start tasks.
+        await asyncio.sleep(0)
         pending = [task for task in tasks if not task.done()]
         if loop.time() >= deadline:
             return pending

@@ -35,7 +35,7 @@ def descriptor_of(file: Any) -> int | None:
 
 
 def position(file: Any) -> float:
-    """Return a value that is 0 for an unmodified file and that differs after every write."""
+    """Return a number that is 0 for an unmodified compressed file and changes with every write."""
     # While a member of a zip file is open for writing, its size is unknown. Return NaN then. NaN is
     # unequal to every value, so the file counts as changed.
     if format_of(type(file)) == "zip":

@@ -28,8 +28,10 @@ from mpqueue._checks import late_commit, resources
 from mpqueue._util.loaded import loaded, loaded_classes
 
 _ERRORS = "psycopg.Error", "psycopg2.Error", "sqlalchemy.exc.SQLAlchemyError"
-_IN_FAILED_TRANSACTION = "25P02"  # An SQLSTATE of PostgreSQL.
-# psycopg and psycopg2 have no error code or exception class for a closed connection.
+# PostgreSQL's error code (SQLSTATE) for a statement in a transaction that has already failed.
+_IN_FAILED_TRANSACTION = "25P02"
+# The error messages for a closed connection. psycopg and psycopg2 have no error code or exception
+# class for that case.
 _CLOSED = (
     "the connection is closed",
     "the connection is lost",
@@ -37,12 +39,13 @@ _CLOSED = (
     "cursor already closed",
 )
 
-# The sessions that were still open after gc.collect(), and so are presumably shared by jobs.
+# The SQLAlchemy sessions that were still in a transaction after gc.collect(), and so are presumably
+# shared by jobs.
 _kept_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def was_unusable(error: BaseException) -> bool:
-    """Return whether a job failed because its connection or session was already unusable."""
+    """Return whether a job failed on a database connection or session that was already unusable."""
     first = _first_database_error(error, set())
     return (
         isinstance(first, loaded_classes("sqlalchemy.exc.PendingRollbackError"))
@@ -54,10 +57,10 @@ def was_unusable(error: BaseException) -> bool:
 def _first_database_error(error: BaseException | None, seen: set[int]) -> object:
     """Return the earliest database error in a chain of exceptions, or None.
 
-    Later errors are only consequences, as when rollback() fails after a disconnect. The result is
-    None if the chain contains a Django database error, because `mpqueue.django.cleanup` deals with
-    Django's connections. `seen` collects the id() of each visited exception, because a chain can
-    have a cycle.
+    Later errors are only consequences of the first, as when rollback() fails after a disconnect.
+    The result is None if the chain contains a Django database error, because
+    `mpqueue.django.cleanup` deals with Django's connections. `seen` collects the id() of each
+    visited exception, because a chain can have a cycle.
     """
     first, kinds = None, loaded_classes(*_ERRORS)
     while error is not None and id(error) not in seen:
@@ -83,7 +86,7 @@ class HandlerConnections:
         self._always_checked: set[int] | None = None
 
     def begin_job(self) -> Callable[[], None] | None:
-        """Return a check to run after the job. It raises if the job left uncommitted writes.
+        """Return a function to call after the job, which raises if the job left uncommitted writes.
 
         Return None if no SQL calls were found in the handler.
         """

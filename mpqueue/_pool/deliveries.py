@@ -37,7 +37,7 @@ from mpqueue.exceptions import Corrupt, Full, MpqueueError, NoSpace, Sealed
 Items = Sequence[Item[Any]]
 
 # The seconds to wait before trying again to dead-letter an item if there was no space for it.
-# postpone() also uses this delay if the backoff has no nonzero delay left.
+# postpone() also uses this delay if all of an item's remaining backoff delays are 0.
 POSTPONE_S = 1.0
 _MIN_BACKOFF_S = 0.001
 _IDLE_REJECTS_MAX = 5
@@ -93,7 +93,7 @@ class Deliveries:
         self.left_in_place = 0
 
     def close(self) -> None:
-        """Complete the summary, make the acks durable and close the consumer.
+        """Update the summary's dead-letter count, make the acks durable and close the consumer.
 
         Items whose output has not been delivered are released and reported.
         """
@@ -105,7 +105,9 @@ class Deliveries:
             )
         with contextlib.suppress(MpqueueError):
             if self._summary.dead_lettered > self._moved():
-                self.consumer.checkpoint()  # This retries failed moves to the dead-letter queue.
+                # The queue has moved fewer items to the dead-letter queue than the supervisor asked
+                # it to. A checkpoint retries the failed moves.
+                self.consumer.checkpoint()
         with contextlib.suppress(MpqueueError):
             # Replace the supervisor's count of dead letters with the queue's. The queue's count
             # includes the items that the queue dead-lettered on its own, and omits those that could
@@ -134,13 +136,17 @@ class Deliveries:
         return not any(self._options.backoff if chosen is None else chosen)
 
     def _load_options(self) -> None:
-        # This runs for every batch, so convert the options only if they have changed.
+        # This runs for every batch, so convert the queue's stored options only if they have
+        # changed.
         if (stored := self.consumer.queue._options()) != self._stored_options:
             self._stored_options, self._options = stored, from_native(stored)
         self.consumer._supervise(0 if self._in_place else self.max_attempts)
 
     def has_attempts_left(self, item: Item[Any]) -> bool:
-        """Reload the options, which can change during a job, and return whether to retry `item`."""
+        """Return whether `item` has attempts left, after reloading the queue's `max_attempts`.
+
+        The queue's options can change while a job is running.
+        """
         with self._handling_errors():
             self._load_options()
         return item.attempts < self.max_attempts
@@ -192,8 +198,8 @@ class Deliveries:
         """Return whether no delayed item remains. Call this only after finding no ready item.
 
         If the only remaining items are ones that the queue could not dead-letter, stop the run with
-        an error and return True. To find that out, this method may run a checkpoint, whose errors
-        propagate.
+        an error and return True. To find that out, this method may call `Consumer.checkpoint()`,
+        whose errors propagate.
         """
         queue = self.consumer.queue
         with contextlib.suppress(Sealed):
@@ -224,7 +230,7 @@ class Deliveries:
                 item._count_attempt()
 
     def ack(self, items: Items, outputs: Sequence[JobOutput] = ()) -> None:
-        """Ack the items of successful jobs, once any collected stdout has reached its reader.
+        """Ack the items of successful jobs, once any stdout collected from them has been delivered.
 
         If there are no `outputs`, ack now. Otherwise, start to write them and return without
         waiting. ack_after_output() then acks the items.
@@ -277,7 +283,8 @@ class Deliveries:
     def _ack(self, items: Items) -> None:
         with self._handling_errors():
             try:
-                # Sync the output first, or a power cut could lose the output of acked items.
+                # Flush the jobs' output to disk before the ack, or a power cut could lose the
+                # output of acked items.
                 if self._options.durability != "none":
                     self._output.sync()
             except OSError:
@@ -297,9 +304,10 @@ class Deliveries:
             item._unreserve()
 
     def postpone(self, items: Items, delay: float | None, cause: str | None) -> None:
-        """Retry items later without counting an attempt, and report `cause` unless it is None.
+        """Retry items later without counting an attempt.
 
-        `delay` is in seconds. If it is None, the delay is taken from the backoff.
+        `delay` is in seconds. If it is None, the delay is taken from the backoff. `cause` is a
+        message to report to the monitor, or None.
         """
         if delay is None:
             # Use the first nonzero delay of the remaining backoff. Postponing counts no attempt, so
@@ -316,10 +324,11 @@ class Deliveries:
     def fail(self, item: Item[Any], cause: str, reason: str, details: str = "") -> None:
         """Retry an item whose job failed, or dead-letter it if that was its last attempt.
 
-        `cause` and `details` are reported, and `reason` is stored with the dead letter.
+        The one-line `cause` and the traceback `details` are reported to the monitor. `reason` is
+        passed to the nack, and is stored if the item becomes a dead letter.
 
-        If jobs write directly to stdout and its reader has exited, stop the run instead, and
-        release the item without counting an attempt.
+        If jobs write directly to stdout and the program that reads it has exited, stop the run
+        instead, and release the item without counting an attempt.
         """
         # With a broken stdout, every job that prints fails. Stop the run without counting an
         # attempt, because the item is not the cause.
@@ -334,7 +343,8 @@ class Deliveries:
         if last and self._in_place:
             self.reject(item, reason, cause, details)
             return
-        # After the last attempt, the nack dead-letters the item with its failure history.
+        # After the last attempt, nack without a delay. The queue then dead-letters the item with
+        # its failure history.
         jitter = self._options.backoff_jitter * random.random()
         delay = 0.0 if last else self._delays(item)[0] * (1 - jitter)
         outcome = "moving it to the dead-letter queue" if last else _retrying(delay)
@@ -345,7 +355,10 @@ class Deliveries:
             self._summary.dead_lettered += last
 
     def reject(self, item: Item[Any], reason: str, cause: str | None, details: str = "") -> None:
-        """Dead-letter an item with `reason`, and report the move unless `cause` is None.
+        """Dead-letter an item, and store `reason` with it.
+
+        Unless `cause` is None, report that one-line message and the traceback `details` to the
+        monitor.
 
         If there is no space for the dead letter, the item returns to the queue with a delay.
         reserve() then tries again without rerunning the job.
@@ -361,7 +374,9 @@ class Deliveries:
                     self.left_in_place += 1
                 else:
                     item.dead_letter(reason)
-            except Sealed as error:  # The dead-letter queue is sealed, so this is not a normal end.
+            except Sealed as error:
+                # The dead-letter queue is sealed. Unlike a seal of the consumed queue, that is an
+                # error.
                 self.release([item])
                 self._stop(error)
                 return

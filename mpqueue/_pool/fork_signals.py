@@ -67,7 +67,9 @@ def _reset() -> None:
     for number, handler, in_child in reversed(_handlers):
         if not _fork.inherits and signal.getsignal(number) is handler:
             signal.signal(number, in_child)
-            signal.set_wakeup_fd(-1)  # The child's signals must not wake the parent.
+            # Clear the inherited wakeup descriptor, or the child's signals would wake the parent's
+            # event loop.
+            signal.set_wakeup_fd(-1)
     _fork.inherits = False
     _unblock()
 

@@ -53,14 +53,14 @@ _signaled_job: object = None
 
 @dataclass(frozen=True)
 class Application:
-    """The user's code. Each function may be given as a "module:name" string."""
+    """The queue and the user's code for a worker. Each function may be a "module:name" string."""
 
     queue: Queue[Any]
     handler: Callable[[Any], object] | str
     initializer: Callable[..., object] | str | None
     initargs: tuple[Any, ...]
     start_method: str | None
-    """The application's default start method, or None for the platform's default."""
+    """The application's default `multiprocessing` start method, or None for the platform's."""
     timeout: float
     """The seconds after which the supervisor kills a job. Infinity means no limit."""
 
@@ -115,8 +115,8 @@ def _serve(
         # A forked worker inherits any exception that the supervisor was handling. Mark that
         # exception as old, so that it is not mistaken for the failure of a job.
         retries.begin_work()
-        # Create the file before the application's code runs, so that all of its subprocesses and
-        # all copies of its environment get the path.
+        # Create the JobFile before the application's code runs. JobFile stores its path in an
+        # environment variable, which all subprocesses and all copies of the environment must get.
         keyed = application.queue.options.key_window
         job_file = JobFile(application.queue.uuid) if keyed else None
         step = "run the initializer"
@@ -160,7 +160,7 @@ def _serve(
             if os.getpid() != pid:
                 raise
             # Exit with os._exit(). A normal exit would wait for the application's threads, and the
-            # job would stay in flight until they end.
+            # job's item would stay in flight until they ended.
             try:
                 traceback.print_exc()
             finally:
@@ -245,8 +245,8 @@ def _run_jobs(
             error.with_traceback(None)
         _restore_signals()
         if report is not None:
-            # Free the exceptions before checking the files, because their tracebacks can keep the
-            # failed job's files open.
+            # Free the exceptions before flushing the worker's files, because their tracebacks can
+            # keep the failed job's files open.
             stray_errors.errors.clear()
             if lasting := files.lasting_error() or stream_error:
                 cause = f"{lasting.strerror}: {lasting.filename or 'an output file'}"
@@ -283,7 +283,7 @@ def _report(position: int, error: BaseException) -> Report:
         )
     if stray_errors.UNRETRIEVED_NOTE in vars(error).get("__notes__", ()):
         cause += f" ({stray_errors.UNRETRIEVED_NOTE})"
-    # List the innermost stack frame first, because a long reason is truncated at its end.
+    # List the innermost stack frame first, because the end of a long dead-letter reason is cut off.
     frames = traceback.extract_tb(error.__traceback__)[:0:-1][:20]
     lines = [f"  in {frame.name} at {frame.filename}:{frame.lineno}" for frame in frames]
     kind: Kind = "still_running" if isinstance(error, completion.StillRunning) else "failed"
@@ -297,7 +297,9 @@ def _returncode(error: BaseException | None) -> int:
     while error is not None and id(error) not in seen:
         if isinstance(error, CalledProcessError):
             code = getattr(error, "returncode", 0)
-            return code if isinstance(code, int) else 0  # Another type may not be serializable.
+            # A `returncode` that is not an int may not be serializable in the report to the
+            # supervisor.
+            return code if isinstance(code, int) else 0
         seen.add(id(error))
         error = error.__context__ if error.__cause__ is None else error.__cause__
     return 0
@@ -376,12 +378,13 @@ class _Loop:
         try:
             return self._runner.run(coroutine)
         except (SystemExit, KeyboardInterrupt):
-            # If another task has raised the exception, `coroutine` is still suspended. Cancel the
-            # task that runs `coroutine`, as asyncio.run() does, so that it does not resume during a
-            # later job.
+            # If the SystemExit or KeyboardInterrupt came from another task, `coroutine` is still
+            # suspended. Cancel the task that runs `coroutine`, as asyncio.run() does, so that it
+            # does not resume during a later job.
             loop = self._runner.get_loop()
             for task in asyncio.all_tasks(loop):
-                # Sentry's task factory wraps the coroutine in one that awaits it.
+                # Find the task by following its chain of awaits, because Sentry's task factory
+                # wraps `coroutine` in another coroutine that awaits it.
                 link: Any = task.get_coro()
                 while link is not None and link is not coroutine:
                     link = getattr(link, "cr_await", None)
@@ -471,7 +474,7 @@ def _disregard_termination() -> None:
 
 
 def _restore_signals() -> None:
-    """Disregard the termination signals again if they have been reset to their defaults.
+    """Reinstall _ignore() for each termination signal that has been reset to its default.
 
     When asyncio removes a signal handler, it installs the default instead of the previous handler.
     """

@@ -18,10 +18,10 @@ deadline = math.inf
 
 
 class NeedsRestart(Retry):
-    """A job needs newer code than the pool has loaded.
+    """A job needs newer code than the pool has loaded, such as a Django task added in a deploy.
 
     The job is retried as for `Retry`. However, a pool that runs until its queue is drained stops
-    instead, because it could never finish.
+    instead, because the queue would never become empty.
     """
 
 

@@ -19,7 +19,10 @@ from mpqueue._util import descriptors, linux
 
 
 class JobFile:
-    """Describes the running job of this worker, whose items come from the queue `uuid`."""
+    """An in-memory file that identifies the item that this worker is processing.
+
+    `uuid` is the UUID of the queue that the worker's items come from.
+    """
 
     def __init__(self, uuid: str) -> None:
         self._uuid = uuid
@@ -27,7 +30,9 @@ class JobFile:
         descriptor = linux.anonymous_file("mpqueue-job")
         try:
             os.ftruncate(descriptor, retries.JOB_FILE_SIZE)
-        except OSError:  # `ulimit -f 0` forbids it. Anonymous memory still reaches forked children.
+        except OSError:
+            # `ulimit -f 0` forbids resizing the file. Use anonymous shared memory instead, which
+            # forked children can still read.
             os.close(descriptor)
             descriptor = -1
         else:
@@ -36,7 +41,7 @@ class JobFile:
         retries.running_job = lambda: self._memory[:].decode()
 
     def update(self) -> None:
-        """Write the description of `job.running` to the file."""
+        """Store the queue's UUID and the running job's sequence numbers, or blanks if idle."""
         text = ""
         if job.running:
             text = retries.describe_job(self._uuid, [(job.running[2], job.running[1])])

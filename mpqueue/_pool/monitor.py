@@ -28,7 +28,10 @@ class OutputRelay:
     queue: Queue[Any]
     """The queue that the jobs come from. The supervisor sets it."""
     poll_s = 0.01
-    """The seconds between checks of whether stdout has been read. poll() has no event for that."""
+    """The seconds between checks of whether the output on stdout has been read.
+
+    The supervisor must check repeatedly, because poll() has no event for that.
+    """
 
     @property
     def pending(self) -> bool:
@@ -51,7 +54,7 @@ class OutputRelay:
         """
 
     def separates_jobs(self) -> bool:
-        """Return whether each job needs its own submit() call."""
+        """Return whether the output of each job must be passed to submit() in a separate call."""
         return False
 
     def take(self, signalled: bool) -> Sequence[Item[Any]]:
@@ -63,7 +66,7 @@ class OutputRelay:
         return ()
 
     def announce_stall(self, uuid: str, progress: int) -> None:
-        """Tell the reader of stdout that no item can be acked until it reads more output.
+        """Tell the program that reads stdout that no item can be acked until it reads more.
 
         `uuid` identifies the queue. `progress` is a counter that increases whenever an item enters
         or leaves that queue.
@@ -99,7 +102,7 @@ class Monitor:
         return False
 
     def report(self, text: str, details: str = "") -> None:
-        """Report a failure or a change of state. `details` is a traceback, if there is one."""
+        """Log the message `text`, followed by the traceback `details` if there is one."""
         log.warn("%s", f"{text}\n{details}".rstrip())
 
     def show_failed(self, outputs: Sequence[JobOutput]) -> None:

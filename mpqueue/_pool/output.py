@@ -39,7 +39,8 @@ from mpqueue.exceptions import Reject
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
 _BINARY = (*_BUFFERED, io.FileIO)
 _WRAPPERS = (*_BUFFERED, io.TextIOWrapper)
-_FILE: Any = io.IOBase.__base__  # isinstance() with this base class runs no Python code.
+# The C base class of file objects. isinstance() with this class runs no Python code.
+_FILE: Any = io.IOBase.__base__
 _COMPRESSORS = ("gzip", "bz2", "lzma", "compression")
 # The modules whose file objects are "stateful": they keep part of the file's data in memory and
 # write it when they are closed, so only one process can write such a file.
@@ -130,7 +131,10 @@ def _may_wrap_file(kind: type) -> bool:
 
 
 def _compressed_files(candidates: Iterable[Any]) -> Files:
-    """Return the compressed output files and their wrappers, outermost first."""
+    """Return the compressed output files among `candidates`, including buffering wrappers of them.
+
+    A wrapper, such as a TextIOWrapper, comes before the file that it wraps.
+    """
     found = []
     for file in {id(each): each for each in candidates}.values():
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
@@ -249,8 +253,8 @@ class OpenFiles:
             while self._new:
                 if _needs_flush((reference := self._new.pop())()):
                     self._files.append(reference)
-        # Searching the heap can be slow, so search only at startup, after the first job, and after
-        # a job that may have wrapped a binary file.
+        # Searching the heap can be slow, so search for wrappers such as TextIOWrapper only at
+        # startup, after the first job, and after a job that may have wrapped a binary file.
         if self._has_new_references() or self._flushes <= 2:
             self._find_wrappers()
         self.compressed_path = ""
@@ -279,7 +283,8 @@ class OpenFiles:
         if self._deletions.find():
             # The deleted file may be a scratch file that only a reference cycle keeps open, so
             # collect garbage and check again. The first collection closes discarded archives while
-            # `opened` keeps their underlying files alive. The second closes those files.
+            # the list `opened` keeps their underlying files alive. The second collection closes
+            # those files.
             gc.collect()
             del opened, file
             gc.collect()
@@ -370,7 +375,8 @@ def _write_standard_stream(raw: io.FileIO, unbuffered: bool, data: Any) -> int:
     """
     try:
         if not unbuffered and os.get_blocking(raw.fileno()):
-            # After a partial write, the buffering layer writes the rest.
+            # A single write is enough, because after a partial write the buffering layer writes the
+            # rest.
             return io.FileIO.write(raw, data)
         # A signal or a full stream can cause a partial write, and print() would discard the rest.
         rest = whole = memoryview(data).cast("B")
@@ -378,7 +384,9 @@ def _write_standard_stream(raw: io.FileIO, unbuffered: bool, data: Any) -> int:
             readiness.writable(raw)
         return len(whole)
     except OSError as error:
-        if error.errno:  # A signal handler can raise TimeoutError, which has no error number.
+        # Do not flag an error without an error number, such as a TimeoutError from a signal
+        # handler.
+        if error.errno:
             error.filename, vars(error)["_mpqueue_from_stream"] = raw.name, True
         raise
 
@@ -402,7 +410,8 @@ def _watch(file: Any) -> None:
 
 def _before_implicit_close(file: Any) -> None:
     raw = _raw_of(file)
-    if raw is None:  # The file has been wrapped in a layer that open() does not create.
+    # The application has wrapped the file in an object that open() does not create.
+    if raw is None:
         return
     if _is_regular(raw):
         _record_errors(raw)
@@ -410,7 +419,7 @@ def _before_implicit_close(file: Any) -> None:
 
 
 def _record_errors(file: Any) -> None:
-    """Make the job fail if `file`, which a finalizer is about to close, cannot be written."""
+    """Make the job fail if writing `file` fails while a finalizer is closing it."""
     path, reference = getattr(file, "name", None), weakref.ref(file)
 
     def call(method: Callable[..., Any], *args: Any) -> Any:
@@ -491,15 +500,16 @@ def _disown(file: Any) -> None:
         )
 
     methods: dict[str, Any] = {each: refuse for each in _WRITE_METHODS if hasattr(kind, each)}
-    # Flushing or closing this copy would write the supervisor's pending data a second time.
+    # Make flush() and close() do nothing. In the worker's copy of the file object, they would write
+    # the supervisor's pending data a second time.
     methods |= dict.fromkeys(("flush", "close"), lambda *args: None)
     if kind not in _WRAPPERS:
         file.__class__ = type(name, (kind,), {"__slots__": (), **methods})
         return
     if kind is io.TextIOWrapper and getattr(file.buffer.write, "__name__", "") == "refuse":
-        # A csv.writer keeps a reference to the original write() method, so it bypasses the
-        # replacement. Turn off buffering, so that such a write reaches the layer below and fails
-        # there.
+        # A csv.writer keeps a reference to the file's original write() method, so it bypasses
+        # refuse(). Turn off the text buffering, so that such a write reaches the wrapped file
+        # object and is refused there.
         with contextlib.suppress(OSError):
             file.flush()  # The write fails, which discards the text inherited from the supervisor.
         file.reconfigure(write_through=True)
@@ -548,7 +558,8 @@ def before_fork() -> tuple[Files, list[Any]]:
                 flushed.append(weakref.ref(file))
             elif _is_stream(file):
                 shared.append(file)
-                if readiness.writable(file, timeout=0):  # Do not wait for a full pipe's reader.
+                # Flush only if there is space, so as not to wait for the reader of a full pipe.
+                if readiness.writable(file, timeout=0):
                     file.flush()
     return flushed, sorted(shared, key=lambda file: len(_layers(file)))
 
@@ -620,9 +631,9 @@ def finalize(inherited: Files, needed: object) -> list[str]:
 def _run_finalizers(needed: object) -> list[str]:
     """Run the finalizers of the worker's objects, and then flush the worker's files.
 
-    An object is finalized before the objects that it refers to, because it may still need them.
-    `needed`, stderr and the objects that they refer to are not finalized. Return a description of
-    each failure instead of raising it.
+    An object is finalized before the objects that it refers to, because it may still need them. The
+    caller will still use the object `needed` and stderr, so those two and the objects that they
+    refer to are not finalized. Return a description of each failure instead of raising it.
     """
     seen: set[int] = set()
     _inner_first([needed, sys.stderr], seen)
@@ -683,7 +694,7 @@ def _call_finalizer(each: Any) -> None:
 
 
 def _package(each: Any) -> str:
-    """Return the package that defines an object's finalizer, or "" if it is written in C."""
+    """Return the package that defines an object's `__del__()`, or "" if that method is in C."""
     return (getattr(type(each).__del__, "__module__", None) or "").partition(".")[0]
 
 

@@ -26,7 +26,7 @@ from mpqueue._util import linux
 
 T = TypeVar("T", default=bytes)
 
-GRACE_SECONDS = 30.0  # The same as gunicorn's graceful_timeout.
+GRACE_SECONDS = 30.0  # The default `grace`, which equals gunicorn's graceful_timeout.
 
 
 class WorkerPool(Generic[T]):
@@ -151,8 +151,8 @@ class WorkerPool(Generic[T]):
 
         In the main thread, SIGTERM, SIGINT and SIGHUP start a shutdown, and a second signal kills
         the running jobs. After the shutdown, the signal handler that the application had installed
-        for that signal is called. If there is none, SIGINT raises KeyboardInterrupt, and the other
-        signals raise SystemExit.
+        for that signal is called. If the application had no handler, SIGINT raises
+        KeyboardInterrupt, and the other signals raise SystemExit.
 
         If this process is killed, the workers die with it, and the interrupted run of each job may
         count as an attempt. In a daemon thread, the pool shuts down when the program exits, as if

@@ -70,9 +70,9 @@ _SLOW_SUBPROCESSES = (
 
 @dataclass(frozen=True)
 class WorkerOptions:
-    """How worker processes are started and retired."""
+    """The `multiprocessing` context, the number of workers, and the job limit of each worker."""
 
-    context: Any  # A multiprocessing context.
+    context: Any
     processes: int
     max_tasks: float
 
@@ -93,9 +93,11 @@ class Scheduler(Supervisor):
         self._options = options
         self._slots = [Slot() for _ in range(options.processes)]
         self._workers: list[Worker] = []
-        self._active: dict[Worker, None] = {}  # The workers that have reported or exited.
+        # The workers that have sent a report or exited since the last collect().
+        self._active: dict[Worker, None] = {}
         self._batch_size = 1
-        self._truncations: dict[str, int] = {}  # How many workers have truncated each file.
+        # For each path, the number of workers that opened it with mode "w" during startup.
+        self._truncations: dict[str, int] = {}
         self._reaper: ProcessReaper | None = None
 
     def run(self) -> None:
@@ -174,7 +176,8 @@ class Scheduler(Supervisor):
         """Reduce a worker's batch to the job that is running, and start that job's timeout.
 
         Jobs that have not started return to the queue, finished jobs are settled, and an attempt is
-        counted for the running job. Later batches may be made smaller.
+        counted for the running job. The size of later batches is limited to half the number of jobs
+        that this batch had started, but is at least 1.
         """
         unstarted, ended = worker.recall()
         self.deliveries.release(unstarted)
@@ -233,7 +236,8 @@ class Scheduler(Supervisor):
             elif report.kind == "start_failed":
                 worker.start_failure = report.cause, report.details
                 if worker.slot.has_started:
-                    worker.quit(QUIT_SECONDS)  # _remove() then schedules the next start.
+                    # Once the worker has exited, _remove() schedules the start of its replacement.
+                    worker.quit(QUIT_SECONDS)
                 else:
                     self._start_failed(worker.slot, *worker.start_failure)
             elif report.kind == "compressing":
@@ -249,8 +253,9 @@ class Scheduler(Supervisor):
             elif report.kind == "finished":
                 self._finish_batch(worker)
             # A "signaled" report says that a termination signal reached the worker during a job.
-            # Act on it only if the supervisor has also received a shutdown signal. Otherwise, the
-            # job may have sent the signal itself, and would do so again on every redelivery.
+            # Release the job's item only if the supervisor has also received a shutdown signal.
+            # Otherwise, the job may have sent the signal itself, and would do so again on every
+            # redelivery, so the job counts as successful.
             elif report.kind != "signaled" or self.shutdown.signal:
                 self._ack(worker, report.position)
                 (item,) = worker.take(report.position + 1)
@@ -265,9 +270,9 @@ class Scheduler(Supervisor):
 
     def _ack(self, worker: Worker, end: int) -> None:
         if items := worker.take(end):
-            # Pass on each job's output separately in two cases. First, a job is a retry, perhaps
-            # because the next command in the shell pipeline rejected its output. Another rejection
-            # can then be traced to one job. Second, the output relay requires it.
+            # Submit each job's output separately if the output relay requires that, or if a job is
+            # a retry. The next command in the shell pipeline may have rejected that job's earlier
+            # output, and another rejection can then be traced to a single job.
             retried = self.output.captures and any(item.attempts > 1 for item in items)
             separate = retried or self.output.separates_jobs()
             for part in [[item] for item in items] if separate else [items]:
@@ -302,8 +307,9 @@ class Scheduler(Supervisor):
                 "or session unusable; to avoid this, roll back or reconnect when a job fails"
             )
         elif report.kind == "signaled":
-            # Do not trust the job's success. A subprocess that traps the signal can exit with
-            # status 0 without finishing its work.
+            # Release the item although the handler returned. The shutdown signal may have reached a
+            # subprocess of the job, which can trap the signal and exit with status 0 without
+            # finishing its work.
             self.deliveries.release([item])
             self.monitor.report(
                 f"{describe([item])}: not acked, because the shutdown signal may have interrupted "
@@ -350,7 +356,8 @@ class Scheduler(Supervisor):
                     "top level of a module"
                 )
             )
-        except (EOFError, ConnectionError) as error:  # A fork server exits if fork() fails.
+        except (EOFError, ConnectionError) as error:
+            # A fork server exits if fork() fails, which breaks the connection to it.
             cause = (
                 f"a new worker process or its fork server died ({error}); check stderr for the "
                 "cause"
@@ -360,7 +367,9 @@ class Scheduler(Supervisor):
             cause = f"cannot start a worker process: {error}"
             if error.errno in (errno.EAGAIN, errno.ENOMEM):
                 self._start_failed(slot, cause)
-            else:  # Retrying cannot fix other errors, such as a deleted working directory.
+            else:
+                # Unlike a lack of processes or memory, this error is not temporary. An example is a
+                # deleted working directory.
                 self.stop(WorkerStartError(cause))
 
     def _report_slow_start(self, worker: Worker, now: float) -> None:
@@ -414,11 +423,12 @@ class Scheduler(Supervisor):
             return
         draining = self._is_draining()
         if draining and self.has_role and len(self.queue) <= self.deliveries.left_in_place:
-            # No work is left. Stop here, because dispatch() notices an empty queue only if a worker
-            # is idle.
+            # No work is left, so stop the pool here. dispatch() would not notice the empty queue,
+            # because it reserves items only if a worker is idle.
             self.stop()
         elif self._queue_is_gone() or not self._usable_slots():
-            # Exit, so that a service manager can restart the pool or a standby pool can take over.
+            # Stop with an error, so that a service manager can restart the pool or a standby pool
+            # can take over.
             self.stop(error)
         else:
             delay = START_DELAYS[min(slot.failures, len(START_DELAYS)) - 1]

@@ -20,7 +20,7 @@ from mpqueue._util.signals import DUPLICATE_WINDOW_S, TERMINATING, not_ignored
 
 
 class Shutdown:
-    """Records requests to stop, and makes `fileno()` readable for each.
+    """Records requests to stop a supervisor, and makes `fileno()` readable for each request.
 
     The signals in `wake_on` wake the event loop without requesting a stop.
     """
@@ -63,7 +63,8 @@ class Shutdown:
         self.requested = True
         self.immediate |= immediate
         if self._writer is not None:
-            with suppress(OSError):  # The socket is full or closed.
+            # The socket is full, so the loop will wake anyway, or it is already closed.
+            with suppress(OSError):
                 self._writer.send(b"\0")
 
     def caused(self, code: int) -> bool:
@@ -79,7 +80,7 @@ class Shutdown:
         return self.signal != 0 and code in (-self.signal, 128 + self.signal)
 
     def fileno(self) -> int:
-        """Return the descriptor that the event loop must watch."""
+        """Return the descriptor that becomes readable on a signal or a request to stop."""
         return self._reader.fileno()
 
     def clear(self) -> None:

@@ -98,10 +98,10 @@ def allow_cancellation(task: Any, coroutine: object) -> None:
         if not task.cancelled():
             return
         # `held` starts with the unstarted coroutines that were passed as arguments to `coroutine`.
-        # Add those in the task's local variables, which the traceback of its CancelledError still
-        # refers to. Do not get that exception from task.result(), which raises it only once, so
-        # that the application would no longer receive it. Find it through the garbage collector
-        # instead. It is not found if another task has already received it.
+        # Add those in the task's local variables, whose frames are in the traceback of the task's
+        # CancelledError. Find that exception through the garbage collector. task.result() raises it
+        # only once, so calling result() here would take it away from the application. The search
+        # finds nothing if another task has already received the exception.
         for error in gc.get_referents(task):
             if issubclass(type(error), BaseException):
                 for frame, _ in traceback.walk_tb(error.__traceback__):
@@ -203,7 +203,7 @@ def _collect(message: object, error: object) -> None:
 
 
 def note_unretrieved(error: BaseException) -> None:
-    """Add a note that explains why `error` fails a job whose handler has returned."""
+    """Add a note to `error` that says that no code retrieved it from its task or future."""
     if UNRETRIEVED_NOTE not in vars(error).get("__notes__", ()):
         with contextlib.suppress(AttributeError, TypeError):  # The exception may be immutable.
             error.add_note(UNRETRIEVED_NOTE)

@@ -20,7 +20,8 @@ discarded: list[subprocess.Popen[Any]] = vars(subprocess)["_active"]
 
 The standard library keeps this list so that it can reap them later.
 """
-_earlier_usage: object = None  # The resource usage of the subprocesses at forget_ended().
+# The RUSAGE_CHILDREN totals at the last forget_ended(). They change when a subprocess is reaped.
+_earlier_usage: object = None
 
 
 def wait_for_discarded(earlier: list[subprocess.Popen[Any]]) -> None:
@@ -39,8 +40,9 @@ def wait_for_discarded(earlier: list[subprocess.Popen[Any]]) -> None:
         try:
             process.wait(deadline - time.monotonic())
         except subprocess.TimeoutExpired:
-            # Do not fail the job. The process may be a server that is started on first use, or an
-            # earlier job's process whose Popen object has only now been freed.
+            # Only warn, and do not fail the job. The process may be a server that the handler
+            # starts on first use, or an earlier job's process whose Popen object has only now been
+            # freed.
             log.warn(
                 "subprocess %d was still running %.3g seconds after job %s returned, "
                 "so its work will be lost if this worker crashes or times out. Wait for it with "

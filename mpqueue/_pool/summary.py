@@ -1,4 +1,4 @@
-"""The outcome of a run."""
+"""The job counts and exit status of one run of a supervisor."""
 
 from __future__ import annotations
 

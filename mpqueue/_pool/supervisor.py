@@ -70,7 +70,7 @@ class Child(ABC):
 class Supervisor(ABC):
     """Runs jobs in child processes until it is stopped or the queue is finished."""
 
-    noun = "job"  # The word for a running child in messages.
+    noun = "job"  # The noun in the message "shutting down; waiting for 2 jobs".
     views = False  # Whether item bodies are delivered as memoryviews instead of bytes.
     deliveries: Deliveries  # Set when this process becomes the queue's consumer.
 
@@ -101,11 +101,11 @@ class Supervisor(ABC):
 
     @abstractmethod
     def busy(self) -> Collection[Child]:
-        """Return the children that the supervisor has to wait for."""
+        """Return the child processes that have unfinished jobs."""
 
     @abstractmethod
     def collect(self) -> None:
-        """Settle the items whose outcome is known."""
+        """Read the outcomes of the children's jobs, and settle the items of the finished ones."""
 
     @abstractmethod
     def dispatch(self) -> bool:
@@ -124,14 +124,14 @@ class Supervisor(ABC):
         """End all children, and release any items that they still have."""
 
     def finish(self) -> None:  # noqa: B027
-        """Do any final work after the consumer was closed. Signals are still handled."""
+        """Let a subclass do final work after the consumer is closed, while signals are handled."""
 
     def ready(self) -> bool:
         """Return whether jobs can be started. The consumer is not opened until they can."""
         return True
 
     def next_deadline(self) -> float:
-        """Return the monotonic time at which the loop must wake up."""
+        """Return the earliest monotonic time at which a child needs attention, as for a timeout."""
         return min((child.deadline for child in self.busy()), default=math.inf)
 
     def run(self) -> None:
@@ -183,7 +183,7 @@ class Supervisor(ABC):
             if self.deliveries.left_in_place:
                 # The supervisor is consuming a dead-letter queue, and items that failed again stay
                 # in flight. Sealing the queue does not wake a consumer that has items in flight, so
-                # check for a seal periodically.
+                # check periodically whether the queue is sealed.
                 wake_at = min(wake_at, now + _STALL_POLL_S)
         if not self._renice_children():
             wake_at = min(wake_at, now + linux.RENICE_INTERVAL_S)
@@ -240,7 +240,7 @@ class Supervisor(ABC):
             # During a shutdown, let the puts keep waiting. Raising Full would cost the job an
             # attempt, whereas stopping it at the end of the grace period costs none.
             return False
-        # If stats() fails, ignore the error. The job's own put will report it.
+        # Ignore an error from reading the queue's statistics. The job's own put will report it.
         with contextlib.suppress(MpqueueError):
             stats, busy = self.queue._quick_stats(), self.busy()
             progress = progress_of(stats)
@@ -248,7 +248,8 @@ class Supervisor(ABC):
             can_start = has_spare and self._expects_item(stats)
             can_ack = stats.reserved_items > self.blocked_items()
             if not (can_start or can_ack) and all(each.blocked_at == progress for each in busy):
-                # Refuse only one put. Its job may now end and free space for the others.
+                # Refuse only one put, by forgetting all "blocked" reports. The job whose put is
+                # refused may now end and free space for the other jobs.
                 for each in busy:
                     each.blocked_at = None
                 return True
@@ -266,7 +267,8 @@ class Supervisor(ABC):
         """
         if not self.deliveries.ack_after_output(self.shutdown.requested) or self.shutdown.immediate:
             return False
-        # The grace period does not apply to a run that ended because the queue was drained.
+        # The grace period limits this wait only after a shutdown request or an error. If the run
+        # ended because the queue was drained, wait without a limit.
         if self.policy.grace is None or not (self.shutdown.requested or self.error):
             return True
         self.stopped_at = min(self.stopped_at, now)

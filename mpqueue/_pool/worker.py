@@ -150,7 +150,7 @@ class Worker(Child):
         self.quitting = False
         """Whether the process has been told to quit."""
         self.exit_failure: str | None = None
-        """The errors of the worker's cleanup at exit, or "". None until the worker reports them."""
+        """The failures of the worker's cleanup at exit, or "" if none. None until it reports."""
         self.compressed_file = ""
         """The path of a compressed file that a successful job left open, or ""."""
         self.lingering = False
@@ -173,12 +173,12 @@ class Worker(Child):
         self.items = []
         """The items of the current batch that are not settled yet, in order."""
         self.first = 0
-        """The number of jobs that have finished and been removed from the start of the batch."""
+        """The position of `items[0]` in the batch: the number of items that take() has removed."""
         self.working = False
         """Whether the process has a batch that it has not yet reported as finished."""
         self.sent_at = 0.0
         self.recalled = False
-        """Whether the jobs that had not started were taken out of the batch."""
+        """Whether recall() has taken back the current batch's unstarted jobs."""
 
     @property
     def idle(self) -> bool:
@@ -194,7 +194,7 @@ class Worker(Child):
         self.working, self.recalled, self.sent_at = True, False, time.monotonic()
 
     def take(self, end: int) -> list[Item[Any]]:
-        """Remove and return the remaining jobs whose position in the batch is below `end`."""
+        """Remove and return the items of the jobs whose position in the batch is below `end`."""
         number = max(0, end - self.first)
         taken, self.items = self.items[:number], self.items[number:]
         self.first += len(taken)

@@ -50,11 +50,11 @@ class Offsets:
         self.ancestors = read_meta(self._path)[0].previous_uuids
         """The UUID and last epoch of each queue that this one was copied from, oldest first."""
         self.first_epoch = self.ancestors[-1][1] + 1 if self.ancestors else 0
-        """The first epoch whose item IDs have this queue's UUID, or 0 if it is not a copy."""
+        """The first epoch whose item IDs have this queue's UUID. It is 0 without `ancestors`."""
 
     @cached_property
     def epoch_first_seq(self) -> int:
-        """The first sequence number of the current epoch, or 0 if it is unknown."""
+        """The first sequence number of the queue's current epoch, or 0 if it is unknown."""
         control = read_control(self._path, read_meta(self._path)[0])
         return control.values["epoch_first_seq"] if control and control.current else 0
 
@@ -63,7 +63,10 @@ class Offsets:
         return item._epoch, item.seq
 
     def is_own(self, item: Item[Any]) -> bool:
-        """Return whether the item was put into this queue and was never moved to the tail."""
+        """Return whether the item was first put into this queue, and was never moved to the tail.
+
+        The result is false for an item that was put before the queue was copied or restored.
+        """
         return item.id.startswith(self._uuid) and item.id.endswith(f":{item.seq}")
 
 
@@ -91,7 +94,8 @@ class Sequencer:
         # The highest sequence number that a batch left out during an earlier connection to the
         # sink. For example, a batch of items 5 and 7 leaves out item 6.
         self._passed = 0
-        self._returned = _NO_OFFSET  # The last offset that in_order() returned on this connection.
+        # The offset of the last item that in_order() returned since the sink was last connected.
+        self._returned = _NO_OFFSET
         # The latest error that prevented moving or dead-lettering an item for lack of space.
         self._no_space: Full | NoSpace | None = None
         # Whether `in_order()` has returned an item, or an item was moved or dead-lettered, since
@@ -100,7 +104,8 @@ class Sequencer:
         # The body size and the error of the last move that failed in the current batch.
         self._failed_move: tuple[int, Full | NoSpace] | None = None
         # If the last attempt to dead-letter an item failed, this is the item's body size and a
-        # time.monotonic() deadline. Until then, items of at least that size are not retried.
+        # time.monotonic() deadline. Until then, no attempt is made to dead-letter an earlier
+        # rejected item of at least that size.
         self._failed_reject = 0, 0.0
         self._warned: set[str] = set()
         # The sink's reason for rejecting each item that awaits dead-lettering, by sequence number.
@@ -164,10 +169,11 @@ class Sequencer:
         return True
 
     def _was_passed_over(self, item: Item[Any]) -> bool:
-        """Return whether an earlier connection may have sent later items without sending this one.
+        """Return whether an earlier connection to the sink may have passed over this item.
 
-        Such an item must not be sent under its old offset. A server that has the later items would
-        appear to have this one too (I5).
+        To pass over an item is to send later items without it. Such an item must not be sent under
+        its old offset, because a server that has the later items would appear to have this one too
+        (I5).
         """
         # Only two kinds of items can be delivered after a batch has left them out: a delayed item,
         # and an item that was acked without being sent but whose ack a power cut undid. A power cut
@@ -208,7 +214,10 @@ class Sequencer:
         return self._failed_move[1]
 
     def reject(self, item: Item[Any], reason: str) -> bool:
-        """Dead-letter an item and return True. Without space, postpone it and return False."""
+        """Dead-letter an item and return True.
+
+        If there is no space for the dead letter, have the item redelivered later and return False.
+        """
         try:
             item.dead_letter(reason)
         except (Full, NoSpace) as error:
@@ -224,8 +233,9 @@ class Sequencer:
     def _retry_rejected(self, item: Item[Any]) -> bool:
         """Return whether an item was rejected earlier, and if so, try to dead-letter it again.
 
-        A failed attempt is slow, so retrying every item could leave no time for sending. For a
-        short time after a failure, only smaller items are tried, and the others are postponed.
+        A failed dead-lettering is slow, so retrying it for every item could leave no time for
+        sending. For a short time after a failure, only items smaller than the one that failed are
+        tried, and the others are postponed.
         """
         reason = self._reasons.get(item.seq)
         if reason is None and (item.seq > self.rejected_up_to or _is_delayed(item)):

@@ -14,7 +14,7 @@ class Backoff:
         self.reset()
 
     def reset(self) -> None:
-        """Return to the initial bound, typically after a success."""
+        """Lower the bound on the next delay to `first_s` again, typically after a success."""
         self._bound = self._first
 
     def next(self) -> float:

@@ -58,10 +58,10 @@ class Listener:
         return f"{self._name}:{os.urandom(8).hex()}".encode()
 
     def answer(self, refuses: Callable[[bytes, int], bool]) -> None:
-        """Read one message from a command whose put is blocked, and reply whether it must fail.
+        """Read one message from a blocked command, and reply whether its put must fail.
 
-        The function `refuses` decides. It receives the command's address and the `progress` value
-        that the command passed to is_deadlocked().
+        The put must fail if `refuses` returns true. Its arguments are the command's address (from
+        new_address()) and the `progress` value that the command passed to is_deadlocked().
         """
         assert self.socket is not None
         with contextlib.suppress(OSError):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Deferral:
-    """The state that a signal handler shares with the code that it can interrupt.
+    """Lets code ask a signal handler to postpone its exception until end() is called.
 
     Attributes:
         is_active: Whether the handler should store its exception in `pending` instead of raising.

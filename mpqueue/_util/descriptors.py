@@ -112,7 +112,7 @@ def inherit_access(fd: int, model: os.stat_result) -> None:
 
 
 def stat_first(*paths: str) -> os.stat_result | None:
-    """Return the status of the first of `paths` that exists, or None."""
+    """Return `os.stat()` of the first of `paths` that exists, or None."""
     for path in paths:
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             return os.stat(path)
@@ -196,9 +196,9 @@ class Descriptor:
         """Return the descriptor's number, or raise OSError if any code has closed it.
 
         If `lock()` was called before a fork, the child does not inherit the lock, so in the child
-        this method tries to take it. If that fails while the parent is alive, the parent presumably
-        holds the lock, and the call succeeds. If the parent has exited, an unrelated process holds
-        the lock, and BlockingIOError is raised.
+        this method tries to take it. If the lock is busy and the parent is alive, the parent
+        presumably holds it, and the call succeeds. If the lock is busy but the parent has exited,
+        an unrelated process holds it, and BlockingIOError is raised.
         """
         if self.closed or self.lost:
             who = "" if self.closed else " by other code in this process"

@@ -2,7 +2,7 @@
 
 import math
 
-MIN_POLL_S = 0.01  # A loop that polls much more often than this keeps a CPU core busy.
+MIN_POLL_S = 0.01  # The shortest polling interval. A much shorter one would keep a CPU core busy.
 
 
 def as_seconds(value: float) -> float:

@@ -19,7 +19,7 @@ _warned = False
 
 
 def sleeper() -> Callable[[float], None] | None:
-    """Return a sleep function that switches greenlets, or None if the wait must block."""
+    """Return a sleep function that lets other greenlets run, or None to block the whole thread."""
     global _warned
     monkey, hubs = sys.modules.get("gevent.monkey"), sys.modules.get("gevent._hub_local")
     if monkey is None or hubs is None or not monkey.is_module_patched("time"):

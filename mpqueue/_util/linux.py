@@ -49,7 +49,7 @@ class Process(NamedTuple):
 
 
 def process(pid: int) -> Process | None:
-    """Return the status of a process, or None if it cannot be read."""
+    """Return the fields of a process's /proc/PID/stat, or None if that file cannot be read."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
         parent, group, session = int(fields[1]), int(fields[2]), int(fields[3])
@@ -76,7 +76,7 @@ def pid_was_reused(pid: int, start_time: int) -> bool:
 
 
 def processes() -> Iterator[Process]:
-    """Yield the status of every visible process."""
+    """Yield a Process for every process that is visible in /proc."""
     return filter(None, map(process, _pids()))
 
 
@@ -318,7 +318,7 @@ def is_abandoned(descriptor: int) -> bool:
     if fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_RDWR | os.O_TMPFILE):
         return False
     path = descriptor_path(descriptor)
-    if not path.endswith(" (deleted)"):  # Some filesystems report no links for any file.
+    if not path.endswith(" (deleted)"):  # On some filesystems, the link count is always 0.
         return False
     for link in glob.iglob("/proc/[0-9]*/fd/*"):
         with contextlib.suppress(OSError):  # The descriptor may have been closed meanwhile.
@@ -379,7 +379,7 @@ def has_other_writer(descriptor: int) -> bool:
         replace(os.O_RDONLY)
         take_read_lease(descriptor)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except BlockingIOError:  # Network filesystems also refuse leases for other reasons.
+    except BlockingIOError:  # Network filesystems can refuse a lease even without a writer.
         return not filesystem(Path(descriptor_path(descriptor)).parent).startswith(_NETWORKED)
     except OSError:
         pass

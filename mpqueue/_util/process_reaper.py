@@ -74,7 +74,7 @@ class ProcessReaper:
     """Controls a helper process that kills the registered sessions if this process dies."""
 
     def __init__(self) -> None:
-        """Start the reaper in its own session, out of reach of signals to the consumer's group."""
+        """Start the reaper in its own session, so that signals to this process group miss it."""
         if getattr(sys, "frozen", False):  # sys.executable would start the application again.
             raise RuntimeError(
                 f"cannot supervise a command, because {sys.executable} is a frozen program and not "

@@ -24,7 +24,7 @@ from mpqueue.exceptions import MpqueueError
 
 
 def load(path: Path) -> list[Any]:
-    """Return the saved rows, or an empty list if the file is missing or unreadable."""
+    """Return the list that save() wrote, or an empty list if the file is missing or unreadable."""
     try:
         return list(json.loads(zlib.decompress(read_file(path))))
     except (MpqueueError, OSError, ValueError, zlib.error):
@@ -46,7 +46,7 @@ def reserve(path: Path, size: int) -> None:
 
 
 def save(path: Path, rows: list[Any]) -> None:
-    """Overwrite the file in place, or delete it if the write fails."""
+    """Overwrite the file in place with the list `rows`. Delete the file if the write fails."""
     with contextlib.suppress(OSError):
         with _open(path) as file:
             file.write(zlib.compress(json.dumps(rows).encode()))

@@ -291,7 +291,7 @@ class AsyncConsumer(Generic[T]):
             for item in _as_list(future.result()):
                 item._unreserve()
         elif isinstance(error, Corrupt):
-            # A data loss is reported only once, so pass the error to another task.
+            # The consumer raises Corrupt only once per loss, so pass the error to another task.
             for other in self._waiters:
                 if not other.done():
                     other.set_exception(error)
@@ -334,7 +334,8 @@ class AsyncConsumer(Generic[T]):
         self._threads.check_process()
         loop = asyncio.get_running_loop()
         if self._loop is None:
-            self._fd = self.consumer.fileno()  # If this fails, the next call must try again.
+            # Set `_loop` only after fileno() has succeeded, so that a later call retries a failure.
+            self._fd = self.consumer.fileno()
             self._loop = loop
         elif self._loop is not loop:
             raise RuntimeError(
@@ -357,11 +358,11 @@ class AsyncConsumer(Generic[T]):
         self._stall_timer = None
         if self._waiters and not self.closed:
             self._watch()
-            with contextlib.suppress(MpqueueError, OSError):  # A reserve reports these errors.
+            with contextlib.suppress(MpqueueError, OSError):  # Leave these for a reserve to raise.
                 self._queue._reserve_blocked(blocks_thread=False)
 
     def _unwatch(self) -> None:
-        """Make the event loop stop watching the consumer. Never call this in a forked child."""
+        """Stop watching the consumer's descriptor. Never call this in a forked child."""
         if self._watched and self._loop is not None and not self._loop.is_closed():
             self._loop.remove_reader(self._fd)
         self._watched = False
@@ -369,7 +370,7 @@ class AsyncConsumer(Generic[T]):
     # ---- settling
 
     def _acks_wait(self) -> bool:
-        """Return whether every ack waits for the disk. The durability can change at any time."""
+        """Return whether the queue's current durability policy makes each ack wait for the disk."""
         return self._consumer is not None and self._consumer._acks_wait()
 
     async def ack(self, item: Item[T], *, durable: bool = False) -> None:

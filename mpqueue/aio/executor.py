@@ -1,7 +1,7 @@
 """The thread pool in which an AsyncQueue runs blocking calls.
 
-The interpreter joins pool threads at exit, so no job may block indefinitely. Long waits are split
-into jobs of at most `WAIT_INTERVAL` seconds.
+The interpreter joins pool threads at exit, so no call may block indefinitely. Long waits are split
+into calls of at most `WAIT_INTERVAL` seconds.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ R = TypeVar("R")
 
 THREADS = 4
 WAIT_INTERVAL = 0.25
-"""The maximum number of seconds that one job waits for free space or for another consumer."""
+"""The most seconds that one call in a pool thread waits for free space or the consumer role."""
 
 
 class ThreadPool:
@@ -95,7 +95,7 @@ class ThreadPool:
             raise self.fork_error()
 
     def end(self) -> None:
-        """Shut down the pool without waiting. Jobs that were already submitted still run."""
+        """Shut down the pool without waiting. Calls that were already submitted still run."""
         self._pool.shutdown(wait=False)
 
 
@@ -128,7 +128,7 @@ class CloseJob:
             raise error
 
     def _run(self) -> None:
-        with self._running:  # A job started from an earlier event loop may still be running.
+        with self._running:  # A _run() that an earlier event loop started may still be running.
             if not self.done:
                 try:
                     self._function()
@@ -138,7 +138,7 @@ class CloseJob:
 
 
 def deadline_of(timeout: float | None) -> float | None:
-    """Return the loop time at which `timeout` expires, or None if it is None or at least 1e9."""
+    """Return the loop time at which `timeout` expires, or None if `timeout` is None or >= 1e9."""
     if timeout is None:
         return None
     check_timeout(timeout)

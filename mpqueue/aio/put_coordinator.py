@@ -60,7 +60,7 @@ class Turn:
 
 
 class PutCoordinator:
-    """The state shared by the puts of one event loop."""
+    """Orders one event loop's waiting puts on an AsyncQueue, and combines their flushes."""
 
     def __init__(self, queue: Queue[Any], threads: ThreadPool) -> None:
         self.loop = asyncio.get_running_loop()
@@ -70,11 +70,11 @@ class PutCoordinator:
         # The puts that _review() has yet to examine. Examining every put after each change would
         # take quadratic time.
         self._unreviewed: OrderedDict[Turn, None] = OrderedDict()
-        self._overtaking: Turn | None = None  # The put that is trying to overtake the first one.
+        self._overtaking: Turn | None = None  # The put that is trying to pass the first in line.
         # The smallest put that has found no space since the first put in line last tried. _review()
         # skips puts that are at least as large, because they would not fit either.
         self._smallest: Turn | None = None
-        self._stalled = False  # Whether the first put has failed to write more than once.
+        self._stalled = False  # Whether the first put in line has been blocked at least twice.
         self._review_scheduled = False
         self._deadlocked_since: float | None = None
         self._queue = queue
@@ -85,7 +85,7 @@ class PutCoordinator:
 
     @property
     def first(self) -> Turn:
-        """The put that has waited longest."""
+        """The first put in line, which has waited longest."""
         return next(iter(self.turns))
 
     def join(self, turn: Turn) -> None:

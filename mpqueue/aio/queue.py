@@ -62,8 +62,8 @@ class AsyncQueue(Generic[T]):
         self.queue: Queue[T] = queue
         self._threads = ThreadPool(queue.path)
         self._close_job = CloseJob(self._threads, queue.close)
-        # Each event loop has a coordinator, which its unfinished puts keep alive. The most recently
-        # used one is also cached.
+        # The PutCoordinator of each event loop, which only that loop's unfinished puts keep alive.
+        # `_coordinator` also keeps the most recently used one.
         self._coordinators = weakref.WeakValueDictionary[object, PutCoordinator]()
         self._coordinator: PutCoordinator | None = None
         self._consumers: weakref.WeakSet[AsyncConsumer[T]] = weakref.WeakSet()
@@ -307,7 +307,7 @@ class AsyncQueue(Generic[T]):
 
         def leave(finished: asyncio.Future[R] | None) -> None:
             if finished is not None:
-                finished.exception()  # Keep asyncio from logging the error of a canceled put.
+                finished.exception()  # Retrieve any error, or asyncio would log it as unhandled.
             coordinator.leave(turn)
 
         try:
@@ -346,8 +346,8 @@ class AsyncQueue(Generic[T]):
                 wait = next_wait(turn.deadline) if turn is coordinator.first else 0.0
         finally:
             if job is not None and not job.done():
-                # The thread may still add the item, so make later puts wait until the thread ends.
-                # Otherwise their items could overtake this one.
+                # This put was interrupted, but its thread may still add the item. Keep its place in
+                # line until `job` ends, or the items of later puts could overtake this one.
                 job.add_done_callback(leave)
             else:
                 leave(job)
@@ -443,7 +443,7 @@ class AsyncQueue(Generic[T]):
             return
         try:
             # A consumer that is still waiting for the consumer role counts as `closed`, so it sorts
-            # first. Close it before the active consumer, or it could take over the role.
+            # first. If the active consumer were closed first, the waiting one could take the role.
             for consumer in sorted(self._consumers, key=lambda each: not each.closed):
                 await consumer.close()
             await self._wait_for_earlier_puts()

@@ -79,11 +79,12 @@ _UNITS = "Write times as 50ms, 10s, 5m, 1h or 7d, and sizes as 64K, 16M or 1G."
 class _StoreOnce(argparse._StoreAction):
     """Stores an option's value, and refuses a second one, which would silently replace the first.
 
-    An option that takes a count, a size, a time or one of a fixed set of choices may be repeated,
-    and its last value wins. This lets a user override an option that a wrapper script passes.
+    As an exception, an option that takes a count, a size, a time or one of a fixed set of choices
+    may be repeated, and its last value wins. This lets a user override an option that a wrapper
+    script passes.
 
-    Two values are refused for any path argument. An empty string would select the default path or
-    the current directory. "-" would name a file, although the user probably means stdin or stdout.
+    A path argument must not be "" or "-". An empty string would select the default path or the
+    current directory. "-" would name a file, although the user probably means stdin or stdout.
     """
 
     def __call__(self, parser: Any, namespace: Any, value: Any, option: str | None = None) -> None:
@@ -117,7 +118,9 @@ class Parser(argparse.ArgumentParser):
         self.examples = ""
         self.runs_command = False
         self.given: set[argparse.Action] = set()
-        self._hidden: set[str] = set()  # The values of unknown or abbreviated options.
+        # The values of unknown or abbreviated options. They may be secrets, so no message may show
+        # them.
+        self._hidden: set[str] = set()
         self.register("action", None, _StoreOnce)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
@@ -277,7 +280,8 @@ class _Print(argparse.Action):
 def _completion_script(shell: str) -> str:
     import shtab
 
-    # The word after "--" is a command name, and later words are file names.
+    # Shell completion for `exec`: complete the word after "--" as a command name, and later words
+    # as file names.
     command_or_file: dict[str, Any] = {
         "bash": "_mpqueue_command_or_file",
         "zsh": r"{if [[ \$words[CURRENT-1] = -- ]]; then _command_names -e; else _files; fi}",
@@ -313,8 +317,10 @@ def _man_page() -> str:
     )
     parser = build_parser()
     for child in parser.subcommands.values():
-        child.description = None  # The page already shows the summary, which has the same text.
-        child.usage = " ".join(child.format_usage().split()[1:])  # Let man wrap the line.
+        # The man page already shows the subcommand's summary, which has the same text.
+        child.description = None
+        # Put the usage on one line, so that man(1) wraps it.
+        child.usage = " ".join(child.format_usage().split()[1:])
     page = Manpage(parser, format="single-commands-section")
     page.source, page.manual = f"mpqueue {mpqueue.__version__}", "User Commands"
     page.description = "durable multi-process queue"

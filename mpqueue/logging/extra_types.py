@@ -135,7 +135,8 @@ def restore(value: Any, description: Any) -> Any:
                 return _find_enum(module, kind).__members__[member]
             case str(), str():
                 parsed = _SCALARS[description][1](value)
-                # A subclass may have more detail than the parser keeps, such as nanoseconds.
+                # Keep the string if parsing it loses information, such as the nanoseconds that a
+                # subclass of datetime may have.
                 return parsed if description == "float" or str(parsed) == value else value
             case str(), ["object", dict(attributes), types]:
                 vars(text := _Object(value)).update(restore(attributes, types))

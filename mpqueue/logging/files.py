@@ -58,7 +58,8 @@ def roll_over(handler: Any, call: partial[Any]) -> Any:
         # each retry of a record that is larger than maxBytes.
         if standard and not _size(path) and handler.stream and not handler.stream.tell():
             return None
-        # A subclass with its own naming scheme may reject these names or have a huge backupCount.
+        # List the file names of the backups. A subclass with its own naming scheme may raise an
+        # exception for these names, or have a huge backupCount.
         with contextlib.suppress(Exception):
             count = handler.backupCount if standard else min(handler.backupCount, 1000)
             names = [handler.rotation_filename(f"{path}.{i + 1}") for i in range(count)]
@@ -99,7 +100,9 @@ def _postpone(handler: Any, due: float | None, in_place: bool) -> None:
         growth, until = sys.maxsize, handler.rolloverAt
     growth = int(getattr(handler, "maxBytes", 0) or growth) if in_place else 0
     setattr(handler, _POSTPONED, (range(size, size + max(growth, 1)), until))
-    with contextlib.suppress(Exception):  # The stream may be closed, or belong to a moved file.
+    # Close or reopen the handler's stream, because the rollover may have moved its file. Ignore
+    # errors, because the stream may already be closed.
+    with contextlib.suppress(Exception):
         if "a" not in handler.mode:  # In any other mode, reopening would truncate the file.
             reopen(handler)
         elif stream := handler.stream:
@@ -113,7 +116,10 @@ def is_rollover_error(error: BaseException) -> bool:
 
 
 def rotate(call: Callable[[str, str], Any], source: str, dest: str) -> Any:
-    """Run `call`, which is a handler's rotate(), and delete its incomplete copy if it fails."""
+    """Run `call`, a handler's rotate(). If it fails, delete any partial copy at `dest`.
+
+    Nothing is deleted if `dest` existed before the call, or if `source` is no longer intact.
+    """
     before, existed = _status(source), lexists(dest)
     try:
         return call(source, dest)
@@ -158,12 +164,16 @@ def start_line(handler: Any) -> None:
 
 
 def _terminate(stream: Any, terminator: str) -> None:
-    """Write `terminator` to an uncompressed text file, unless it is empty or ends with one."""
+    """Append `terminator` to the stream's file, unless the file is empty or already ends with it.
+
+    Do nothing unless `stream` is an open, uncompressed text file.
+    """
     buffer = getattr(stream, "buffer", None)
     if not isinstance(getattr(buffer, "raw", buffer), io.FileIO) or stream.closed:
         return
     stream.flush()  # The buffer may hold the rest of the line.
-    path = linux.descriptor_link(stream.fileno())  # The stream itself is not open for reading.
+    # Get a path with which to read the file, because the stream is open only for writing.
+    path = linux.descriptor_link(stream.fileno())
     if not (terminator and _size(path)):
         return
     end = terminator[-1].encode(stream.encoding).removeprefix("".encode(stream.encoding))
@@ -184,7 +194,8 @@ def is_deleted(handler: Any) -> bool:
         return False
     try:
         _, _, links = file_status(fd := handler.stream.fileno())
-        # A path such as /dev/stdout can still lead to a file that has no links.
+        # A file without links was deleted. Return False anyway if the handler's path still leads to
+        # that file, as /dev/stdout can, because reopening the path would not help.
         return not (links or os.path.samestat(os.fstat(fd), os.stat(handler.baseFilename)))
     except (AttributeError, ValueError, OSError) as error:  # The handler may have no open file.
         return isinstance(error, FileNotFoundError)

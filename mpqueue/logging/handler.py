@@ -101,7 +101,8 @@ class QueueHandler(logging.handlers.QueueHandler):
         self._process = process_key()
         self.dropped = self._unreported_drops = 0
         self._causes: dict[type, str] = {}  # A description of each kind of unreported failure.
-        self._notice_at = 0.0  # The monotonic time at which the rate limit on warnings ends.
+        # The monotonic time until which "records were dropped" warnings are rate-limited.
+        self._notice_at = 0.0
 
     @property
     def listener(self) -> logging.handlers.QueueListener | None:
@@ -235,7 +236,9 @@ class QueueHandler(logging.handlers.QueueHandler):
                 # records may have been left in the original queue.
                 raise
             with self.lock:
-                if self.queue is queue:  # Copying a handle reopens the queue.
+                # Copying a handle reopens the queue. Skip that if another thread has already done
+                # it.
+                if self.queue is queue:
                     self.queue = copy.copy(queue)
 
     def _is_listener_thread(self) -> bool:
@@ -318,12 +321,13 @@ class QueueHandler(logging.handlers.QueueHandler):
                 raise
             records.print_to_stderr(warning)
         with self.lock:
-            if not self._unreported_drops:  # Another thread may have dropped a record meanwhile.
+            # Keep the causes if another thread has dropped a record since the warning was composed.
+            if not self._unreported_drops:
                 self._causes = {}
         self._notice_at = time.monotonic() + _NOTICE_INTERVAL_S
 
     def _after_fork(self) -> None:
-        """Reset the counters, which a forked child must not inherit, and reattach to the queue."""
+        """In a forked child, reset the parent's drop counts and reattach to the queue."""
         with self.lock:
             if self._process == process_key():
                 return
@@ -347,9 +351,9 @@ class QueueHandler(logging.handlers.QueueHandler):
             self.queue.flush()
 
     def close(self) -> None:
-        """Report any remaining drops, and close the queue if the handler opened it.
+        """Report the dropped records that were not reported yet, and close the handler.
 
-        A later record opens the queue again.
+        The queue is closed only if the handler opened it. A later record then opens it again.
         """
         try:
             if self._process == process_key():
@@ -370,7 +374,10 @@ def _describe(error: Exception, path: str) -> str:
 
 
 def _close_if_replaced(queue: mpqueue.Queue) -> bool:
-    """Close the handle if another queue is at its path, and return whether it is closed."""
+    """Close the handle `queue` if its path now leads to another queue.
+
+    Return whether the handle is closed.
+    """
     try:
         queue._check_path()
     except (mpqueue.QueueRemoved, mpqueue.Closed):

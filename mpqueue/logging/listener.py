@@ -90,7 +90,7 @@ class QueueListener(logging.handlers.QueueListener):
     During an outage, the failed handler is retried indefinitely while the others continue.
     If so many records wait for it that the other handlers get no new ones, the waiting records are
     dead-lettered until it recovers. A record that is itself unwritable, for example because it is
-    too long or lacks a field of the format, is dead-lettered after `max_attempts` attempts and
+    too long or lacks a formatter's field, is dead-lettered after `max_attempts` attempts and
     reported to the handlers. If an item is not a log record, the handlers instead receive an ERROR
     record from the logger `mpqueue.logging` that quotes its body.
 
@@ -178,9 +178,10 @@ class QueueListener(logging.handlers.QueueListener):
             on_failure.pop_all()
 
     def _reset_state(self, queue: mpqueue.Queue) -> None:
-        """Initialize the state for a new thread, and load the previous listener's progress.
+        """Initialize the attributes that a new listener thread uses.
 
-        Also reserve disk space, if possible, in which to save this listener's progress.
+        This includes loading the progress file, which says which handlers have already written each
+        unacked record. If possible, disk space is reserved for that file.
         """
         self._process = process_key()
         monkey = sys.modules.get("gevent.monkey")
@@ -194,9 +195,10 @@ class QueueListener(logging.handlers.QueueListener):
         # Which handlers have already written each record that was returned to the queue. The key is
         # the item's sequence number and put time.
         self._progress: dict[tuple[int, float], Write] = {}
-        # The records that a failing handler could not write when the previous listener stopped (the
-        # oldest one for each handler). Each value is the time at which a listener first stopped at
-        # that record, and the queue's `items_dropped` at that time.
+        # The records at which the previous listener's failing handlers were stuck, by `_key()`.
+        # There is one for each such handler: its oldest unwritten record. Each value is a pair: the
+        # Unix time at which a listener first stopped at that record, and the queue's
+        # `items_dropped` at that time.
         self._outages: dict[tuple[int, float], list[Any]] = {}
         # The items for which an attempt was counted in case a handler crashes the process.
         # _commit() undoes those counts after it has flushed the handlers.
@@ -207,7 +209,9 @@ class QueueListener(logging.handlers.QueueListener):
         # killed for reasons unrelated to the record.
         self._max_crashes = (queue.options.max_attempts or math.inf) + 1
         self._reported_backlog = False
-        self._overflowing: list[Output] = []  # The failed handlers that blocked a working one.
+        # The failing handlers whose backlogs are dead-lettered because they block a working
+        # handler.
+        self._overflowing: list[Output] = []
         # An earlier value of the queue's `items_dropped`, which serves as a baseline. If the
         # current count is higher, producers are dropping records. The baseline is updated when the
         # handlers in `_overflowing` recover.
@@ -309,7 +313,8 @@ class QueueListener(logging.handlers.QueueListener):
                 # unacked. If the retries above have just ended that pause, run the loop again to
                 # read the remaining records.
                 return
-            # A handler can be slow to fail, so give new records as much time as the retries took.
+            # Retries can be slow, as when a connection times out. Keep them from starving new
+            # records by allowing as much time for reading as the retries just took.
             now = time.monotonic()
             read_until = now + (now - started)
             due = [each.retry_at - now for each in self._outputs() if each.backlog]
@@ -334,7 +339,7 @@ class QueueListener(logging.handlers.QueueListener):
         If the queue is full or too many records are unsettled, report that once per outage. If a
         working handler also gets no new records as a result, dead-letter records from the backlog.
 
-        `busy` is true if the listener is still reading new records, in which case it is not
+        `busy` is true if the listener is still reading new records, which shows that it is not
         blocked. If `stopping` is true, the whole backlog is dead-lettered, not one batch at a time.
         """
         failed = []
@@ -490,7 +495,8 @@ class QueueListener(logging.handlers.QueueListener):
             elif delivery.item is None:
                 self._release(delivery)
             elif not self._dead_letter(delivery, delivery.error):
-                self._release(delivery, _NO_SPACE_RETRY_S)  # Later acks may free some space.
+                # The dead-letter queue may lack space. Retry later, when acks may have freed some.
+                self._release(delivery, _NO_SPACE_RETRY_S)
         self._consumer.ack_many(items)
 
     def _retry(self, output: Output, stopping: bool) -> None:
@@ -508,8 +514,8 @@ class QueueListener(logging.handlers.QueueListener):
         deadline = time.monotonic() + BATCH_S
         while output.backlog or not output.flush():
             write = output.backlog[0]
-            # Flush after each retried record, so that an error identifies the record that caused
-            # it.
+            # Flush a record alone if it is being retried, so that an error identifies the record
+            # that caused it.
             alone = write.repeated
             if (alone or len(output.unflushed) >= BATCH_RECORDS) and not output.flush():
                 continue
@@ -642,7 +648,8 @@ def _pause(failures: int) -> float:
 
 def _is_caused_by_record(error: BaseException, output: Output, record: Any) -> bool:
     """Return whether the record cannot be formatted or encoded, or is too long."""
-    # If the handler is flushed in batches, an earlier buffered record may have caused the error.
+    # Blame `record` for these errors only if the handler is not flushed in batches. Otherwise, an
+    # earlier record in the handler's buffer may have caused them.
     if output.policy != "batch" and (
         isinstance(error, UnicodeEncodeError)
         or (isinstance(error, OSError) and error.errno == errno.EMSGSIZE)
@@ -703,7 +710,8 @@ def _is_available(output: Output, error: BaseException) -> bool:
     if isinstance(probe := copy.copy(first.record), logging.LogRecord):
         probe.msg = probe.message = f"mpqueue is retrying log record {first.delivery.item.id}"
         probe.args = probe.exc_text = probe.stack_info = None
-        # A server may have rejected the record because an attribute made it too large.
+        # Empty the test message's large attributes, because a server may have rejected the original
+        # record for its size.
         for name, value in list(vars(probe).items()):
             if isinstance(value, str | list | dict) and len(str(value)) > _PROBE_ATTRIBUTE_MAX:
                 setattr(probe, name, type(value)())
@@ -734,7 +742,8 @@ def _discards(target: Any, queue: mpqueue.Queue) -> bool:
         if target.disabled:
             return True
         handlers = watch.handlers_of(target)
-        # A logger may get its handlers after start(). Its records stay queued until then.
+        # A logger without handlers does not count, because it may get some after start(). The
+        # records stay queued until then.
         return bool(handlers) and all(_discards(each, queue) for each in handlers)
     own: object = isinstance(target, logging.handlers.QueueHandler) and target.queue
     return isinstance(own, mpqueue.Queue) and own.uuid == queue.uuid

@@ -60,7 +60,8 @@ class Delivery:
     def __init__(self, item: Any, record: Any) -> None:
         self.item, self.record = item, record
         self.pending = 0  # The number of handler calls that have yet to write this record.
-        self.error: BaseException | None = None  # Why a handler can never write the record.
+        # The error of a handler that has permanently failed to write the record, if any.
+        self.error: BaseException | None = None
 
 
 class Write:
@@ -69,8 +70,8 @@ class Write:
     def __init__(self, name: str, delivery: Any = None, record: Any = None) -> None:
         self.name, self.delivery, self.record = name, delivery, record
         self.calls: list[Write] = []  # The calls that this handler made to other handlers.
-        # When this call fails, `calls` is moved here. On the retry, this handler calls the other
-        # handlers again, and this list shows which of those calls to skip as duplicates.
+        # The calls that this handler made to other handlers in earlier, failed tries. On a retry,
+        # the handler makes those calls again, and this list shows which ones to skip as duplicates.
         self.earlier: list[Write] = []
         self.accepted = False  # The handler's filters have accepted the record.
         self.filtered = False  # The handler's filters have already been applied to `record`.
@@ -82,7 +83,7 @@ class Write:
         # If true, a failure makes the listener retry the calling handler instead of this one.
         self.inline = False
         self.done = False
-        # The handler's writes that await a retry. This is None in an object that load() created.
+        # The handler's `Output.backlog`. It is None until Output.add() receives this write.
         self.backlog: deque[Write] | None = None
 
     def reached_destination(self) -> bool:
@@ -129,7 +130,8 @@ class Output:
         self.watch, self.handler, self.policy = watch, handler, policy
         known = (getattr(handler, name, None) for name in _IDENTITY)
         identity = type(handler).__name__, [each for each in known if isinstance(each, str | tuple)]
-        # Identifies the handler in saved state, so it must be the same after a restart.
+        # Identifies the handler in the listener's progress file, so it must be the same after a
+        # restart.
         self.name = hashlib.sha256(ascii(identity).encode()).hexdigest()[:12]
         # How records reach the handler, as (owner, attached handler) pairs. An owner is a listener,
         # a logger or another handler.
@@ -145,7 +147,7 @@ class Output:
         # The number of failed retries of the oldest unwritten record, and the monotonic time of its
         # next retry.
         self.failures, self.retry_at = 0, 0.0
-        self.reported = False  # The listener has reported the current outage.
+        self.reported = False  # Whether the listener has reported this handler's current outage.
         # The entries of `handler.buffer` that belong to the writes in `unflushed`.
         self._buffered: list[object] = []
         self._filters_first = getattr(handle, "__func__", None) is logging.Handler.handle
@@ -171,7 +173,8 @@ class Output:
         elif self._filters_first and self._run(self._filter, write) and not write.accepted:
             self.finish(write)
         else:
-            write.record = copy.copy(write.record)  # Later handlers may modify the record.
+            # Copy the record, because later handlers may modify it before this one writes it.
+            write.record = copy.copy(write.record)
             self.backlog.append(write)
 
     def attempt(self, write: Write, alone: bool = False) -> bool:
@@ -195,7 +198,7 @@ class Output:
         return self._fail(self.unflushed)
 
     def flush(self) -> bool:
-        """Flush the handler. If that fails, queue its records for a retry and return False."""
+        """Flush the handler. If that fails, move `unflushed` to `backlog` and return False."""
         writes = self.unflushed
         if writes:
             # The handler's flush() may log a message to the queue. To prevent a loop, QueueHandler
@@ -225,7 +228,8 @@ class Output:
                 self.watch.finished.append(delivery)
 
     def _fail(self, writes: list[Write]) -> bool:
-        if self._buffered:  # Remove these writes from the buffer, because a retry adds them again.
+        # Remove the unflushed records from the handler's buffer, because the retry adds them again.
+        if self._buffered:
             ours = set(map(id, self._buffered))
             with getattr(self.handler, "lock", None) or contextlib.nullcontext():
                 self.handler.buffer[:] = (x for x in self.handler.buffer if id(x) not in ours)
@@ -286,7 +290,9 @@ class Output:
             raise HandlerIsClosed(f"{handler!r} is closed or has no destination")
         if self._checks_stream and (result or not self._filters_first):
             files.refuse_deleted_stream(handler)
-        if not self.write.calls:  # Another thread may have just removed a logger's handlers.
+        # If no other handler was called, check again that the record had a destination. Another
+        # thread may have removed a logger's handlers during the call.
+        if not self.write.calls:
             self._require_destination()
 
     def _require_destination(self) -> None:
@@ -302,7 +308,7 @@ class Output:
 
 
 def current() -> Output | None:
-    """Return the state of the handler that a listener is calling in this thread, or None."""
+    """Return the `Output` of the handler that a listener is calling in this thread, or None."""
     return watch.output if (watch := listeners.get(threading.get_ident())) else None
 
 

@@ -1,7 +1,8 @@
 """Convert log records to and from ASCII JSON objects.
 
-The logging process formats the message, so its arguments need not be serializable. Other attributes
-are stored as JSON values if possible, and as strings otherwise.
+The process that logs a record formats its message, so the message's arguments need not be
+serializable. The record's other attributes are stored as JSON values if possible, and as strings
+otherwise.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from mpqueue.logging import extra_types
 _OWN_NAME = "mpqueue.logging"
 
 _CREATED_MAX = 253_402_300_799  # The end of the year 9999, the limit for formatting timestamps.
-_Finite = Annotated[float, msgspec.Meta(ge=-1e308, le=1e308)]  # msgspec would write NaN as null.
+# A float that is neither infinite nor NaN. msgspec would write NaN as null.
+_Finite = Annotated[float, msgspec.Meta(ge=-1e308, le=1e308)]
 
 
 class _Fields(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -50,7 +52,7 @@ class _Fields(msgspec.Struct, kw_only=True, omit_defaults=True):
     extra: Any = None
     """The record's nonstandard attributes."""
     extra_types: dict[str, Any] | None = None
-    """The types of the values in `extra` that JSON does not preserve."""
+    """The result of `extra_types.describe()` for each value in `extra` whose type JSON loses."""
 
 
 class _ExactFields(_Fields, forbid_unknown_fields=True):
@@ -180,14 +182,17 @@ def _parse(body: bytes) -> _Fields:
     try:
         try:
             return _decode_fields(body)
-        except (ValueError, msgspec.DecodeError):  # Only json accepts lone surrogates and NaN.
+        except (ValueError, msgspec.DecodeError):
+            # Fall back to json, which accepts lone surrogates and NaN. This also handles an object
+            # with unknown fields.
             values = json.loads(str(body, "utf-8"))
         fields = msgspec.convert(values, _Fields)
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from None
     except RecursionError:
         raise ValueError("the JSON is nested too deeply") from None
-    # Other programs may write custom attributes next to the standard fields.
+    # Other programs may write custom attributes next to the standard fields. Move those into
+    # `extra`, and append underscores to a name that is already taken.
     if unknown := [name for name in values if name not in _Fields.__struct_fields__]:
         fields.extra = fields.extra if isinstance(fields.extra, dict) else {}
         for key in unknown:
@@ -260,7 +265,7 @@ def as_feedback(record: logging.LogRecord) -> logging.LogRecord:
 
 
 def is_feedback(record: logging.LogRecord) -> bool:
-    """Return whether a record comes from `mpqueue.logging` itself or from a listener's handler."""
+    """Return whether `as_feedback()` flagged a record, or its logger is `mpqueue.logging`."""
     return hasattr(record, "mpqueue_feedback") or record.name == _OWN_NAME
 
 

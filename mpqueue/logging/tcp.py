@@ -45,7 +45,8 @@ def reconnect_if_closed(handler: Any) -> None:
         return
     else:
         handler.createSocket()
-    # Closing a socket that has unread data resets the connection, which can discard sent records.
+    # Drain the old socket before closing it. Closing a socket that has unread data resets the
+    # connection, which can discard records that were already sent.
     with contextlib.closing(old), contextlib.suppress(OSError):
         while state == linux.TCP_CLOSE_WAIT and os.read(old.fileno(), 65536):
             pass

@@ -31,20 +31,21 @@ class Watch:
         self._listener, self.uuid = listener, uuid
         # Track the listener itself like a handler, because its handle() and prepare() can fail too.
         self.root = Output(self, listener, listener.handle, "never")
-        self.outputs: dict[int, Output] = {}  # The state of each handler, by the handler's id().
-        self.output: Output | None = None  # The state of the handler that is running, if any.
+        self.outputs: dict[int, Output] = {}  # Each handler's Output, by the handler's id().
+        self.output: Output | None = None  # The Output of the handler that is being called, if any.
         self.finished: list[Delivery] = []
         self.adopted: dict[int, Wrapped] = {}  # The handlers created during the current write.
         self._watched = weakref.WeakValueDictionary[int, Wrapped]()
-        self._refreshes = 0  # The number of refreshes since the last search for discarded handlers.
+        self._refreshes = 0  # The refreshes since unattached handlers were last unwrapped.
         self._newest: object = None
         self._handlers: object = None
 
     def prune(self) -> bool:
-        """Discard the state of idle handlers if the handlers have changed since the last refresh().
+        """Discard the `Output` of each idle handler, if the set of handlers has changed.
 
-        Return whether they have changed, which means that a handler was created or the listener's
-        list of handlers was replaced. A handler is idle if it has nothing to write or flush.
+        Return whether the set has changed since the last refresh(), which means that a handler was
+        created or the listener's list of handlers was replaced. A handler is idle if it has nothing
+        to write or flush.
         """
         if _newest() == self._newest and self._listener.handlers is self._handlers:
             return False
@@ -58,7 +59,8 @@ class Watch:
         registered = logging._handlerList  # type: ignore[attr-defined]
         self._newest, self._handlers = _newest(), self._listener.handlers
         handlers = [*self._listener.handlers, *(each.handler for each in self.outputs.values())]
-        # dictConfig() empties the registry, but leaves the handlers of other loggers attached.
+        # Also ask the loggers for their handlers. dictConfig() empties `registered`, but leaves
+        # handlers attached to the loggers that it does not configure.
         attached = [each for logger in loggers() for each in getattr(logger, "handlers", ())]
         # Wrapping a handler creates a reference cycle, which keeps the handler alive after the
         # application has discarded it. Periodically unwrap the handlers that are not attached to a
@@ -96,7 +98,7 @@ class Watch:
         self.root.finish(write)
 
     def end_call(self) -> None:
-        """Record that no handler is running, and unwrap the handlers that the last call created."""
+        """Record that no handler is running, and unwrap the handlers created during the write."""
         self.output = None
         while self.adopted:
             with lock:
@@ -141,7 +143,8 @@ class Watch:
 
 
 def _is_idle_logger(target: Any) -> bool:
-    for name in ("handle", "callHandlers"):  # A subclass may write the record itself.
+    # A Logger subclass that overrides one of these methods may write records without a handler.
+    for name in ("handle", "callHandlers"):
         if getattr(type(target), name, None) is not getattr(logging.Logger, name):
             return False
     return target.disabled or not handlers_of(target)

@@ -103,7 +103,7 @@ class Wrapped:
             object.__delattr__(self._handler, _ATTRIBUTE)
 
     def remove_from(self, attributes: dict[str, Any]) -> None:
-        """Restore the original methods in a copy of the handler's attributes."""
+        """Remove mpqueue's wrappers from `attributes`, a copy of the handler's `__dict__`."""
         for name, wrapper in self._wrappers.items():
             if attributes.get(name) is wrapper:
                 del attributes[name]
@@ -235,7 +235,8 @@ def watched_handle(handler: Any) -> Callable[[Any], Any]:
             return method(record)
         watch, parent, created = caller.watch, caller.write, getattr(record, "created", None)
         output = watch.outputs.get(key)
-        # Compare the records by creation time, because the calling handler may pass on a copy.
+        # `same` is whether the calling handler passes on the record that it received. Compare the
+        # creation times, because it may pass on a copy.
         same = created == getattr(parent.record, "created", None)
         if output and output.running:  # The handler has called itself.
             return _handle_nested(caller, method, record)
@@ -336,7 +337,8 @@ def _call(handler: Any, name: str, method: Callable[..., Any], *args: Any, **kwa
 
 def _roll_over(handler: Any, name: str, method: Any, *args: Any, **kwargs: Any) -> Any:
     call = functools.partial(method, *args, **kwargs)
-    has_file = hasattr(handler, "baseFilename")  # A subclass may roll over before __init__().
+    # A subclass may roll over before FileHandler.__init__() has set `baseFilename`.
+    has_file = hasattr(handler, "baseFilename")
     return files.roll_over(handler, call) if current() and has_file else call()
 
 

@@ -50,7 +50,8 @@ class Acks:
         elif cursor is not None:
             self._load_bitmap(cursor)
             self._attempts = dict(cursor.attempts)
-        self._unparsed = control  # Parsed on demand, because the attempts table is large.
+        # The control file's table of attempt counts is large, so it is parsed only on demand.
+        self._unparsed = control
 
     def rely_on_marks(self, window_start: int, window_position: int) -> None:
         """Set the start of the ack window for a queue whose cursor file is lost.
@@ -165,7 +166,8 @@ class Acks:
         base = int(control.values["attempts_offset"])
         for first in range(0, count, _BLOCK_SLOTS):
             block = control.raw[base + 8 * first : base + 8 * min(first + _BLOCK_SLOTS, count)]
-            if block[0::8] == block[1::8] == bytes(len(block) // 8):  # Most counts are zero.
+            # Skip a block in which all attempt counts are zero, which is the common case.
+            if block[0::8] == block[1::8] == bytes(len(block) // 8):
                 continue
             for slot, (value,) in enumerate(struct.iter_unpack("<Q", block), first):
                 seq = self.window_start + (slot - self.window_start) % count

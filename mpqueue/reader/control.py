@@ -60,7 +60,7 @@ class Member(NamedTuple):
 
 
 class Control(NamedTuple):
-    """A snapshot of the control file.
+    """The contents of the control file at the time that it was read.
 
     Attributes:
         current: Whether the file is valid and was built for this queue since the last boot.
@@ -87,7 +87,7 @@ class Control(NamedTuple):
 
 
 def read_control(directory: Path, meta: Meta) -> Control | None:
-    """Return a snapshot of the control file, or None if the file is missing or too short.
+    """Read and parse the control file. Return None if it is missing or too short.
 
     A file that is corrupt or out of date is returned too, with `current` set to false.
     """
@@ -161,7 +161,7 @@ def _consumer(descriptor: int) -> dict[str, Any]:
 
 
 def _active(descriptor: int, select: str, name: str, table: layout.Layout) -> dict[str, Any]:
-    """Return the active one of the two copies that the control file keeps of a record.
+    """Return the active one of the control file's two copies of the tail or consumer record.
 
     `name` is the header field that contains both copies, and `select` is the field that says which
     one is active. `table` is the layout of one copy. If the active copy is corrupt, raise
@@ -180,7 +180,7 @@ def _active(descriptor: int, select: str, name: str, table: layout.Layout) -> di
 
 
 def record_is_valid(data: bytes) -> bool:
-    """Return whether one copy of a double-buffered record passes its checksum."""
+    """Return whether `data`, one copy of the tail or consumer record, passes its checksum."""
     *words, check = struct.unpack(f"<{len(data) // 8}Q", data)
     return bool(check == layout.record_check(words))
 
@@ -277,7 +277,7 @@ class Liveness:
     def alive(self, incarnation: int) -> bool:
         """Return whether a member is alive. A failed query counts as alive."""
         if incarnation > layout.INCARNATION_MAX:
-            return False  # The number is corrupt, and may not be a valid file offset.
+            return False  # The incarnation is corrupt, and may be too large for a lock offset.
         return self.held(layout.BYTE_MEMBERS + incarnation)
 
 

@@ -28,7 +28,11 @@ class Delays(NamedTuple):
 
 
 def read_delays(source: Source, control: Control, consumer_attached: bool, now: int) -> Delays:
-    """Summarize the due times of the unresolved items at the Unix time `now`, in nanoseconds."""
+    """Return how many items are delayed at `now`, and when the first ready item became ready.
+
+    `now` is Unix time in nanoseconds. `consumer_attached` is whether a live process holds the
+    consumer role.
+    """
     values, acks, tail = control.values, source.acks, control.tail["position"]
     start = 0 if acks.held_items else acks.window_position
     delayed = since = 0
@@ -70,10 +74,10 @@ def _ranges(
 
 
 def _first_ready(source: Source, control: Control, start: int, end: int) -> int:
-    """Return the time from which the first unresolved item in [start, end) is ready, or 0 if none.
+    """Return when the first unresolved item between two positions is ready, or 0 if there is none.
 
-    The result is the due time of the item if it has one, and otherwise the time of its put. It is
-    in the future if the item is still delayed.
+    The result is the item's due time if it has one, and otherwise the time of its put, as Unix time
+    in nanoseconds. It is in the future if the item is still delayed.
     """
     for segment, offset, limit in _ranges(source, control, start, end):
         for frame, at in segment.headers(offset, limit):

@@ -202,7 +202,7 @@ def check_header_versions(path: Path, data: bytes, second: int, magic: int) -> N
 
 
 def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
-    """Return the newest valid meta slot, and a finding if the other slot is invalid.
+    """Return the newest valid meta slot, and a list with a `Finding` if the other is invalid.
 
     Raises:
         NotAQueue: The meta file is missing or was not written by mpqueue.
@@ -261,7 +261,7 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
 
 
 def parse_meta(fields: Mapping[str, Any]) -> Meta:
-    """Convert the unpacked fields of a valid meta slot."""
+    """Return a `Meta` built from the unpacked fields of a valid slot of the meta file."""
     values = dict(fields)
     stages = layout.STAGE_NAMES
     stage = int(values["poison_stage"])
@@ -313,7 +313,10 @@ def check_keys(directory: Path, meta: Meta) -> list[Finding]:
 
 
 def _corrupt_keys(data: bytes, meta: Meta) -> Iterator[int]:
-    """Yield the offset of each entry that fails its checksum. An entry of zeros is unused."""
+    """Yield the offset of each entry of the deduplication key file that fails its checksum.
+
+    An entry that contains only zeros is unused and is not corrupt.
+    """
     # The file can have millions of entries, so this loop avoids the slower Layout.unpack().
     entry = struct.Struct(f"<{layout.DEDUP_RECORD.offset('check')}sQ")
     unused = entry.unpack(bytes(entry.size))

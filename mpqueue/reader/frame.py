@@ -53,7 +53,8 @@ class Frame(NamedTuple):
     enqueued_at: int = 0
     state: int = 0
     epoch: int = 0
-    # True if it is unknown which of the sequence numbers from `seq` on were lost.
+    # True if the sequence numbers of the lost items are uncertain, because Scan._shorten() has
+    # reduced `span`.
     unnumbered: bool = False
 
     @property
@@ -95,7 +96,7 @@ class Frame(NamedTuple):
 
 
 class Source(NamedTuple):
-    """The queue state that a scan reads.
+    """The inputs of a scan: a queue's directory, and its parsed meta, cursor and control files.
 
     `control` is None if the control file is not current: it is missing, invalid, copied or left
     over from an earlier boot.

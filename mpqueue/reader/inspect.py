@@ -120,29 +120,30 @@ class Counts(NamedTuple):
 
 @dataclass
 class UnfinishedPuts:
-    """A scan's timeout for puts in progress, and the first item skipped because of such a put."""
+    """How long a scan waits for puts in progress, and the first such put that it gave up on."""
 
-    timeout: float = 0.0  # How many seconds the scan waits for such puts to finish.
+    timeout: float = 0.0  # How many seconds the scan waits for puts in progress to finish.
     first_seq: int = layout.SEQ_MAX  # The lowest skipped sequence number, or SEQ_MAX if none.
 
 
 class Inspection:
-    """A read-only view of a queue directory, returned by `inspect`.
+    """Read-only access to a queue directory, returned by `inspect`.
 
     Use it as a context manager or call `close` to release its file descriptor.
 
-    `meta`, `control`, `cursor`, `acks` and `options` are a snapshot taken at construction. Items
-    are read on demand, so items that a running consumer has resolved since then may be omitted.
+    `meta`, `control`, `cursor`, `acks` and `options` are read once, when the object is created.
+    Items are read on demand, so items that a running consumer has resolved since then may be
+    omitted.
     """
 
     def __init__(self, path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> None:
-        """Take a snapshot of the queue at `path`. See `inspect` for the exceptions."""
+        """Read the queue's meta, cursor and control files. See `inspect` for the exceptions."""
         name = os.fsdecode(path)
         if not name:
             raise ValueError("path must not be empty; use '.' for the current directory")
         self.path = Path(name).absolute()
         self.meta, self.findings = read_meta(self.path)
-        # Read the cursor first, so that it is never newer than the control snapshot.
+        # Read the cursor before the control file, so that `cursor` is never newer than `control`.
         self.cursor, findings = read_cursor(self.path, self.meta)
         self.control = read_control(self.path, self.meta)
         self.findings += findings
@@ -179,7 +180,7 @@ class Inspection:
 
     @property
     def options(self) -> Mapping[str, Any]:
-        """The stored options by name. Durations are in seconds, and unset options are None."""
+        """The queue's stored options by name. Durations are in seconds. Unset options are None."""
         return self.meta.options
 
     @property
@@ -351,8 +352,8 @@ class Inspection:
         """Yield the items that a running consumer moved to the end of the queue during the scan.
 
         `seen` has the hashes of the IDs that were already yielded, and those items are left out.
-        The caller passes an empty set as `known`. It receives the hashes in `seen` and those of the
-        moved items.
+        `known` is an output and must be empty at first. Before it searches, this method copies
+        `seen` into `known`, and it then adds the hash of each ID that it yields.
 
         Raise QueueInUse if items are still being moved after _MOVE_PASSES passes over the queue.
         """
@@ -480,7 +481,7 @@ class Inspection:
         return stored or inherited
 
     def _count_skipped(self) -> None:
-        """Count the corrupt and missing items found so far that are still unresolved."""
+        """Add the items in `_uncounted` to `_unreadable`, unless they were resolved meanwhile."""
         if self._uncounted:
             with Inspection(self.path) as later:
                 found = [each.still_unresolved(self.source, later.acks) for each in self._uncounted]
@@ -516,7 +517,7 @@ def inspect(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> Inspec
         path: The queue directory.
 
     Returns:
-        A view of the queue, for use as a context manager.
+        An `Inspection` of the queue, for use as a context manager.
 
     Raises:
         NotAQueue: The directory does not contain a queue.
@@ -580,7 +581,7 @@ class Tally:
         return self._pending[SKIPPED]
 
     def counts(self, resolved: int) -> Counts:
-        """Return the totals, using `resolved` as the number of resolved items."""
+        """Return this tally as `Counts`, with the field `resolved` set to the given value."""
         pending = self._pending
         return Counts(
             ready=pending[ITEM] + pending[SKIPPED],

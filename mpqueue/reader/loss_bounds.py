@@ -58,7 +58,7 @@ class LossBounds(NamedTuple):
 
 
 def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
-    """Compute the bounds from those records of the control file that pass their checksums.
+    """Compute the `LossBounds` from the control file's valid tail and consumer records.
 
     If the file is missing, has an invalid header or belongs to another queue or epoch, return
     bounds that require no data.

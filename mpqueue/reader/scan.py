@@ -88,7 +88,8 @@ class Scan:
         self._current: SegmentScan | None = None
         self.segments: list[SegmentFile] = []  # The segments scanned so far, already closed.
         self.next_seq = 0
-        # The next sequence number, the position and the epoch after the last frame scanned.
+        # The sequence number after the last frame scanned, that frame's end position, and its
+        # epoch.
         self._expected, self._end, self._epoch = 0, 0, source.meta.epoch
         tail = source.control.tail["position"] if source.control is not None else 0
         tail_generation, self._tail_offset = layout.position_parts(tail)
@@ -215,7 +216,10 @@ class Scan:
         return max(0, found + cursor.totals["resolved_items"] - claimed) if claimed else 0
 
     def _range_end(self, seq: int, items: int) -> int:
-        """Return the end of the range that starts at `seq` and has `items` unresolved items."""
+        """Return `end` such that `range(seq, end)` has the numbers of `items` unresolved items.
+
+        Sequence numbers below the ack window do not count.
+        """
         seq = max(seq, self._source.acks.window_start)
         while items > 0:
             seq, items = seq + items, items - self._source.acks.unresolved(seq, items)
@@ -538,10 +542,10 @@ def start_after_detached(source: Source) -> tuple[int, int] | None:
 
 
 def _with_watermarks(source: Source, generations: Iterable[int]) -> Source:
-    """Return `source` updated with the flush progress that the segment headers record.
+    """Return a copy of `source` with the durable watermark that the segment headers record.
 
-    This sets the highest position known to be flushed, and may raise the number of items that the
-    queue is known to have accepted.
+    This sets `recorded`, the highest position known to be flushed. It may also raise
+    `loss_bounds.accepted`, the number of items that the queue is known to have accepted.
     """
     best, accepted = 0, source.loss_bounds.accepted
     for segment in open_segments(source.directory, generations, source.meta):

@@ -89,7 +89,7 @@ class SegmentFile:
         self.watermark = self._read_watermark(head, meta)
         flag = layout.header_seed(meta.hash_seed, generation, 0).to_bytes(8, "little")
         self.has_successor = head.startswith(flag, layout.SEGMENT_SUCCESSOR)
-        # Whether this segment is part of the backup that `meta` describes.
+        # A backup writes its UUID into its segments' headers. This is true if `meta.uuid` is there.
         self.has_backup_tag = any(
             head.startswith(bytes.fromhex(meta.uuid), header + layout.SEGMENT_BACKUP_TAG)
             for header in (layout.SEGMENT_HEADER_A, layout.SEGMENT_HEADER_B)
@@ -116,7 +116,10 @@ class SegmentFile:
         return data[offset - start : offset - start + length]
 
     def state_code(self, offset: int) -> int:
-        """Return the current state of the frame at `offset`, bypassing the buffer."""
+        """Return the state code, such as `layout.CLAIMED`, of the frame at `offset`.
+
+        The code is read from the file and not from the buffer, which may be out of date.
+        """
         return layout.CODE_OF_BYTE[int.from_bytes(self._pread(offset, 1))]
 
     def headers(self, offset: int, limit: int) -> Iterator[tuple[dict[str, Any], int]]:
@@ -189,7 +192,9 @@ class SegmentFile:
                 continue
             values = layout.ROLL.unpack(head, offset)
             if values["generation"] != self.generation or not values["magic"]:
-                continue  # The record is unwritten, or is left over from a reused file.
+                # This copy of the roll record is unwritten, or dates from an earlier use of the
+                # file.
+                continue
             valid = _read_record(layout.ROLL, head, offset, seed)
             if valid and values["magic"] == layout.ROLL_MAGIC:
                 # After a power cut, the two copies of the record can differ. Like the C core, use
@@ -205,7 +210,10 @@ class SegmentFile:
 
 
 def _read_record(record: layout.Layout, head: bytes, offset: int, seed: int) -> dict[str, Any]:
-    """Return the fields of the record at `offset`, or {} if it is truncated or corrupt."""
+    """Unpack the structure with the layout `record` at `offset` in `head`, a segment's header.
+
+    Return its fields by name, or {} if it is truncated or fails its checksum.
+    """
     raw = head[offset : offset + record.size]
     values = record.unpack(raw) if len(raw) == record.size else {}
     return values if values and values["hash"] == xxh64(raw[:-8], seed) else {}

@@ -55,7 +55,7 @@ def missing_before(
     Return a LOST or TORN frame for each range of missing items, and the new value of `expected`.
 
     Args:
-        source: The queue state.
+        source: The queue's parsed meta, cursor and control files.
         opened: The preceding segments whose ends have not been checked yet.
         into: The segment that the scan is entering.
         first_seq: The sequence number of the first item in that segment.
@@ -96,7 +96,7 @@ def missing_before(
             first = _first_torn_seq(source, before, expected)
             frames.append(Frame(TORN if torn else LOST, first, until - first, *at))
         elif after is into and first_gap and source.cursor and _has_torn_roll(source, into):
-            # The previous segment is complete, so the items were at the start of this one.
+            # The segment `before` is complete, so the missing items were at the start of `into`.
             first = _first_torn_seq(source, into, expected)
             at = (into.generation, layout.SEGMENT_FIRST, first_gap)
             frames.append(Frame(TORN, first, until - first, *at))

@@ -64,7 +64,7 @@ class SegmentScan:
         """Prepare the scan. The caller reports any items missing before the first frame.
 
         Args:
-            source: The queue state.
+            source: The queue's parsed meta, cursor and control files.
             segment: The file to scan.
             last_seq: Ignore frames with this or a lower sequence number.
             window_at: The offset of the window start, or 0 if it is not inside this segment.
@@ -82,7 +82,8 @@ class SegmentScan:
         self._batch: list[Frame] = []
         self.skip_below = 0  # Frames with lower sequence numbers may be skipped without a check.
         self.put_deadline = 0.0  # The monotonic time until which to wait for puts in progress.
-        self.on_read: Callable[[float], None] | None = None  # Receives the fraction scanned.
+        # A progress callback, which receives the fraction of the segment that has been scanned.
+        self.on_read: Callable[[float], None] | None = None
         self.last_seq = last_seq
         self.expected = -1  # The next sequence number, or -1 before the first frame.
         self.epoch = 0
@@ -126,7 +127,10 @@ class SegmentScan:
         yield from self._finish_batch(batch)
 
     def _frames(self) -> Iterator[Frame]:
-        """Yield frames without regard to batches. The common case is inlined for speed."""
+        """Yield each frame, without checking that its batch is complete.
+
+        The code for an intact item is inlined for speed.
+        """
         segment, limit = self._segment, self._limit
         generation, size = segment.generation, segment.size
         unpack, hashed, base_seed = _HEADER.unpack_from, xxh64, self._seed
@@ -417,7 +421,9 @@ class SegmentScan:
         kept.
         """
         if not self._source.torn(batch[-1].position) and all(map(_is_published, batch)):
-            return batch  # No power cut has occurred, so only corruption can have removed an item.
+            # A power cut cannot have damaged this batch, so a missing item is due to corruption and
+            # does not affect the others.
+            return batch
         result = list(batch)
         passed = self._source.acks.passed
         pending: list[int] = []
@@ -475,7 +481,7 @@ class SegmentScan:
         offset += layout.FRAME_ALIGN
         while offset + layout.FRAME_HEADER <= limit:
             stop = min(offset + _SCAN_BYTES, limit)
-            # The last header of a chunk may reach into the next one.
+            # Read past `stop`, because a header that starts before `stop` can extend beyond it.
             data = self._segment.read(offset, stop - offset + layout.FRAME_HEADER)
             for at in self._candidates(data, stop - offset):
                 if self._ends_search(offset + at):

@@ -58,10 +58,10 @@ class SegmentState(NamedTuple):
 
 
 def read_stats(view: Inspection) -> stats.Stats | None:
-    """Return the statistics, or None if the control file must be rebuilt first.
+    """Return the queue's `Stats`, or None if the control file must be rebuilt first.
 
-    That is the case if the file is missing or corrupt, or if the queue has not been opened since a
-    reboot or since it was copied.
+    The control file must be rebuilt if it is missing or corrupt, or if the queue has not been
+    opened since a reboot or since it was copied.
     """
     control = view.source.control
     if control is None:
@@ -85,8 +85,9 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     )
     numbers: dict[str, Any] = {
         **control.totals,
-        **values,  # This overrides the `torn_items` entry of `control.totals`.
-        # The meta file has a checksum, unlike the copy of the options in the control file.
+        **values,  # The header's `torn_items` overrides the one in `control.totals`.
+        # Take this option from the meta file, which has a checksum. The control file's copy has
+        # none.
         "durability": DURABILITIES.index(view.options["durability"]),
         "enqueued_items": tail["items"],
         "enqueued_bytes": tail["bytes"],

@@ -101,7 +101,10 @@ class Report(NamedTuple):
 
 
 def _dead_letters(path: Path, deep: bool, sample: bool) -> tuple[list[Finding], int]:
-    """Return the findings for the dead-letter queue, and the number of items not checked."""
+    """Verify the dead-letter queue at `path`, and return its problems as `Finding` objects.
+
+    Also return the number of dead letters that were not checked because `sample` is true.
+    """
     if not has_queue(path):
         return [], 0
     try:
@@ -273,7 +276,7 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> Fin
 
 
 def _missing_segments(scan: Scan) -> dict[int, int]:
-    """Map the first generation of each run of missing segments to the number of segments."""
+    """Return {first generation: length} for each series of consecutive missing segments."""
     first, last = max(scan.window_generation, 1), scan.last_generation
     present = [each.generation for each in scan.segments if first <= each.generation <= last]
     pairs = pairwise([first - 1, *present, last + 1])
@@ -331,7 +334,11 @@ def _check_files(inspection: Inspection) -> Iterator[Finding]:
 
 
 def _check_bounds(inspection: Inspection, scan: Scan) -> Iterator[Finding]:
-    """Check the deduplication keys, the unscanned segments and the sequence number bounds."""
+    """Check the deduplication key file and the segments that `scan` did not read.
+
+    Also check that the next sequence number is neither above the high-water mark nor below the
+    window start.
+    """
     meta = inspection.meta
     yield from check_keys(inspection.path, meta)
     scanned = {segment.generation for segment in scan.segments}
@@ -392,7 +399,10 @@ def _per_segment(scan: Scan, tallies: defaultdict[int, Tally]) -> Iterator[Segme
 
 
 def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
-    """Return the current acks, and whether the queue changed during the scan."""
+    """Read the acks again. Also return whether a put or the consumer has changed the queue.
+
+    The comparison is with the control file as `inspection` read it.
+    """
     with Inspection(inspection.path) as later:
         before, after = (
             control and (control.tail, control.consumer, control.totals)
@@ -402,11 +412,11 @@ def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
 
 
 def _is_resolved(finding: Finding, later: Acks, needed: Container[int]) -> bool:
-    """Return whether `finding` concerns a segment without unresolved items, so it can be ignored.
+    """Return whether the problem `finding` is in a segment that has no unresolved items.
 
-    That is the case if the ack window starts after the segment, and the segment is not in `needed`.
-    `later` has the acks after the scan. `needed` has the generations of the segments in which the
-    scan found unresolved items.
+    Such a problem can be ignored. A segment has no unresolved items if the ack window starts after
+    it, and it is not in `needed`. `later` has the acks after the scan. `needed` has the generations
+    of the segments in which the scan found unresolved items.
     """
     match = SEGMENT_NAME.fullmatch(finding.file)
     if match is None or int(match[1]) in needed:
@@ -426,9 +436,10 @@ def _control_counters(inspection: Inspection) -> dict[str, int]:
 
 
 def _compare(counts: Counts, stated: Mapping[str, int]) -> Iterator[Finding]:
-    """Compare the scan with the control file's counters to detect losses the scan missed.
+    """Compare the scan's `counts` with `stated`, the result of `_control_counters()`.
 
-    Yield a finding for each difference, or none if the scan has already found lost items.
+    This detects losses that the scan missed. Yield a `Finding` for each difference, or none if the
+    scan has already found lost items.
     """
     if counts.lost:
         return

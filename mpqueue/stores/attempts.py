@@ -60,7 +60,7 @@ def writes(queue: stores.StoreQueue[Any], seqs: Iterable[int]) -> list[Op]:
     """Return the operations that store the attempt counts of the given items.
 
     The list is empty for the dead-letter queue, which stores no attempts. The caller holds the
-    lock.
+    queue's state lock.
     """
     ops: list[Op] = []
     for seq in seqs if queue._prefix == ITEMS else ():

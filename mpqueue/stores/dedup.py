@@ -47,7 +47,7 @@ def checked_keys(keys: Iterable[object]) -> list[bytes | None]:
 
 
 def hash_of(key: bytes) -> bytes:
-    """Return the hash under which a key is stored."""
+    """Return the 16-byte hash that is stored in place of a deduplication key."""
     return hashlib.blake2b(key, digest_size=16).digest()
 
 
@@ -62,8 +62,8 @@ class DedupWindow:
         self.window = window
         self._known = OrderedDict[bytes, int]()  # Sequence numbers by key hash, oldest first.
         self._pending: dict[bytes, Put] = {}  # Uncommitted puts by key hash.
-        # For each uncommitted key, the hash and sequence number of the old key that it displaced.
-        # The old key is restored if the commit writes nothing.
+        # Maps the hash of each uncommitted deduplication key to the hash and seq of the old key
+        # that it pushed out of the window. The old key is restored if the commit writes nothing.
         self._evicted: dict[bytes, tuple[bytes, int]] = {}
         if window is None:
             return
@@ -87,11 +87,11 @@ class DedupWindow:
         return len(self._known)
 
     def seq_of(self, digest: bytes | None) -> int | None:
-        """Return the sequence number for a key hash, or None if the key is not remembered."""
+        """Return the seq of the item whose deduplication key has this hash, or None if unknown."""
         return None if digest is None else self._known.get(digest)
 
     def release(self, digest: bytes, seq: int) -> None:
-        """Remove a key hash from the index, unless an item other than `seq` now has that key."""
+        """Forget a deduplication key's hash, unless an item other than `seq` now has that key."""
         self._evicted = {new: old for new, old in self._evicted.items() if old != (digest, seq)}
         if self._known.get(digest) == seq:
             del self._known[digest]
@@ -99,7 +99,7 @@ class DedupWindow:
     def restore(self, digest: bytes, seq: int) -> None:
         """Undo release() after the commit that should have deleted the key has failed.
 
-        The key hash returns to the index as its newest entry.
+        The key's hash returns to the deduplication window as its newest entry.
         """
         if self.window is not None:
             self._known.setdefault(digest, seq)
@@ -115,11 +115,11 @@ class DedupWindow:
         return chosen
 
     def find(self, digest: bytes) -> tuple[int, Put | None]:
-        """Return the sequence number for a key hash, and its put if that is not committed yet."""
+        """Return the seq of the item with this key hash, and its `Put` (None once committed)."""
         return self._known[digest], self._pending.get(digest)
 
     def remember(self, digest: bytes, seq: int, put: Put) -> list[Op]:
-        """Index a key hash and return the operations to add to its item's commit.
+        """Add a key's hash to the window, and return the operations for its item's commit.
 
         The operations store the hash, and delete the oldest keys if there are more than
         `key_window`.
@@ -135,8 +135,8 @@ class DedupWindow:
     def written(self, digests: Sequence[bytes], accepted: bool) -> None:
         """Record that the commit of these key hashes has ended.
 
-        If `accepted` is false, nothing was written, so forget them and restore the keys that they
-        displaced.
+        If `accepted` is false, nothing was written, so forget these hashes and restore the older
+        ones that they pushed out of the deduplication window.
         """
         for digest in reversed(digests):
             self._pending.pop(digest, None)

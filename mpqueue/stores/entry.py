@@ -67,7 +67,8 @@ _RETRY_METADATA = (
 )
 _META = struct.Struct("<IIQ16s")  # format, sealed, epoch, uuid
 _HEAD = struct.Struct("<QQI")
-_EPOCH_LIMIT = 1 << 56  # An epoch is a Unix time in microseconds.
+# A StoreQueue's epoch is a Unix time in microseconds, so a valid epoch is below this limit.
+_EPOCH_LIMIT = 1 << 56
 
 
 class Entry(NamedTuple):
@@ -80,7 +81,7 @@ class Entry(NamedTuple):
 
 
 def is_meta(value: bytes | None) -> bool:
-    """Return whether `value` looks like a queue's header record, in this or a newer format."""
+    """Return whether `value` looks like the value of a queue's META key, in any format version."""
     return value is not None and len(value) >= _META.size and 0 < _META.unpack_from(value)[0] < 256
 
 
@@ -118,7 +119,8 @@ def scan(store: Store, prefix: bytes, seq: int = 0) -> Iterator[tuple[int, bytes
     """
     last = key_of(prefix, last_seq(store, prefix))
     while (found := store.seek(key_of(prefix, seq))) and found[0] <= last:
-        # A search that returns a key below its bound would make this loop run forever.
+        # In a corrupt store, seek() can return a key below the requested one, which would make this
+        # loop run forever.
         if found[0] < key_of(prefix, seq):
             raise corrupt_store(store, "its keys are out of order")
         seq = seq_of(checked_size(store, found[0], 9))
@@ -142,7 +144,7 @@ def checked_size(store: Store, value: bytes, size: int) -> bytes:
 
 
 def pack(entry: Entry) -> bytes:
-    """Serialize an entry to a store value."""
+    """Serialize an item's fields to a store value that starts with their checksum."""
     head = _HEAD.pack(entry.enqueued_at, entry.epoch, len(entry.extension))
     fields = head + entry.extension + entry.body
     return checksum(fields) + fields
@@ -154,7 +156,7 @@ def checksum(data: bytes) -> bytes:
 
 
 def _head_offset(value: bytes) -> int:
-    """Return the size of the value's checksum, which is 0 in format 1."""
+    """Return the size of the checksum that starts an item's store value: 8, or 0 in format 1."""
     return 8 if value[7:8] >= b"\x80" else 0
 
 
@@ -184,12 +186,12 @@ def unpack(value: bytes) -> Entry:
     enqueued_at, epoch, length = _HEAD.unpack_from(value, offset := _head_offset(value))
     start = offset + _HEAD.size
     end = start + length
-    # This is several times faster than calling the named tuple's class.
+    # tuple.__new__() is several times faster than calling Entry().
     return tuple.__new__(Entry, (enqueued_at, epoch, value[start:end], value[end:]))
 
 
 def extension_of(value: bytes) -> bytes:
-    """Return the extension in a store value without verifying the checksum."""
+    """Return the extension (metadata) in an item's store value, without verifying the checksum."""
     start = _head_offset(value) + _HEAD.size
     return value[start : start + int.from_bytes(value[start - 4 : start], "little")]
 
@@ -232,9 +234,10 @@ def with_due(entry: Entry, due: int) -> Entry:
 def moved(entry: Entry, origin: bytes, metadata: Mapping[int, bytes]) -> Entry:
     """Return a copy of a stored item, to requeue it or move it to or from the dead-letter queue.
 
-    The copy's delay and failure metadata are replaced by `metadata`. The copy keeps the item's
-    original ID, which is `origin` in packed form. If `entry` already records that ID from an
-    earlier move, `origin` is ignored.
+    The copy drops the item's due time, attempt count and dead-letter fields (the entries in
+    `_RETRY_METADATA`), and gains the entries in `metadata`. The copy keeps the item's original ID,
+    which is `origin` in packed form. If `entry` already records that ID from an earlier move,
+    `origin` is ignored.
     """
     kept = extension.unpack(entry.extension)
     for kind in _RETRY_METADATA:
@@ -269,9 +272,10 @@ def begin_epoch(store: Store) -> tuple[str, int, bool]:
     # repeated put could be dropped as a duplicate of that item, and a power cut could then lose the
     # only copy.
     store.commit([(META, _META.pack(FORMAT, sealed, epoch, identity))], True)
-    return identity.hex(), epoch, bool(sealed & 1)  # Only corruption sets the other bits.
+    # `sealed` is stored as 0 or 1. Only corruption sets its other bits, so ignore them.
+    return identity.hex(), epoch, bool(sealed & 1)
 
 
 def pack_meta(identity: str, epoch: int, sealed: bool) -> bytes:
-    """Encode the queue's header record. `identity` is the queue's UUID in hexadecimal."""
+    """Encode the value of the queue's META key. `identity` is the queue's UUID in hexadecimal."""
     return _META.pack(FORMAT, sealed, epoch, bytes.fromhex(identity))

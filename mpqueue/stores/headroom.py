@@ -23,7 +23,8 @@ from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
 # Reserved space is released in small steps, because other processes can take it once it is free.
 _STEP = 256 << 10
 _SMALL_PUT = 32 << 10  # The space that a database may need for one small item.
-_FILESYSTEM_OWN = 16 << 20  # ext4 withholds up to this much free space even from root.
+# ext4 keeps up to this many free bytes for itself, which even root cannot use.
+_FILESYSTEM_OWN = 16 << 20
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 _ITEM_KEYS = (ITEMS, DEAD_LETTERS)
 
@@ -48,7 +49,7 @@ class Headroom:
         self._store, self._size, self._for_acks = store, 0, for_acks
 
     def exists(self) -> bool:
-        """Return whether the file exists."""
+        """Return whether the headroom file, which reserves the disk space, exists."""
         return os.path.lexists(self._path)
 
     def create(self) -> None:
@@ -77,7 +78,8 @@ class Headroom:
             raise
         except Exception as error:
             code = errno_of(error)
-            # The libraries report some failed allocations as general I/O errors.
+            # LMDB and the other database libraries may report a full disk as EIO, so also check the
+            # free space.
             if code in _NO_SPACE or (code == errno.EIO and self.free_bytes() < _STEP // 2):
                 raise NoSpace(
                     errno.ENOSPC,
@@ -89,7 +91,7 @@ class Headroom:
     def prepare_open(self) -> None:
         """Release some of the reserved space if the disk is too full to open the database.
 
-        The store must be locked.
+        The caller must hold the store's lock.
         """
         with contextlib.suppress(OSError):
             found = os.lstat(self._path)
@@ -175,7 +177,7 @@ class Headroom:
                 step *= 2
 
     def _resize(self, size: int) -> bool:
-        """Try to change the size of the file. Return False only if the disk lacks the space."""
+        """Try to resize the headroom file. Return False only if the disk lacks the space."""
         if size - self._size > self.free_bytes():
             return False
         try:

@@ -42,10 +42,11 @@ BUSY_LOOP_PAUSE_S = 0.001
 # Leases that expire within this many seconds of each other count as expiring together. This is far
 # longer than the time between two reserves of a batch.
 _TOGETHER_S = 0.05
-_OBSOLETE_LEASES = 100  # Rebuilding the heap of leases is not worthwhile for fewer entries.
+# The heap of leases is rebuilt once it has this many entries beyond two per item in flight.
+_OBSOLETE_LEASES = 100
 TEXT_MAX = 1000  # The maximum stored size of a failure reason, in bytes.
-# Waiting threads recheck the queue at this interval, because a finalizer cannot always take
-# the lock to wake them.
+# Waiting threads recheck the queue at this interval. A finalizer that returns an item to the queue
+# cannot always take the lock to wake those threads.
 POLL_S = 1.0
 BUSY_POLL_S = 0.001  # The polling interval while another thread loads or settles an item.
 
@@ -57,9 +58,10 @@ class InFlight(Generic[T]):
         self._consumer_ref = weakref.ref(consumer)
         self.queue: stores.StoreQueue[T] = queue
         self.closed = False
-        # The consumer closed itself, because the application dropped it with no unsettled items.
+        # Whether the consumer closed itself. It does so once the application has dropped its last
+        # reference to the StoreConsumer and has settled every item.
         self._auto_closed = False
-        self._closing = False  # close() is still writing to the store.
+        self._closing = False  # True while close() is writing to the store.
         self._process, self._pid = process_key(), os.getpid()
         self._read_seq = queue._oldest  # The lowest sequence number that has not been read yet.
         # Role.skip_to() advances the read position past items that stay in the queue. This is the
@@ -101,8 +103,8 @@ class InFlight(Generic[T]):
         # several items can have the same key after a redrive.
         self._moved_to: dict[int, set[int]] = {}
         self._moved_from: dict[int, int] = {}
-        self._expiries: dict[int, int] = {}  # How often each item's lease has expired.
-        # The latest item whose lease expired and that still needs a warning, or 0.
+        self._expiries: dict[int, int] = {}  # The number of lease expiries, by the item's seq.
+        # The seq of the latest item whose lease expiry has not been logged yet, or 0.
         self._unreported_seq = 0
         # Tracks one item, to detect that the application releases it endlessly. The fields are its
         # seq, how often it was released, and how often other items were released since its last
@@ -117,7 +119,7 @@ class InFlight(Generic[T]):
         # item whose lease expires at or before this time is not blamed for the expiry, because the
         # application may have been stuck on one of the other items.
         self._shared_expiry = 0.0
-        # The time and reason of each item's first and latest failure.
+        # Maps an item's seq to the time and reason of its first failure and of its latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
         # Whether the latest automatic dead-lettering failed for lack of space. While this is true,
         # further such failures are not logged.
@@ -125,8 +127,10 @@ class InFlight(Generic[T]):
         # The sequence number and `Delivery` object of each item that the application abandoned
         # without settling it.
         self._dropped: deque[tuple[int, Delivery | None]] = deque()
-        self._unstored: set[int] = set()  # Items whose changed attempt counts close() has to store.
-        # The due times that close() has to store, as Unix time in nanoseconds, or 0 for none.
+        # The seqs of the items whose changed attempt counts close() must write to the store.
+        self._unstored: set[int] = set()
+        # The due times that close() must write to the store, by seq. Each is a Unix time in
+        # nanoseconds, or 0 to erase the item's stored due time.
         self._unstored_due: dict[int, int] = {}
         self._state_lock: Any = queue._state_lock
         self._guard = queue._guard
@@ -150,14 +154,14 @@ class InFlight(Generic[T]):
         return self._state_lock
 
     def _check(self, error: type[Closed] = Closed) -> None:
-        """Raise `error` if the consumer is unusable, and otherwise bring its state up to date.
+        """Raise `error` if the consumer is unusable, and otherwise apply pending redeliveries.
 
-        This schedules the redelivery of items that the application abandoned, whose delay has ended
-        or whose lease has expired. The caller holds the lock.
+        This schedules the redelivery of abandoned items and of items whose lease has expired, and
+        makes the delayed items that are due ready. The caller holds the lock.
         """
         if self.closed:
-            # The consumer closed itself because every item was settled. Do not raise, so that using
-            # one of those items behaves as it would with an open consumer.
+            # The consumer closed itself, because the application dropped it after settling every
+            # item. Do not raise, so that those items behave as they would with an open consumer.
             if self._auto_closed:
                 return
             raise error(f"{self.queue.path}: this consumer was closed; open a new one")
@@ -226,8 +230,8 @@ class InFlight(Generic[T]):
         # that as a nack instead of an expiry.
         self.queue._counters["expired_leases" if self.queue.lease_timeout else "nacked_items"] += 1
         self._expired[seq] = delivery
-        # Count the expiry and schedule its warning, unless the application ended the lease on
-        # purpose with extend_lease(0), which clears `received`.
+        # Count the expiry and schedule a warning about it. Skip both if the application ended the
+        # lease on purpose with extend_lease(0), which sets `received` to false.
         if delivery.received:
             delivery.expired, self._unreported_seq = True, seq
             self._expiries[seq] = self._expiries.get(seq, 0) + 1
@@ -235,7 +239,8 @@ class InFlight(Generic[T]):
     def _resume(self, seq: int, delivery: Delivery | None, wait: bool = True) -> bool:
         """Return whether a delivery can still be acked or nacked.
 
-        If its lease has expired but the item was not redelivered, put it back in flight.
+        If the delivery's lease has expired but the item was not redelivered, put the item back in
+        flight.
 
         The answer is not yet known while another thread is settling the delivery, or is reading the
         item from the store to redeliver it or peek at it. In those cases, release the lock and wait
@@ -346,15 +351,15 @@ class InFlight(Generic[T]):
         """Return an item to the queue after a failure that another item may have caused.
 
         `count` is the item's number of attempts. The retry delay is randomized after repeated
-        failures, so that items that failed together are retried apart. The delay may be 0, and is
-        stored only when the consumer closes. The caller holds the lock.
+        failures, so that items that failed together are retried at different times. The delay may
+        be 0, and is written to the store only when the consumer closes. The caller holds the lock.
         """
         if delay := attempts.separate_backoff(self.queue, count):
             self._unstored_due[seq] = time.time_ns() + int(delay * 1e9)
         self._delay_item(seq, delay)
 
     def _begin_commit(self, seqs: Iterable[int]) -> None:
-        """Protect items from lease expiry and rewind() while their outcome is being committed.
+        """Protect items from lease expiry and rewind() while they are being settled in the store.
 
         The caller holds the lock.
         """
@@ -395,7 +400,7 @@ class InFlight(Generic[T]):
     def _require(self, item: StoreItem[T]) -> None:
         """Raise StaleItem unless the item can still be settled. The caller holds the lock.
 
-        If its lease has expired but the item was not redelivered, put it back in flight.
+        If the item's lease has expired but the item was not redelivered, put it back in flight.
         """
         self._check(ConsumerGone)
         if not self._resume(item.seq, item._delivery):
@@ -417,8 +422,8 @@ class InFlight(Generic[T]):
     def _lease(self, seq: int, delivery: Delivery, seconds: float) -> None:
         delivery.due = time.monotonic() + as_seconds(seconds)
         heapq.heappush(self._leases, (delivery.due, seq))
-        # Rebuild the heap without the entries of settled items, which would otherwise stay in it
-        # until their leases expire.
+        # Rebuild the heap without the entries of settled items. Otherwise, those entries would stay
+        # in the heap until their expiry times.
         if len(self._leases) > 2 * len(self._in_flight) + _OBSOLETE_LEASES:
             current = {(each.due, key) for key, each in self._in_flight.items()}
             self._leases = sorted(current.intersection(self._leases))
@@ -435,7 +440,9 @@ class InFlight(Generic[T]):
             if not self._has(item):
                 self._require(item)
             if self.queue.lease_timeout is not None or seconds == 0:
-                if seconds == 0:  # Replace the delivery, so that `item` can no longer settle it.
+                if seconds == 0:
+                    # Install a copy of the `Delivery` object. `item` still refers to the old
+                    # object, and can therefore no longer be acked or nacked.
                     self._in_flight[item.seq] = replace(self._in_flight[item.seq], received=False)
                     item._rejected = True
                 self._lease(item.seq, self._in_flight[item.seq], seconds)

@@ -61,14 +61,14 @@ class Isolation:
         # The sequence number of the item that was last retried to see whether it causes a crash.
         self._suspect = 0
         self._extra = 0  # How many attempts beyond max_attempts `_suspect` had already used.
-        # While `_suspect` is in flight, it blocks the other items that were in flight during the
-        # crash. The block ends at this monotonic time at the latest.
+        # While the item `_suspect` is in flight, the other items that were in flight during the
+        # crash are not delivered. That restriction ends at this monotonic time at the latest.
         self._exclusion_end = 0.0
         # A suspect waits for the items in flight to finish, but only until this monotonic time. The
         # value is 0 if no deadline is set.
         self._wait_end = 0.0
-        # The sequence number and delivery of a slow item that was still in flight at `_wait_end`.
-        # Later retries do not wait for it again.
+        # The seq and `Delivery` object of a slow item that was still in flight when a suspect
+        # stopped waiting for it (at `_wait_end`). Later suspects do not wait for that delivery.
         self._long_job: tuple[int, object] = (0, object())
         # The monotonic time since which items have been retried one at a time without giving the
         # other items a turn, or 0.
@@ -81,9 +81,10 @@ class Isolation:
         # duration (I6). It is reset to 0, which restarts that limit, when an item fails its last
         # attempt and another item may have caused the failure.
         self.period_began = 0.0
-        self.refused = False  # Whether deliveries were paused at the last call to resume().
-        # The monotonic time at which deliveries resume, even if the item that is being retried
-        # alone has not finished.
+        # Whether the last call to resume() found deliveries paused for the retry of a suspect.
+        self.refused = False
+        # While an item is retried alone, or waits for the items in flight to finish first, other
+        # deliveries are paused. The pause ends at this monotonic time at the latest.
         self.until = 0.0
 
     def blocks(self) -> bool:
@@ -94,8 +95,9 @@ class Isolation:
     def resume(self) -> bool:
         """Return whether deliveries may proceed, which is the opposite of `blocks()`.
 
-        Also set `refused` to whether they are paused. If they may proceed, end any wait for the
-        items in flight. Such a wait lets an item that may have caused a crash be retried alone.
+        Also set `refused` to whether deliveries are paused. A pause can mean that an item that may
+        have caused a crash is waiting for the items in flight to finish, so that it can run alone.
+        If deliveries may proceed, end that wait.
         """
         self.refused = self.blocks()
         if self.refused:
@@ -124,7 +126,7 @@ class Isolation:
         return other and time.monotonic() < self._exclusion_end
 
     def is_turn_of_others(self) -> bool:
-        """Return whether items that may have caused a crash must now wait for the others (I4)."""
+        """Return whether other items now go before those that may have caused a crash (I4)."""
         return self._next_turn != 0 and time.monotonic() < self._next_turn
 
     def others_go_first(self, was_deferred: bool) -> bool:
@@ -139,8 +141,8 @@ class Isolation:
         """
         elapsed = time.monotonic() - self._turn_began
         if self._turn_began and elapsed >= _TURN_S:
-            # Give the other items as much time as the suspects have just had, but limit the two
-            # turns together to 2 * LIMIT_S.
+            # The suspects have been retried for `elapsed` seconds. Give the other items the same
+            # amount of time, but end their turn at most 2 * LIMIT_S after the suspects' turn began.
             self._next_turn = self._turn_began + 2 * min(elapsed, LIMIT_S)
             self._turn_began = 0.0
         elif was_deferred:

@@ -35,11 +35,14 @@ class Delivery:
     # Whether an ack must raise an error, because the item's `Inbox.once()` transaction is open.
     ack_refused: bool = False
     expired: bool = False  # The lease has expired, and the item has not been put back in flight.
-    received: bool = False  # The application has received the item. If not, rewind() skips it.
+    # Whether the reserve has completed and handed the item to the application. rewind() skips the
+    # item if this is false.
+    received: bool = False
     started: bool = False  # The application has read the item or entered its `with` block.
     signals: int = field(default_factory=signals_handled)
-    # Identifies the application's latest read of this item, if it has a deduplication key. A put
-    # uses this to tell whether its caller is processing the item.
+    # If the item has a deduplication key, this identifies the application's latest access to the
+    # item (see `retries.record_read()`). A put with the same key uses it to tell whether the
+    # calling thread or task is processing this item.
     read_id: object = None
     # An ack, nack or move of the item is being written to the store, so lease expiry and rewind()
     # must skip it.
@@ -69,20 +72,22 @@ class StoreItem(Generic[T]):
         self._settled = delivery is None  # A peeked item needs no ack or nack.
         self._on_drop: Callable[[int], bool] | None = None
         self._exception = 0  # The id() of sys.exception() when the `with` block began.
-        self._cancellations = 0  # How often the task was canceled before the `with` block.
+        # The asyncio task's count of cancellations when the `with` block began.
+        self._cancellations = 0
         # How many puts this process had started when work on this item began. Any later put may be
         # part of that work, so the `with` block does not ack while such a put is unfinished.
         self._puts_started = uncommitted.puts_started()
-        self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
+        self._interrupts = 0  # The process's count of Ctrl-C presses when the `with` block began.
         self._single = False  # The item was reserved by itself, not by reserve_many().
         self._signals = signals_handled()
         self._exceptions = 0 if delivery is None else self._count_exceptions()
         # The application has tried to nack, release, requeue or dead-letter the item, so its `with`
         # block must not ack it.
         self._rejected = False
-        self._blocks = 0  # The number of open `with` blocks. Only the outermost one acks.
-        self._entries = 0  # The number of `with` blocks that have begun.
-        self._refusals = 0  # How often a `with` block has raised StaleItem instead of starting.
+        # The number of open `with item:` blocks. Only the outermost one acks the item.
+        self._blocks = 0
+        self._entries = 0  # The number of times that `with item:` has been entered.
+        self._refusals = 0  # How often `with item:` has raised StaleItem on entry.
         self._value: tuple[T] | None = None
         self._headers: dict[str, str] | None = None
         self.seq = seq
@@ -294,7 +299,7 @@ class StoreItem(Generic[T]):
             self._delivery.ack_refused = refused
 
     def _unreserve(self) -> None:
-        """Undo the delivery. Do nothing if the item is no longer in flight."""
+        """Release the item without counting an attempt, unless it is no longer in flight."""
         with contextlib.suppress(StaleItem, Closed):
             self.release()
         self._settled = True
@@ -334,7 +339,8 @@ class StoreItem(Generic[T]):
 
     def __exit__(self, kind: type[BaseException] | None, error: object, _: object) -> None:
         entries = self._entries
-        self._blocks = max(0, self._blocks - 1)  # ExitStack.push() exits without entering.
+        # Do not go below 0: ExitStack.push() calls __exit__() without calling __enter__().
+        self._blocks = max(0, self._blocks - 1)
         if kind is None and (error := unwinding.hidden_by_close(self._exception)) is not None:
             kind = type(error)
         self._role._raised_blocks += kind is not None
@@ -361,13 +367,15 @@ class StoreItem(Generic[T]):
                 self._fail_block(type(refusal), refusal)
                 raise
             self.ack()
-            if self._entries != entries:  # Another thread began a `with` block for this item.
+            if self._entries != entries:
+                # Another thread entered `with item:` while this block was exiting.
                 self._report_reentry()
         elif kind is None:
             # A nack, release, requeue or dead_letter call did not complete. The block must not ack
             # the item, so schedule its redelivery without writing to the store.
             committing = self._delivery is not None and self._delivery.committing
-            if committing:  # That call is still running in another thread.
+            if committing:
+                # Another thread is still settling the item, so leave the item to that thread.
                 return
             if self._role._holds(self):
                 self._role._abandon(self)
@@ -384,8 +392,8 @@ class StoreItem(Generic[T]):
     def _fail_block(self, kind: type[BaseException], error: object) -> None:
         """Nack or release the item after its `with` block has raised.
 
-        __exit__() must call this method directly, because is_shared() inspects a stack frame at a
-        fixed depth.
+        __exit__() must call this method directly, because `blame.is_shared()` inspects a stack
+        frame at a fixed depth.
         """
         queue, stopping = self._role.queue, blame.is_shutdown_since(error, self._signals)
         if stopping and not blame.is_repeated_exit(queue.uuid, self.seq, error):
@@ -414,9 +422,9 @@ class StoreItem(Generic[T]):
             return
         reported = self._on_drop is not None and self._on_drop(self.seq)
         role._abandon(self)
-        # Do not warn about the items that are left over when an exception ends a loop over a batch.
-        # A finalizer cannot see that exception. Assume that there was one if, since the delivery,
-        # any `with item:` block has raised or a signal has interrupted the program.
+        # Do not warn about the items of a batch that are left over because an exception ended the
+        # application's loop. A finalizer cannot see that exception. Assume that there was one if,
+        # since this item's delivery, any `with item:` block has raised or Ctrl-C was pressed.
         if not reported and self._count_exceptions() == self._exceptions:
             warnings.warn(
                 f"{role.queue.path}: an item was dropped without ack or nack and will be "

@@ -47,7 +47,8 @@ _CORRUPTION = (
 
 
 def _is_corruption(error: Exception) -> bool:
-    # The binding raises its base class if the header has an unknown format version.
+    # For an unknown format version in the data file's header, the `lmdb` package raises its base
+    # exception class, so that case is recognized by the message.
     return type(error).__name__ in _CORRUPTION or "LMDB data format v" in str(error)
 
 
@@ -85,7 +86,10 @@ def _truncated(data: str) -> FormatError:
 
 
 def _refuse_truncated(data: str, env: Any) -> None:
-    """Raise FormatError if the data file is truncated. This reads only the mapped headers."""
+    """Raise FormatError if the data file is truncated.
+
+    Only the header pages are read through LMDB's memory map, so this cannot cause SIGBUS.
+    """
     if is_truncated(data, env.stat()["psize"], env.info()["last_pgno"]):
         raise _truncated(data)
 
@@ -117,7 +121,8 @@ class LmdbStore:
         self.path = absolute(path)
         self._size = map_size
         self._guard = CorruptionGuard(self.path, _is_corruption)
-        # Some versions of the binding refuse a second write transaction instead of waiting.
+        # Serialize commits, because some versions of the `lmdb` package refuse a second write
+        # transaction instead of waiting.
         self._write_lock = threading.Lock()
         open_env = partial(self._lmdb.open, self.path, map_size=4 * map_size + _SPARE, mode=0o600)
         headroom = Headroom(self.path, os.path.join(self.path, "mpqueue-headroom"), _HEADROOM)
@@ -239,7 +244,9 @@ class LmdbStore:
         return _used(self._env.stat()) >= self._size or self._headroom.is_full(self._reusable)
 
     def _write(self, ops: Sequence[Op]) -> None:
-        env = self._env  # In a forked child, fail before taking a lock that may be held.
+        # Get the environment before taking `_write_lock`. In a forked child this can raise, which
+        # is better than waiting for a lock that was held at the fork.
+        env = self._env
         try:
             with self._write_lock, env.begin(write=True) as transaction:
                 written = removed = 0

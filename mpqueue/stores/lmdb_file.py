@@ -36,7 +36,8 @@ def is_truncated(path: str, page_size: int, last_page: int) -> bool:
     with descriptors.closing(os.open(path, os.O_RDONLY)) as fd:
         try:
             return sum(page in missing for page in _free_pages(fd, page_size)) < len(missing)
-        except (struct.error, OverflowError):  # The free list is incomplete, or has no root.
+        except (struct.error, OverflowError):
+            # The file lacks a page of LMDB's list of free pages, or that list has no root page.
             return True
 
 

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 
 from mpqueue.stores.base import Op
 
-_DELETED_KEYS = 100  # Removing deleted keys from the sorted list is not worthwhile for fewer.
+# Deleted keys are removed from the sorted list only in groups of more than this many.
+_DELETED_KEYS = 100
 
 
 class MemoryStore:

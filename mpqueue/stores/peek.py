@@ -1,4 +1,4 @@
-"""Peek at the items that follow a retry, without changing the delivery order.
+"""Peek at the items that follow a repeatedly failed item, without changing the delivery order.
 
 A peek normally advances the consumer's read position, and adds the items that it passes to the
 ready list. There they would sort ahead of any demoted item (one that keeps failing; see ready.py).

@@ -73,7 +73,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     _sealed: bool
     _is_shutdown: bool
     _wants_space: bool
-    _blocked_puts: dict[object, int]  # The sizes of the puts that wait for space, oldest first.
+    # The number of items in each put that is waiting for space, oldest put first.
+    _blocked_puts: dict[object, int]
     _poison: list[Poisoned]
     _encode: Any
     _cipher: Any
@@ -301,7 +302,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                     ranges.append(self._put(part, left).span)
             except BaseException as error:
                 if isinstance(error, Full) and limit > 1:
-                    continue  # Another thread has taken the space.
+                    # Another thread's put has taken the free space, so retry with a smaller part.
+                    continue
                 at += len(part) if getattr(error, "accepted", 0) else 0
                 error.accepted = at  # type: ignore[attr-defined]
                 if at < len(bodies):
@@ -364,7 +366,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         """
         if (role := self._own_consumer()) is None:
             return None
-        moved = role._moved_to.get(first, set()).copy()  # The lock is not held.
+        # Copy the set, because another thread may change it while the state lock is not held.
+        moved = role._moved_to.get(first, set()).copy()
         deliveries = map(role._in_flight.get, (first, *moved))
         read_ids = (each.read_id for each in deliveries if each and each.read_id)
         return max(read_ids, key=retries.is_current, default=None)
@@ -387,7 +390,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         for at, other in put.before.items():
             self._finish(other)
             if isinstance(other.error, NOT_WRITTEN):
-                retry.append(at)  # The original put failed, so this item is not a duplicate.
+                # The earlier put with this key wrote nothing, so this item is not a duplicate after
+                # all. Put it again below.
+                retry.append(at)
             elif other.error is not None:
                 raise copy(other.error) from other.error.__cause__
         if retry:
@@ -395,9 +400,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             for at, seq in zip(retry, self._append_keyed(*some, time_left(deadline)), strict=True):
                 put.seqs[at] = seq
         duplicates = [at for at, seq in enumerate(put.seqs) if seq < put.first]
-        # The application may try to retry an item by putting it again with the same key, but that
-        # put is dropped as a duplicate. Warn about each duplicate that might be such a retry. The
-        # callers of this method raise ValueError if the put is certainly a retry.
+        # The application may try to retry the item that it is processing by putting it again with
+        # the same key, but that put is dropped as a duplicate. Warn about each duplicate that might
+        # be such a retry. If it certainly is one, the callers of this method raise ValueError.
         for at in duplicates:
             seq, delayed = put.seqs[at], layout.EXT_NOT_BEFORE in extension.unpack(bodies[at][1])
             retries.check_duplicate(self.path, self.uuid, seq, delayed, self._read_id(seq))
@@ -433,7 +438,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                     f"({self.max_item}); nothing was put. Split the item, or increase max_item"
                 )
         self._guard.check(self._state_lock, self._committing)
-        self._check()  # In a forked child this changes self.epoch, which is used below.
+        # Do this first: in a forked child it reloads the queue, which changes the `self.epoch` that
+        # is stored with each item below.
+        self._check()
         now = enqueued_at or time.time_ns()
         values = [entries.pack(Entry(now, self.epoch, ext, body)) for body, ext in bodies]
         put = self._claim(values, also, deadline_after(timeout), hashes, bounded)
@@ -519,8 +526,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
 
         The result is false if the larger put might never fit: there is no consumer, all queued
         items are delayed or in flight, or no space has been freed recently. `count` is the number
-        of items in the waiting put, and `woken_at` is when space was last freed. The caller holds
-        the lock.
+        of items in the waiting put, and `woken_at` is the monotonic time at which space was last
+        freed. The caller holds the state lock.
         """
         role = self._own_consumer()
         return (
@@ -531,7 +538,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         )
 
     def _note_keys(self, put: Put, hashes: Sequence[bytes | None], fresh: Sequence[int]) -> None:
-        """Add a put's new deduplication keys to the index and to its commit.
+        """Add a put's new deduplication keys to the deduplication window and to `put.ops`.
 
         Also set `put.seqs`, in which a duplicate gets the sequence number of its original. `fresh`
         has the indexes of the items that are not duplicates. The caller holds the lock.
@@ -587,7 +594,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         """Commit `ops`, and return the error or None. The caller defers signal handlers.
 
         If `durable` is None, the durability policy decides. `appended` is the number of items that
-        `ops` put or move. An error whose outcome is unknown also poisons the queue.
+        `ops` put or move. If an error leaves it unknown whether the commit was written, the queue
+        is also poisoned.
         """
         if durable is None:
             durable = self.durability != "none"

@@ -6,19 +6,20 @@ from mpqueue.stores.base import Op
 
 
 class Put:
-    """Items that are written together."""
+    """The items of one put or atomic batch, their store operations and the commit's result."""
 
     def __init__(self, first: int, count: int) -> None:
         self.first, self.count = first, count
         self.ops: list[Op] = []
-        self.due_times: list[int] = []  # The due time of each new item, or 0.
+        # The due time of each new item in Unix nanoseconds, or 0 if the item has no delay.
+        self.due_times: list[int] = []
         self.done = count == 0
         self.error: BaseException | None = None
         self.digests: list[bytes] = []  # The hashes of the new deduplication keys.
         # If the put has deduplication keys, the sequence number of each item, including duplicates.
         self.seqs: list[int] = []
-        # For each duplicate whose original item is not committed yet, the put of that original. The
-        # key is the duplicate's index in this put.
+        # Maps the index of a duplicate in this put to the earlier put that has the same
+        # deduplication key, if that earlier put is not committed yet.
         self.before: dict[int, Put] = {}
 
     @property

@@ -47,7 +47,8 @@ def _original_key(store: Store, value: bytes) -> bytes | None:
     `value` is the item's corrupt store value. Return None if its metadata leads to no such key.
     """
     metadata = extension.unpack(extension_of(value))
-    if layout.EXT_REDRIVEN in metadata:  # The key was released when the item was dead-lettered.
+    if layout.EXT_REDRIVEN in metadata:
+        # A redriven item's deduplication key was released when the item was dead-lettered.
         return None
     key = key_of(KEYS, int.from_bytes(metadata.get(layout.EXT_ORIGIN, b"")[-8:], "little"))
     return key if store.get(key) == hash_of(metadata.get(layout.EXT_KEY, b"")) else None

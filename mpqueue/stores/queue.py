@@ -57,7 +57,8 @@ T = TypeVar("T", default=bytes)
 Durability = Literal["sync", "group", "none"]
 
 _CIPHER = struct.Struct("<I16s")  # The ID and fingerprint of an encryption key.
-_OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # Keyed by id(store).
+# The StoreQueue that last opened each store, by id(store).
+_OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()
 
 
 class StoreQueue(ProducerMixin[T], Generic[T]):
@@ -140,7 +141,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
                 f"{self.path}: another queue has this store open; use that queue or close it",
             )
         self.uuid, self.epoch, self._sealed = entries.begin_epoch(store)
-        # Only warn about a corrupt index. Raising would make the intact items inaccessible too.
+        # Only warn if the database's index of store keys is corrupt. Raising would make the intact
+        # items inaccessible too.
         if hasattr(store, "_index_is_intact") and not store._index_is_intact():
             warn(
                 "%s: the database's index is corrupt, so some items may never be delivered; keep "
@@ -240,7 +242,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         return True
 
     def _start(self, prefix: bytes, auto_ack: bool = False) -> None:
-        """Initialize the in-memory state from the keys that start with `prefix`."""
+        """Initialize the in-memory state for the items or dead letters under the key `prefix`."""
         self._prefix = prefix
         self._process = process_key()
         self._closed = self._is_shutdown = self._wants_space = False
@@ -254,7 +256,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._load()
 
     def _load(self) -> None:
-        """Read the state of the items from the store."""
+        """Load the sequence numbers, depth, attempt counts and due times from the store."""
         prefix = self._prefix
         self._committing = threading.RLock()
         self._waiting: list[Put] = []
@@ -267,13 +269,16 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         # A saved sequence number, or 0. Unread items below it are delivered before the repeatedly
         # failed items that an earlier consumer left.
         self._retry_turn = int.from_bytes(turn or b"")
-        self._turn_unstored = False  # `_retry_turn` has changed since its last successful write.
+        # Whether `_retry_turn` has changed since it was last committed to the store.
+        self._turn_unstored = False
         self._next = entries.last_seq(self.store, prefix) + 1
         if prefix == ITEMS:  # Do not reuse a sequence number that a deduplication key refers to.
             self._next = max(self._next, entries.last_seq(self.store, KEYS) + 1)
         elif (stored := self._stored_next_dead()) >= self._next:
             self._next = stored
-        else:  # An older version added dead letters without recording the next number.
+        else:
+            # An older mpqueue added dead letters without storing the next dead letter's sequence
+            # number, so store it now.
             with contextlib.suppress(*NOT_WRITTEN):
                 self.store.commit([(entries.NEXT_DEAD, self._next.to_bytes(8))], False)
         self._written = self._next  # Every put with a lower seq has committed or failed.
@@ -350,8 +355,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         return None if role is None or role.closed else role
 
     def _new_tasks(self) -> Tasks:
-        # The queue keeps this consumer for get(). Give the consumer only a weak proxy of the queue,
-        # to avoid a reference cycle.
+        # The queue keeps this consumer for get(). To avoid a reference cycle, give the consumer
+        # only a weak proxy of the queue.
         consumer = self.consumer()
         consumer._role.queue = proxy(self)
         finalize(self, setattr, consumer._role, "closed", True).atexit = False
@@ -399,7 +404,10 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
                 role._check()
 
     def _count_delayed(self) -> int:
-        """Make the due items ready, and return the number still delayed. The lock is held."""
+        """Make the due items ready, and return how many items are still delayed.
+
+        The caller holds the state lock.
+        """
         if (due := self._delays.pop_due()) and (role := self._own_consumer()):
             role._make_ready(due)
         return len(self._delays)

@@ -63,15 +63,16 @@ class ReadyItems:
 
     def __init__(self, inherited_turn: int) -> None:
         self._sorted: list[tuple[int, int]] = []
-        # The entries before this index were removed. They are deleted in bulk, because deleting
-        # them one by one would shift the whole list for each delivery.
+        # The entries of `_sorted` before this index are no longer ready. They are deleted in bulk,
+        # because deleting them one by one would shift the whole list for each delivery.
         self._head = 0
-        # The rank of each item that must let others go first, by sequence number. It is kept
-        # until the item is delivered, so that peeking does not change the delivery order.
+        # The sort key (rank) of each item that was moved back in the delivery order, by sequence
+        # number. The rank is kept until the item is delivered, so that peeking does not change the
+        # order.
         self._ranks: dict[int, int] = {}
         self._next_retry_rank = _FIRST_RETRY_RANK
-        # The value of `_next_retry_rank` when the current drain() began. An item with this or a
-        # higher rank became ready for a retry after that point, and is left for the next drain().
+        # The value of `_next_retry_rank` when the current drain() began. A failing item with this
+        # or a higher rank became ready during this drain(), and is left for the next one.
         self._pass_end = 0
         # The current drain() delivers the unread items below this sequence number, then the failing
         # items, and then the other unread items. If it is 0, the failing items go last (I4).
@@ -80,7 +81,7 @@ class ReadyItems:
         self.shared_turn = inherited_turn
         """The next consumer delivers unread items below this seq before failing items (I1).
 
-        The value is saved in the store. If it is 0, the next consumer chooses its own limit.
+        The value is saved in the store. If it is 0, the next consumer computes that seq itself.
         """
         self._pass_seq = 0  # The seq of the item that drain() delivered most recently.
         self._pass_failed = False  # Whether the item `_pass_seq` has failed since that delivery.
@@ -123,7 +124,7 @@ class ReadyItems:
         bisect.insort(self._sorted, (self._ranks.get(seq, 0), seq), self._head)
 
     def remove(self, seqs: Iterable[int]) -> None:
-        """Remove those of the given items that are present."""
+        """Remove the items `seqs` from the ready items, ignoring any that are not among them."""
         for seq in seqs:
             if seq in self:
                 self._take(self._find((self._ranks.get(seq, 0), seq)))
@@ -131,23 +132,25 @@ class ReadyItems:
     def rank_retry(self, seq: int) -> None:
         """Order a repeatedly failed item after all ready items except the deferred ones.
 
-        Call this before adding the item.
+        Call this before add().
         """
         self._ranks[seq] = self._next_retry_rank
         self._next_retry_rank += 1
 
     def rank_inherited(self, seq: int, attempts: int, due_ns: int) -> None:
-        """Order a retry that an earlier consumer left after the ordinary items.
+        """Place an item that an earlier consumer failed or postponed behind the ordinary items.
 
-        Retries with a delay are sorted by their due time, `due_ns`. Retries without one have a
-        `due_ns` of 0, and form a separate group that is sorted by `attempts` (I3). Call this before
-        adding the item.
+        Such items are sorted by their due time, `due_ns`. Those without a due time have a `due_ns`
+        of 0, and form a separate group that is sorted by `attempts` (I3). Call this before add().
         """
         group = 0 if (due_ns == 0) == self._undelayed_first else _SECOND_GROUP_RANK
         self._ranks[seq] = group + (due_ns or attempts)
 
     def rank_deferred(self, seq: int) -> None:
-        """Order an item last until end_deferral() is called. Call this before adding the item."""
+        """Place an item that may have caused a crash behind all other ready items.
+
+        It stays there until end_deferral() is called. Call this before add().
+        """
         self._ranks[seq] = _DEFERRED_RANK
 
     def is_deferred(self, seq: int) -> bool:
@@ -209,9 +212,10 @@ class ReadyItems:
     def end_pass(self) -> None:
         """Finish a call of drain().
 
-        Items that keep failing normally move to the front of a later drain() once enough other
-        items have overtaken them. If the last item of this drain() has failed, restart that count,
-        so that the failing items go last in the next drain() (I4).
+        Items that keep failing normally move to the front of a later drain() once
+        OTHERS_PER_FAILURE items have overtaken them. If the last item of this drain() has failed,
+        restart the count of overtaking items, so that the failing items go last in the next drain()
+        (I4).
         """
         if self._pass_failed:
             self._next_pass_turn = self.shared_turn = 0

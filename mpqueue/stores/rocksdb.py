@@ -84,7 +84,7 @@ class RocksdbStore:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._rocks: Any = library("rocksdict", "rocksdb", "RocksdbStore")
-        # All symbolic links must lead to the same lock file.
+        # Resolve symbolic links, so that every path to this database uses the same lock file.
         self.path = os.path.realpath(absolute(path))
         self._guard = CorruptionGuard(self.path, _is_corruption)
         rocks, directory = self._rocks, self.path
@@ -102,7 +102,9 @@ class RocksdbStore:
             os.path.join(self.path, "mpqueue-headroom"),
             3 * _WORKING_SPACE,
             _WORKING_SPACE,
-            for_acks=3 * _WRITE_BUFFER,  # Moving an item frees no space until the next compaction.
+            # Keep this much for acks, because moving an item frees no disk space until RocksDB's
+            # next compaction.
+            for_acks=3 * _WRITE_BUFFER,
         )
 
         def connect(handles: list[Any]) -> None:
@@ -227,7 +229,8 @@ class RocksdbStore:
         """
         if os.path.exists(f"{self.path}/{self._log:06}.log"):
             return
-        with contextlib.suppress(PermissionError):  # The process has dropped its privileges.
+        # Skip the check if the directory cannot be listed, as after dropping privileges.
+        with contextlib.suppress(PermissionError):
             logs = (re.fullmatch(r"(\d+)\.log", name) for name in os.listdir(self.path))
             newest = max((int(found[1]) for found in logs if found), default=-1)
             if newest < self._log:
@@ -253,7 +256,8 @@ class RocksdbStore:
                 size < space for size in accumulate(len(k) + len(v) for k, v in self._db.items())
             ):
                 self._db.compact_range(None, None)
-                # The call can return before the background threads have deleted the old files.
+                # The compaction call can return before RocksDB's background threads have deleted
+                # the old files, so wait for those threads.
                 while any(map(self._db.property_int_value, _RUNNING_JOBS)):
                     time.sleep(0.001)
         return 0

@@ -125,7 +125,7 @@ class Role(SettleMixin[T], Generic[T]):
                     ends.append(self._isolation.until)
                 if not queue._items.wait(max(0.0, min(ends) - now)) and deadline == math.inf:
                     break
-        queue._reserve_blocked()  # This can log, so the lock must not be held.
+        queue._reserve_blocked()  # This call can log a warning, so the state lock must not be held.
         return True
 
     def _check_sealed(self, ignored: int = 0) -> None:
@@ -287,10 +287,10 @@ class Role(SettleMixin[T], Generic[T]):
         return StoreItem(self, seq, entry, before, None)
 
     def _is_demoted(self, seq: int, count: int, due_ns: int) -> bool:
-        """Return whether unread items must go before a retry that an earlier consumer left.
+        """Return whether unread items go before an item that an earlier consumer returned.
 
-        `count` is the retry's number of attempts, and `due_ns` is its due time in Unix nanoseconds,
-        or 0 if it has none.
+        `count` is the number of attempts that item `seq` has had, and `due_ns` is its due time in
+        Unix nanoseconds, or 0 if it has none.
         """
         queue = self.queue
         # A requeued item has its attempt count in its metadata and not in `_counts`. The requeue
@@ -300,14 +300,17 @@ class Role(SettleMixin[T], Generic[T]):
         postponed = count == 0 and seq in queue._postponements
         if not (count >= 2 or postponed) or not attempts.may_reorder(queue):
             return False
-        # A retry without a delay goes after the unread items only if attempts are unlimited. With
-        # max_attempts, it cannot block the queue for long, because it will become a dead letter.
+        # A failed item that has no due time goes after the unread items only if attempts are
+        # unlimited. With max_attempts, the item cannot block the queue for long, because it will
+        # become a dead letter.
         if not due_ns:
             return count >= 2 and queue.max_attempts is None
         return count >= 2 or due_ns > self._find_unread()[1]
 
     def _inherit(self, seq: int, count: int, due_ns: int, turn: int) -> None:
-        """Make an earlier consumer's retry ready, behind the unread items below the seq `turn`.
+        """Make an item that an earlier consumer failed or postponed ready for delivery.
+
+        The item goes behind the unread items whose sequence numbers are below `turn`.
 
         `count` and `due_ns` are as for `_is_demoted()`. The caller holds the lock.
 
@@ -324,10 +327,10 @@ class Role(SettleMixin[T], Generic[T]):
         self._return(seq)
 
     def _find_unread(self) -> tuple[int, int]:
-        """Return the seq and put time of the oldest item that is neither delayed nor a retry.
+        """Return the seq and put time of the oldest item that has no delay and no attempt count.
 
-        If there is none, return the next seq and 0. The first result is reused for the life of the
-        consumer.
+        If there is no such item, return the end of the queue as the seq, and a time of 0. The
+        result is cached for the life of the consumer.
         """
         if self._oldest_unread is None:
             queue = self.queue
@@ -348,8 +351,8 @@ class Role(SettleMixin[T], Generic[T]):
         """
         queue = self.queue
         with self._lock:
-            # Let other items go first only if attempts are unlimited. With max_attempts, that is
-            # unnecessary, because an item that keeps crashing the consumer becomes a dead letter.
+            # Without max_attempts, deliver other items before one that keeps crashing the consumer.
+            # With max_attempts, that is unnecessary, because such an item becomes a dead letter.
             if queue.max_attempts is None:
                 if not attempts.failed_repeatedly(queue, count):
                     return False
@@ -444,10 +447,11 @@ class Role(SettleMixin[T], Generic[T]):
                 self._sole_seq = item.seq
             if item.attempts > 2:
                 # `shared_turn` makes the next consumer deliver some unread items before the items
-                # that have failed twice or more. This item has failed twice and is being delivered,
-                # so the unread items have had their turn.
+                # that have failed twice or more. Such an item is being delivered now, so the unread
+                # items have already gone first. Clear the limit.
                 self._returned.shared_turn = 0
-        self._unstored.difference_update(seqs)  # close() no longer has to store these counts.
+        # The commit of these operations stores the attempt counts, so close() need not store them.
+        self._unstored.difference_update(seqs)
         return attempts.writes(self.queue, seqs) + self._turn_writes()
 
     def _turn_writes(self) -> list[Op]:
@@ -469,12 +473,14 @@ class Role(SettleMixin[T], Generic[T]):
             return 0.0
         with self._lock:
             paused = self._isolation.blocks()
-            if self._has_deliverable() and not paused:  # An item has become due since the peek.
+            if self._has_deliverable() and not paused:
+                # A delayed item has become due since the call to peek() above.
                 return 0.0
             expiry = self._next_expiry()
             if expiry == math.inf and self.queue.lease_timeout is not None:
-                # Check the items in flight too. If a lease ends while its item's ack or nack is
-                # being committed, the lease is dropped from the heap but the item stays in flight.
+                # The lease heap is empty, so check the items in flight. If a lease expires while
+                # its item's ack or nack is being committed, the lease is dropped from the heap but
+                # the item stays in flight.
                 leases = (delivery.due for delivery in self._in_flight.values() if delivery.due)
                 expiry = next(leases, math.inf)
             delay = max(0.0, min(self.queue._delays.next_due(), expiry) - time.monotonic())
@@ -507,8 +513,8 @@ class Role(SettleMixin[T], Generic[T]):
     def _begin(self, item: StoreItem[T], delivery: Delivery) -> StoreItem[T]:
         """Count a delivery in memory, and return the item.
 
-        If the item is a retry, also undo its scheduling. It is no longer ordered behind other
-        items, and close() will erase its due time from the store.
+        If the item has been delivered before, it is no longer ordered behind other items, and
+        close() will erase any due time of the item from the store.
         """
         queue = self.queue
         with self._lock:
@@ -628,7 +634,10 @@ class Role(SettleMixin[T], Generic[T]):
 
     @defer_signals()
     def _discard(self, seqs: list[int]) -> None:
-        """Delete ready or delayed items, given in order. The caller holds the reserve lock."""
+        """Delete the ready or delayed items `seqs`, which must be in ascending order.
+
+        The caller holds the reserve lock.
+        """
         with self._lock:
             self._check()
             self._guard.check()
@@ -684,8 +693,8 @@ class Role(SettleMixin[T], Generic[T]):
             queue._oldest = min([*self._in_flight, *self._returned, *queue._delays, unread])
             queue._items.notify_all()
             for seq, delivery in self._in_flight.items():
-                # Another thread may be deleting this item. Do not store its due time, because that
-                # rewrites the whole item and would undo the deletion.
+                # Another thread may be deleting this item from the store. Do not store the item's
+                # due time, because that rewrites the whole item and would undo the deletion.
                 if delivery.committing:
                     self._unstored_due.pop(seq, None)
                 if not delivery.attempts or delivery.committing:
@@ -713,7 +722,7 @@ class Role(SettleMixin[T], Generic[T]):
             self._closing = False
 
     def _due_time_writes(self) -> list[Op]:
-        """Return the store operations that save new due times and erase obsolete ones."""
+        """Return the store operations that write the due times in `_unstored_due`."""
         ops: list[Op] = []
         for seq, due in list(self._unstored_due.items()):
             self._guard.check()

@@ -57,7 +57,7 @@ class _Session:
 
     @property
     def stale(self) -> bool:
-        """Whether this process is a forked child, or other code has closed the descriptors."""
+        """Whether this process is a forked child, or other code has closed the lock file."""
         return self.process != process_key() or self.lock.lost
 
     def close(self) -> None:
@@ -76,7 +76,8 @@ class _Session:
                 fcntl.flock(self.lock, fcntl.LOCK_UN)
 
     def __del__(self) -> None:
-        if not sys.is_finalizing():  # At exit, a daemon thread may still be using the handles.
+        # Do not close the database at exit, because a daemon thread may still be using it.
+        if not sys.is_finalizing():
             self.close()
 
 
@@ -150,7 +151,9 @@ class Database:
         weakref.finalize(self, _release, self._lock_path, session)
 
     def handles(self) -> Sequence[Any]:
-        """Return the handles. In a forked child or after daemonizing, reopen the database first.
+        """Return the database library's open objects, such as SQLite connections.
+
+        In a forked child or after daemonizing, reopen the database first.
 
         Raises:
             Closed: The store was closed, or it cannot be used in this process.
@@ -182,7 +185,7 @@ class Database:
             present = os.path.samestat(os.stat(self._watched), self._opened)
         except FileNotFoundError:
             present = False
-        except PermissionError:  # The process has dropped its privileges.
+        except PermissionError:  # The process may have dropped its privileges, so skip the check.
             return
         if not present:
             raise QueueRemoved(
@@ -195,7 +198,8 @@ class Database:
         old = self._session
         if not self._resumable:
             raise self._unusable("its database cannot be opened again in this process")
-        # Close any inherited descriptor, which would keep the lock held after the parent exits.
+        # Close any inherited descriptor of the lock file. That descriptor would keep the store
+        # locked after the parent exits.
         _release(self._lock_path, old)
         try:
             lock = _lock_file(self._lock_path, _PARENT_EXIT_S if os.getsid(0) != old.sid else 0)
@@ -221,7 +225,7 @@ class Database:
 
 
 def witness_of(store: object) -> Witness | None:
-    """Return the witness file, in which a store counts its commits to detect their loss.
+    """Return the store's witness file, which is used to detect that commits were lost.
 
     Return None for a custom or in-memory store, which has no such file.
     """
@@ -279,7 +283,7 @@ def _lock_file(
 
 
 def _leak(handles: list[Any]) -> None:
-    """Prevent the destructors of `handles` from running, even at exit."""
+    """Keep the database library's objects in `handles` from being destroyed, even at exit."""
     import ctypes
 
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(handles))
@@ -305,8 +309,8 @@ def _close_in_isolation(handles: list[Any]) -> bool:
             done.set()
 
     collecting = gc.isenabled()
-    # Suspend garbage collection, which could run the application's finalizers in the thread that
-    # has no descriptors.
+    # Suspend garbage collection. It could run the application's finalizers in the closing thread,
+    # which has no file descriptors.
     gc.disable()
     try:
         thread = threading.Thread(target=close, name="mpqueue-close", daemon=True)

@@ -113,7 +113,7 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     def _removal(self, seq: int) -> list[Op]:
         ops: list[Op] = [(key_of(self.queue._prefix, seq), None)]
-        # Delete the attempt count with the item, because sequence numbers can be reused.
+        # Delete the item's attempt count too, because a later item may reuse the sequence number.
         if self.queue._prefix == ITEMS and seq in self.queue._counts:
             ops.append((key_of(ATTEMPTS, seq), None))
         return ops
@@ -135,13 +135,13 @@ class SettleMixin(InFlight[T], Generic[T]):
         """Drop the in-memory state of deleted items and wake producers that wait for space."""
         try:
             self._drop_state(seqs, acked)
-        # The items are already deleted from the store, so giving up would leave the in-memory state
-        # out of date. Try once more.
+        # The items are already deleted from the store, so their in-memory state must be dropped
+        # too. Try once more.
         except MemoryError:
             self._drop_state(seqs, acked)
 
     def _drop_state(self, seqs: Sequence[int], acked: bool) -> None:
-        """Implement _forget(). This method is idempotent."""
+        """Drop the in-memory state of the deleted items `seqs`. This method is idempotent."""
         queue = self.queue
         with self._lock:
             for seq in seqs:
@@ -192,7 +192,8 @@ class SettleMixin(InFlight[T], Generic[T]):
             delay = attempts.backoff(queue, item.attempts)
         check_delay(delay)
         if counted and attempts.exhausted(queue, item.attempts):
-            delay = 0  # The item becomes a dead letter now.
+            # The item has no attempts left, so it is dead-lettered below without a delay.
+            delay = 0
         ops: list[Op] = []
         if delay:
             delayed = entries.with_due(item._entry, time.time_ns() + int(delay * 1e9))
@@ -215,7 +216,9 @@ class SettleMixin(InFlight[T], Generic[T]):
             ops += attempts.writes(queue, [item.seq])
             self._begin_commit([item.seq])
         try:
-            if ops:  # A poisoned queue still accepts nacks, but cannot make them durable.
+            # A queue that is poisoned (by a failed commit) still accepts nacks, but commits them
+            # without waiting for the disk.
+            if ops:
                 queue._commit_or_raise(ops, None if delay and not queue._poison else False)
         except BaseException as error:
             # On a full store, the nack fails only if the caller passed a nonzero delay. Otherwise
@@ -292,7 +295,8 @@ class SettleMixin(InFlight[T], Generic[T]):
                     error,
                 )
         except BaseException:
-            self._return_all([item.seq])  # The next reserve tries again.
+            # Make the item ready, so that the next reserve tries again to dead-letter it.
+            self._return_all([item.seq])
             raise
         else:
             self._move_failed = False
@@ -360,7 +364,9 @@ class SettleMixin(InFlight[T], Generic[T]):
         _checked(item)._rejected = True
         with self._tolerating_lost_lease(item):
             metadata = dict(item._metadata())
-            if layout.EXT_REASON not in metadata:  # A dead letter keeps all of its metadata.
+            # A dead letter, which is recognized by its reason, keeps all of its metadata when it is
+            # requeued. Any other item loses its delay but keeps its attempt count.
+            if layout.EXT_REASON not in metadata:
                 metadata = attempts.carry_over(self.queue, item.attempts)
             self._move(item, self.queue, metadata)
             with self._lock:
@@ -405,8 +411,8 @@ class SettleMixin(InFlight[T], Generic[T]):
     def _release_key(self, item: StoreItem[T]) -> tuple[bytes, int] | None:
         """Forget an item's deduplication key in memory, so that a put can use the key again.
 
-        Return the key's hash and the sequence number under which it is stored, or None if it is not
-        stored. The caller must delete it from the store.
+        Return the key's hash and the sequence number under which the hash is stored, or None if the
+        store has no such hash. The caller must delete the hash from the store.
         """
         metadata = item._metadata()
         key = None if layout.EXT_REDRIVEN in metadata else metadata.get(layout.EXT_KEY)

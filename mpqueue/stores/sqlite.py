@@ -28,7 +28,8 @@ _SELECT = "SELECT key, value FROM pairs WHERE key"
 _TABLE = "pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
 # The disk space to set aside for draining the queue. A SQLite checkpoint copies about 4 MiB.
 _HEADROOM = 8 << 20
-_TO_OPEN = 64 << 10  # The space for the -shm file and the first pages of a new database.
+# The disk space that opening needs, for the -shm file and the first pages of a new database.
+_TO_OPEN = 64 << 10
 # The byte ranges on which SQLite holds read locks while a database is open, as (file name suffix,
 # offset, length).
 _IN_USE_LOCKS = (("", 0x4000_0002, 510), ("-shm", 128, 1))
@@ -73,7 +74,9 @@ class _WalGuard:
         self._path, self._process = f"{path}-wal", process_key()
         self._opened = descriptors.stat_first(self._path)
         self._files: list[descriptors.Descriptor] = []
-        if self._opened is None:  # The filesystem does not support WAL mode.
+        if self._opened is None:
+            # There is no write-ahead log to protect, because the filesystem does not support WAL
+            # mode.
             return
         for suffix, start, length in _IN_USE_LOCKS:
             file = descriptors.Descriptor(os.open(path + suffix, os.O_RDONLY), path + suffix)
@@ -81,8 +84,9 @@ class _WalGuard:
             linux.set_lock(file.fileno(), fcntl.F_RDLCK, start, length)
 
     def check_present(self) -> None:
-        """Raise QueueRemoved if the log was deleted or replaced despite the locks."""
-        with contextlib.suppress(PermissionError):  # The process has dropped its privileges.
+        """Raise QueueRemoved if the write-ahead log was deleted or replaced since it was opened."""
+        # Skip the check if the process may no longer access the log, as after dropping privileges.
+        with contextlib.suppress(PermissionError):
             found = descriptors.stat_first(self._path)
             if self._opened and not (found and os.path.samestat(found, self._opened)):
                 raise QueueRemoved(
@@ -92,7 +96,10 @@ class _WalGuard:
                 )
 
     def has_unknown_version(self) -> bool:
-        """Return whether the header's write version makes SQLite treat the file as read-only."""
+        """Return whether the database header has a "write version" that SQLite does not know.
+
+        SQLite treats such a file as read-only.
+        """
         # Use the existing descriptor, because closing a new one would drop SQLite's locks.
         return bool(self._files) and os.pread(self._files[0].fileno(), 1, 18) > b"\2"
 
@@ -131,7 +138,8 @@ def _refuse_foreign(path: str) -> None:
             if not schema or (f"CREATE TABLE {_TABLE}".encode(),) in schema:
                 return
             problem = "the database has other tables and no queue"
-    if kind == stat.S_IFREG and os.path.exists(f"{path}-mpqueue-witness"):  # The file was a store.
+    if kind == stat.S_IFREG and os.path.exists(f"{path}-mpqueue-witness"):
+        # A witness file shows that this path used to be a store, so report corruption.
         raise corrupt_store(path, problem)
     raise NotAQueue(f"{path}: {problem}; nothing was changed. Give the store a file of its own")
 
@@ -154,7 +162,8 @@ def _connect(path: str, handles: list[Any]) -> None:
         os.close(os.open(path, os.O_CREAT | os.O_EXCL, 0o600))
     handles.append(writer := _Connection(path))
     writer.execute("PRAGMA journal_mode = WAL")
-    # Some builds zero every freed page by default, so a delete would need as much space as a put.
+    # Some SQLite builds zero every freed page by default. Deleting an item would then need as much
+    # disk space as putting it.
     writer.execute("PRAGMA secure_delete = FAST")
     writer.execute(f"CREATE TABLE IF NOT EXISTS {_TABLE}")
     handles.append(_Connection(path))
@@ -178,13 +187,14 @@ class SqliteStore:
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        # All symbolic links must lead to the same lock file.
+        # Resolve symbolic links, so that every path to this database uses the same lock file.
         self.path = os.path.realpath(absolute(path))
         lock_path = f"{self.path}-lock"
         self._guard = CorruptionGuard(self.path, _is_corruption)
         self._headroom = Headroom(self.path, f"{self.path}-mpqueue-headroom", _HEADROOM)
         with self._headroom.reporting_full_disk(), self._guard:
-            # Check the file first, so that no lock file is created next to an unrelated file.
+            # Verify that the database file is a store first, so that no lock file is created next
+            # to an unrelated file.
             if not os.path.exists(lock_path):
                 _refuse_foreign(self.path)
             self._database = Database(

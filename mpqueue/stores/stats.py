@@ -48,7 +48,8 @@ def _oldest_age(queue: stores.StoreQueue[Any], found: tuple[int, bytes] | None) 
             while seq in queue._delays:
                 seq += 1
         if seq == found[0]:
-            enqueued_at = entries.unpack(value).enqueued_at  # This verifies the checksum.
+            # unpack() also verifies the item's checksum, which due_of() does not.
+            enqueued_at = entries.unpack(value).enqueued_at
             return max(0, time.time_ns() - (entries.due_of(value) or enqueued_at))
         found = next(entries.scan(queue.store, queue._prefix, seq), None)
     return 0

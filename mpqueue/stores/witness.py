@@ -60,11 +60,15 @@ class Witness:
 
     def __init__(self, store: str) -> None:
         self._store = store
-        self._totals_lock = threading.RLock()  # Orders the commits that write the totals.
-        self._lock = threading.RLock()  # Protects the record, and is not held during a commit.
+        # Serializes the commits that update the database's totals of commits and puts.
+        self._totals_lock = threading.RLock()
+        # Protects `_record`, the in-memory copy of the witness file. It is not held during a
+        # commit.
+        self._lock = threading.RLock()
         self._file: descriptors.Descriptor | None = None
         self._record: _Record | None = None
-        self._totals = 0, 0, 0  # The totals in the database, which may not be durable.
+        # The database's totals of commits, puts and dead letters. They may not be durable yet.
+        self._totals = 0, 0, 0
         self._path = path = store + ("/" if os.path.isdir(store) else "-") + "mpqueue-witness"
         try:
             fd = descriptors.open_or_create(path, os.O_RDWR | os.O_NOFOLLOW, os.stat(store), 0o600)
@@ -114,13 +118,14 @@ class Witness:
                 count(lost, "item", "were"),
             )
         with self._lock:
-            # Sync the file if its totals decrease. Otherwise, a power cut could bring back the
-            # higher totals, and the next open would report a loss again (I1).
+            # Sync the witness file if its numbers of commits or puts decrease. Otherwise, a power
+            # cut could bring back the higher numbers, and the next open would report the loss again
+            # (I1).
             self._write(new, sync=old.commits > new.commits or old.puts > new.puts)
         return lost if lost or behind else None
 
     def commit(self, store: Store, ops: Sequence[Op], durable: bool, appended: int) -> None:
-        """Commit `ops`, which put or move `appended` items, and update the file."""
+        """Commit `ops`, which put or move `appended` items, and update the witness file."""
         removed = dead_removed = dead_added = 0
         for key, value in ops:
             if value is None:
@@ -132,9 +137,9 @@ class Witness:
         if self._record is None:
             with self._lock:
                 self._record = self._record or self._resume(store)
-        # A commit that is not durable and appends no item, such as a reserve or a plain ack, leaves
-        # the totals unchanged. Do not take `_totals_lock` for it, because a producer may be holding
-        # that lock while it waits for the disk.
+        # A commit that is not durable and appends no item, such as a reserve or a plain ack, is not
+        # counted in the totals of commits and puts. Do not take `_totals_lock` for it, because a
+        # producer may be holding that lock while it waits for the disk.
         if not (durable or appended):
             store.commit(ops, False)
             if growth or dead_growth:
@@ -149,7 +154,7 @@ class Witness:
             self._update(growth, dead_growth, durable or getattr(store, "_always_durable", False))
 
     def _update(self, growth: int, dead_growth: int, durable: bool) -> None:
-        """Update the witness record after a commit.
+        """Update `_record`, the in-memory copy of the witness file, after a commit.
 
         `growth` and `dead_growth` are the changes in the numbers of items and dead letters. The
         totals of commits and puts are copied only if the commit was `durable`. The file is written
@@ -166,13 +171,13 @@ class Witness:
             self._record = _Record(
                 uuid, commits, puts, self._totals[2], depth + growth, dead_depth + dead_growth
             )
-            # Also write the file when items are removed. Otherwise the depth in the file would
-            # still include acked items, which could later be reported as lost.
+            # Also write the witness file when items are removed. Otherwise, the queue depth in the
+            # file would still include acked items, which could later be reported as lost.
             if durable or growth + dead_growth < 0:
                 self._write(self._record)
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the witness file, after setting the number of commits in it to 0."""
         with self._lock:
             # The user may deliberately restore a backup over a closed store, and the backup has
             # fewer commits. Record 0 commits, so that the missing commits alone cause no warning. A
@@ -183,10 +188,10 @@ class Witness:
                 self._file.close()
 
     def _resume(self, store: Store) -> _Record:
-        """Build the in-memory witness record after daemonizing has reopened the database.
+        """Rebuild the in-memory copy of the witness file after daemonizing reopened the database.
 
-        The totals come from the witness file if it is valid for this queue. The numbers of items
-        and dead letters are counted in the store.
+        The totals of commits and puts come from the file if it is valid for this queue. The numbers
+        of items and dead letters are counted in the store.
         """
         depth, dead = (sum(1 for _ in scan(store, prefix)) for prefix in (ITEMS, DEAD_LETTERS))
         record, uuid = self._read(), _uuid(store)
@@ -195,7 +200,10 @@ class Witness:
         return record._replace(depth=depth, dead_depth=dead)
 
     def _load_totals(self, store: Store) -> bool:
-        """Read the totals from the database. If they are corrupt, reset them and return False."""
+        """Read the totals of commits, puts and dead letters from the database into `_totals`.
+
+        If the stored value is corrupt, set the totals to 0 and return False.
+        """
         value = store.get(TOTALS)
         if isinstance(value, bytes) and value[:8] == checksum(value[8:]):
             self._totals = _TOTALS.unpack_from(value, 8)

@@ -24,7 +24,8 @@ from mpqueue._util.deadlines import monotonic
 from mpqueue._util.linux import boot_id, inode_generation
 
 SLOT = sector_record.SIZE
-_SEPARATOR = b"\x1e"  # Precedes each entry after the slots.
+# Precedes each version of the omissions list, which is stored after the two slots.
+_SEPARATOR = b"\x1e"
 
 # A killed writer may release the lock on the checkpoint file slightly later than it releases the
 # queue's consumer role, so the next writer waits this long for the lock.
@@ -43,21 +44,27 @@ class Checkpoint(NamedTuple):
     # while logd or the file sink had it open.
     inode: int
     size: int
-    tail: int  # A hash of the last 64 committed bytes, to detect a new file with the same inode.
+    # A hash of the data file's last 64 bytes before `size`, to detect a new file with the same
+    # inode.
+    tail: int
     synced: bool
     boot: str  # A checksum of the boot ID. Earlier versions stored the whole ID.
     enqueued_at: float = 0.0  # Only earlier versions set this field.
-    appending: bool = True  # Whether an unfinished write may have left bytes after `size`.
-    lines: int = 0  # The number of lines or entries before `size`, or 0 if it is unknown.
-    head: int = 0  # A hash of at most the first 64 bytes of the first line.
+    # Whether an unfinished write may have left bytes after `size` in the data file.
+    appending: bool = True
+    # The number of lines or entries in the first `size` bytes of the data file, or 0 if unknown.
+    lines: int = 0
+    head: int = 0  # A hash of the data file's first line, limited to its first 64 bytes.
     # If the data file is emptied, the items after this epoch and sequence number are written again.
     # For the file sink, this is the position just before the file's first item. For `mpqueue logd`,
     # it is the last item that had been written when the file was previously emptied, so that logd
     # rewrites no line more than once.
     start_epoch: int = 0
     start_seq: int = 0
-    generation: int = 0  # Distinguishes files that reuse an inode number. It is 0 if unknown.
-    line: int = 0  # A hash of the whole first line, or 0 if it is unknown.
+    # The data file's inode generation, which tells apart files that reuse an inode number. It is 0
+    # if unknown.
+    generation: int = 0
+    line: int = 0  # A hash of the data file's whole first line, or 0 if it is unknown.
     first: int = 0  # The sequence number of the first entry that the data file must hold.
     mtime: int = 0  # The data file's modification time when it was last written or scanned.
     # The Unix time in microseconds at which the data file last reached its size limit. After a
@@ -71,7 +78,7 @@ class Checkpoint(NamedTuple):
     owed: int = 0
 
     def is_replaced_by(self, fd: int) -> bool:
-        """Return whether an open file is not the data file of this checkpoint."""
+        """Return whether `fd` is another file than the data file that this checkpoint describes."""
         reused = self.generation != 0 and inode_generation(fd) not in (0, self.generation)
         return reused or os.fstat(fd).st_ino != self.inode
 
@@ -104,18 +111,19 @@ class CheckpointFile:
             time.sleep(0.01)
 
     def is_stale(self) -> bool:
-        """Return whether the file was changed, replaced or deleted since the last `write()`."""
+        """Return whether the checkpoint file was changed, replaced or deleted since `write()`."""
         if not self._written:
             return False
         fd, named = self.file.fileno(), descriptors.stat_first(self._path)
         if named is None or not os.path.samestat(named, os.fstat(fd)):
             return True
-        # Compare both slots, because a single batch changes only the older one.
+        # Compare both slots with what this object wrote. Each batch overwrites only one slot, so a
+        # copy of the file from one batch earlier differs in only that slot.
         found = os.pread(fd, 2 * SLOT, 0)
         return not all(found.startswith(slot, offset) for offset, slot in self._written.items())
 
     def modified_ns(self) -> int:
-        """Return the file's modification time."""
+        """Return the checkpoint file's modification time in nanoseconds."""
         return os.fstat(self.file.fileno()).st_mtime_ns
 
     def read(self, warn: Callable[[str], object]) -> Checkpoint | None:
@@ -144,7 +152,8 @@ class CheckpointFile:
         values = {key: each for key, each in saved._asdict().items() if each != defaults.get(key)}
         offset, slot = SLOT * (saved.turn % 2), sector_record.pack(values)
         try:
-            # Forget the slot's contents first, because a failed write can change part of them.
+            # Remove the slot from `_written` before writing it, because a failed write can change
+            # part of the slot, and is_stale() would blame another program for that.
             fd = self.file.fileno()
             self._written.pop(offset, None)
             self._written[offset] = slot[: os.pwrite(fd, slot, offset)]
@@ -178,7 +187,10 @@ class CheckpointFile:
         return None
 
     def read_omissions(self) -> str:
-        """Return the saved JSON list of the items that the data file lacks, or ""."""
+        """Return the saved JSON list of the items that the data file lacks.
+
+        Return "" if no list is saved.
+        """
         fd = self.file.fileno()
         for entry in reversed(os.pread(fd, os.fstat(fd).st_size, 2 * SLOT).split(_SEPARATOR)):
             if entry.startswith(journal_line(text := entry[17:].partition(b"\n")[0])):
@@ -225,14 +237,17 @@ def describe(path: str, queue: str) -> Checkpoint | None:
 
 
 def is_corrupt_checkpoint(data: bytes) -> bool:
-    """Return whether a file without a valid slot still looks like a checkpoint file."""
+    """Return whether `data`, which has no valid slot, still looks like a checkpoint file."""
     start = b'{"turn"'
     torn = len(data) < 2 * SLOT and start.startswith(data.strip(b"\0")[: len(start)])
     return torn or len(data) == 2 * SLOT or data.startswith(_SEPARATOR, 2 * SLOT)
 
 
 def source_uuid(path: str | os.PathLike[str]) -> str | None:
-    """Return the UUID of the queue that wrote the file, or None if it has no valid checkpoint."""
+    """Return the UUID of the queue whose items were written to the output file `path`.
+
+    Return None if the output file has no valid checkpoint.
+    """
     try:
         fd = os.open(os.path.realpath(path) + ".mark", os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:

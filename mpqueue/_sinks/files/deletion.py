@@ -35,7 +35,9 @@ class DeletionWatch:
     def watch(self, path: str, file: Descriptor | None) -> None:
         """Start watching a writer's data file. Call this before closing the writer."""
         if file is not None:
-            with suppress(OSError):  # Other code has closed the descriptor.
+            # An OSError can mean that other code has closed the descriptor. Nothing is watched
+            # then.
+            with suppress(OSError):
                 # Open the file again instead of calling dup(). `Descriptor` tags each open file
                 # with a number, to detect that other code has closed it. A duplicate would share
                 # the tag with `file` and overwrite it, so `file` would appear to be closed.
@@ -55,8 +57,9 @@ class DeletionWatch:
         """If the watched file was deleted, record that in its checkpoint.
 
         The next writer then treats the file's lines as lost. The previous writer must already have
-        closed the file. If this method raises OSError, call it again before opening a writer.
-        `locked` is the checkpoint file, if the caller has its lock.
+        closed the output file. If this method raises OSError, call it again before opening a
+        writer. If the caller already holds the lock on the checkpoint file, pass that file as
+        `locked`.
         """
         file = self._file
         note_name(file)
@@ -80,7 +83,10 @@ class DeletionWatch:
             checkpoints.record_loss(saved._replace(turn=saved.turn + 1, inode=0), self._warn)
 
     def finish(self, locked: CheckpointFile | None = None) -> None:
-        """Record any deletion and stop watching. Warn if a deletion cannot be recorded."""
+        """Record a deletion of the watched file in its checkpoint, and stop watching the file.
+
+        Warn if the deletion cannot be recorded.
+        """
         try:
             self.record(locked)
         except OSError as error:

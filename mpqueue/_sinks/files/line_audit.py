@@ -81,7 +81,11 @@ class Audit:
         self._checkpoint_inode = (0, 0)
 
     def load(self, fd: int, saved: Checkpoint | None) -> None:
-        """Continue from the checkpoint `saved`, which was read from the open file `fd`."""
+        """Load this audit's fields from `saved`, the checkpoint in the checkpoint file `fd`.
+
+        Call `distrust()` if the checkpoint is older than the last write that is known to have
+        succeeded.
+        """
         self._checkpoint_inode = os.fstat(fd).st_ino, inode_generation(fd)
         if saved is not None:
             self.first, self.mtime, self.stamp = saved.first, saved.mtime, saved.stamp
@@ -91,7 +95,10 @@ class Audit:
         self.highest = max(self.highest, highest)
 
     def distrust(self) -> None:
-        """Record that the files may have been restored, so that the sink checks all their items."""
+        """Record that the output files may have been restored from a backup.
+
+        This changes `identity`, which makes the sink check that the files have every item it sent.
+        """
         self.stamp = 1 + int.from_bytes(os.urandom(3))
 
     @property
@@ -136,16 +143,16 @@ class Audit:
         return _count(runs, 0, until)
 
     def is_unchanged(self, fd: int, saved: Checkpoint | None) -> bool:
-        """Return whether an open file has the inode, size and modification time in `saved`."""
+        """Return whether an open file has the inode, size and mtime in the checkpoint `saved`."""
         found = os.fstat(fd)
         state = found.st_ino, found.st_size, found.st_mtime_ns
         return saved is not None and state == (saved.inode, saved.size, saved.mtime)
 
     def recorded_in(self, saved: Checkpoint) -> Checkpoint:
-        """Return a copy of `saved` that has this audit's `first`, `mtime` and `stamp`.
+        """Return a copy of the checkpoint `saved` with this audit's `first`, `mtime` and `stamp`.
 
         The copy's `owed` field is the highest sequence number that was ever written, minus
-        `saved.seq`. The cached scan of the files is discarded.
+        `saved.seq`. This method also discards the scan of the output file that has_gap() cached.
         """
         self._scanned = None
         self.highest = max(self.highest, saved.seq)
@@ -183,13 +190,14 @@ class Audit:
         return end > 0
 
     def was_copied_empty(self) -> bool:
-        """Return whether logrotate may have copied the file while it was still empty.
+        """Return whether logrotate may have copied the output file while it was still empty.
 
         logrotate's copytruncate copies a file and then truncates it. If the file's first entries
         are written between those two steps, they are lost and the copy is empty. This method
         examines the newest copy that was modified no later than `self.mtime`.
         """
-        for _ in range(2):  # Search twice, in case a copy is compressed during the first search.
+        # Search twice, in case logrotate compresses a copy during the first search.
+        for _ in range(2):
             for name in line_files.names_of(self._path)[1:]:
                 if (found := stat_first(name)) and found.st_mtime_ns <= self.mtime:
                     if line_files.read(name, lambda file: file.read(1)) == b"":

@@ -32,7 +32,8 @@ _MAGIC = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 def names_of(current: str, *, dated: bool = True) -> list[str]:
     """Return the paths of the current file and the rotated files, newest first.
 
-    If `dated` is false, the names that match DATED are left out.
+    If `dated` is false, leave out the files that mpqueue itself has rotated to a name with a
+    timestamp (see DATED).
     """
     directory, base = os.path.split(current)
     stem, extension = map(re.escape, os.path.splitext(base))
@@ -106,11 +107,15 @@ def bytes_before(fd: int, size: int, length: int = TAIL) -> bytes:
 class Head(NamedTuple):
     """Hashes of the first line of a file. Both are 0 if the file is empty."""
 
-    start: int = 0  # Covers at most the first 64 bytes, so different lines can have the same hash.
-    line: int = 0  # Covers the whole line. It is 0 if the line is incomplete or was not hashed.
+    # A hash of at most the first 64 bytes of the line, so different lines can have the same hash.
+    start: int = 0
+    line: int = 0  # A hash of the whole line, or 0 if the line is incomplete or was not hashed.
 
     def matches(self, other: Head) -> bool:
-        """Return whether two files start with the same line, using the hashes that both have."""
+        """Return whether two files start with the same line, judging by these hashes.
+
+        The hashes of the whole line are compared only if both files have one.
+        """
         same_line = self.line == other.line or not (self.line and other.line)
         return self.start == other.start != 0 and same_line
 
@@ -135,23 +140,27 @@ class Contents(NamedTuple):
 
     size: int
     lines: int
-    ending: bytes  # The last CHUNK bytes.
+    ending: bytes  # The last CHUNK bytes of the file.
     last: Position | None  # The epoch and sequence number of the file's last item.
 
 
 class Delta(NamedTuple):
-    """How a file differs from its checkpoint. Appended lines can make the differences negative."""
+    """How an output file, or a rotated copy of it, differs from what the checkpoint recorded.
+
+    `lines` and `size` can be negative if another program has appended lines.
+    """
 
     head: Head
-    expected: int  # The number of lines in the checkpoint.
+    expected: int  # The number of lines that the file had according to the checkpoint.
     lines: int  # The net number of lines that the file has lost.
     size: int  # The net number of bytes that the file has lost.
     ending: bytes  # The last CHUNK bytes of the file.
-    copytruncate: bool = False  # Whether this is a copy made by logrotate's copytruncate.
+    # Whether the compared file is a copy that logrotate's copytruncate made of the output file.
+    copytruncate: bool = False
     # If the file was emptied, the items up to this epoch and sequence number are not written to it
     # again, because they were already rewritten after an earlier loss.
     repeated: Position = (0, 0)
-    same_tail: bool = False  # Whether the file still ends with the last committed bytes.
+    same_tail: bool = False  # Whether the file's last 64 bytes match the hash in the checkpoint.
 
 
 def read(name: str, function: Callable[[BinaryIO], T]) -> T | None:
@@ -183,7 +192,10 @@ def read(name: str, function: Callable[[BinaryIO], T]) -> T | None:
 def summarize(
     file: BinaryIO, position_of: Callable[[bytes], Position | None] | None = None
 ) -> Contents:
-    """Read a whole file and summarize it. `Contents.last` is set only with `position_of`."""
+    """Return the size, line count and last bytes of a file, by reading all of it.
+
+    If `position_of` is given, also find the epoch and sequence number of the file's last item.
+    """
     size, lines, ending, last = 0, 0, b"", None
     file.seek(0)
     while chunk := file.read(CHUNK) + file.readline():
@@ -195,7 +207,10 @@ def summarize(
 
 
 def endings(path: str) -> Iterator[bytes]:
-    """Yield the last bytes of the file and of each rotated file that has data, newest first."""
+    """Yield the last CHUNK bytes of `path` and of each rotated file, newest file first.
+
+    Empty and unreadable files are skipped.
+    """
     for name in names_of(path):
         if (found := read(name, summarize)) and found.size:
             yield found.ending
@@ -235,7 +250,9 @@ def may_be_truncated(path: str, fd: int, due_us: int) -> bool:
 def has_corrupt_successor(path: str) -> bool:
     """Return whether the newest rotated file is compressed and cannot be read to its end."""
     for name in names_of(path)[1:2]:
-        if name.endswith((".gz", ".bz2", ".xz")):  # Not every Python version supports zstd.
+        # .zst is left out, because an unreadable .zst file may only mean that this Python version
+        # lacks zstd.
+        if name.endswith((".gz", ".bz2", ".xz")):
             return read(name, summarize) is None and os.access(name, os.R_OK, effective_ids=True)
     return False
 
@@ -282,12 +299,15 @@ def _lines_backward(fd: int, size: int) -> Iterator[bytes]:
 def last_position(
     fd: int, size: int, position_of: Callable[[bytes], Position | None]
 ) -> Position | None:
-    """Return the position of the last entry in the first `size` bytes of a file, or None."""
+    """Return the (epoch, seq) of the last item in the first `size` bytes of a file, or None."""
     return next(filter(None, map(position_of, _lines_backward(fd, size))), None)
 
 
 def newest_position(path: str, position_of: Callable[[bytes], Position | None]) -> Position | None:
-    """Return the position of the last entry in the newest file that has an entry, or None."""
+    """Return the (epoch, seq) of the last item in `path` or its rotated files, or None.
+
+    The item is taken from the newest file that contains any item.
+    """
     with contextlib.suppress(FileNotFoundError):  # The directory may be missing.
         for name in names_of(path):
             if (found := read(name, lambda file: summarize(file, position_of))) and found.last:

@@ -39,24 +39,28 @@ from mpqueue._util.descriptors import Descriptor, stat_first
 from mpqueue._util.linux import descriptor_path, is_mount_point
 
 COPY_WINDOW_S = 30.0
-"""The longest expected time between the end of logrotate's copy and its truncation of F.
+"""The longest expected time between the end of logrotate's copy and its truncation of the file.
 
-logrotate syncs the copy in between. The truncation erases the entries that were written meanwhile,
-so the queue must keep their items for this long.
+logrotate syncs the copy in between. The truncation erases any lines that were appended to the
+output file meanwhile, so the queue must keep those items for this long.
 """
 
 
 class Fate(Enum):
     """What became of the lines that were written to the output file."""
 
-    IN_PLACE = auto()  # The first line is still in the open file or in the file at the path.
+    # The output's first line is still in the open file, or in the file now at the output path.
+    IN_PLACE = auto()
     ROTATED = auto()  # A rotated file has all the lines.
     DELETED = auto()  # The file was deleted while it had its original name, and there is no copy.
-    NOT_FOUND = auto()  # No file has the first line.
+    NOT_FOUND = auto()  # No file starts with the first line that was written to the output file.
 
 
 class CopySearch(NamedTuple):
-    """A search for the lines that were written to `path`, as the checkpoint describes them."""
+    """A search for the lines that were written to the output file `path`.
+
+    `head`, `size`, `tail_hash` and `lines` describe that file as the checkpoint recorded it.
+    """
 
     path: str
     head: Head
@@ -65,7 +69,8 @@ class CopySearch(NamedTuple):
     lines: int
     saved_ns: int  # The modification time of the checkpoint file.
     position_of: Callable[[bytes], Position | None] | None
-    flush: Callable[[int], None]  # Makes a copy durable before the writer relies on it.
+    # Flushes a rotated copy, given its descriptor, before the writer treats its lines as stored.
+    flush: Callable[[int], None]
 
     def find(self, file: Descriptor | None) -> Fate | Contents:
         """Find out where the lines that were written to the open `file` are now.
@@ -194,7 +199,8 @@ def was_deleted(path: str, file: Descriptor | None) -> bool:
 
     The result is false if the file was renamed first, as in a rotation, and deleted later.
     """
-    # If a new file at `path` has data, the writer checks that data when it opens the file.
+    # Exclude a new file at `path` that has data, because the writer checks that file for lost lines
+    # when opening it.
     successor = stat_first(path)
     return was_unlinked(path, file) and not (successor and successor.st_size)
 

@@ -138,9 +138,9 @@ class RotatingFile:
         self._lines, self._head = 0, Head()
         self._saved: Checkpoint | None = None
         self._end = (0, 0)  # The file's size and the hash of its last 64 bytes, as last saved.
-        self._resuming = False  # Whether the file may end with part of an interrupted batch.
+        self._resuming = False  # Whether an interrupted batch may need to be completed.
         self._turn = 0
-        self._undecided = False  # Lines are lost, and the operator must choose resend or skip.
+        self._undecided = False  # Lines are lost, and the operator must choose to resend or skip.
         self._file: descriptors.Descriptor | None = None
         self._inode = self._generation = self._size = 0
         self._tail = b""
@@ -178,7 +178,7 @@ class RotatingFile:
 
     @property
     def position(self) -> Position | None:
-        """The position of the last entry, or None if no entry was written."""
+        """The (epoch, seq) of the last item that was written, or None if there is none."""
         return self._position if self._position != (0, 0) else None
 
     def refresh(self, *, create: bool = False) -> None:
@@ -201,7 +201,7 @@ class RotatingFile:
             self._follow()
 
     def start_syncing(self) -> None:
-        """Switch to synced mode. The next batch also flushes the earlier entries."""
+        """Flush every batch from now on. The next batch also flushes the earlier entries."""
         self._synced = True
         self._flush_directory()
 
@@ -253,7 +253,7 @@ class RotatingFile:
         for position, data in entries:
             if limit is not None and size and size + len(data) > limit:
                 self._append(lines, last)
-                if self._size <= limit:  # Record the time only when the limit is first reached.
+                if self._size <= limit:  # Record when the size limit is first reached.
                     self._rotated = max(self._rotated, time.time_ns() // 1000)
                 postponed = line_files.may_be_truncated(self.path, self._fd, self._rotated)
                 self._follow()  # Detect changes by other programs before a rotation hides them.
@@ -345,7 +345,7 @@ class RotatingFile:
             self._require_position(before)
 
     def _has_tail(self, fd: int) -> bool:
-        """Return whether a file has the checkpoint's last 64 bytes at their original offset."""
+        """Return whether the last 64 committed bytes are still at the same offset in a file."""
         return _native.xxh64(bytes_before(fd, self._end[0])) == self._end[1]
 
     def _try_append(self, data: bytes, last: Position) -> bool:
@@ -409,7 +409,7 @@ class RotatingFile:
                 os.fsync(fd)
 
     def _flush_with_name(self, fd: int) -> None:
-        """In synced mode, flush a file and the directory, in case an earlier writer did not."""
+        """If `synced`, flush a file and its directory, in case an earlier writer did not."""
         self._flush(fd)
         self._flush_directory()
 
@@ -430,7 +430,7 @@ class RotatingFile:
             rotated_names.prune_dated(self.path, self._backups)
 
     def _follow(self) -> None:
-        """If another program has moved or changed the file, adapt to it and save a checkpoint."""
+        """If another program has moved or changed the file, recheck it and save a checkpoint."""
         named = rotated_copies.stat_output(self.path)
         if named is None or named.st_ino != self._inode:
             self._open()
@@ -465,10 +465,10 @@ class RotatingFile:
         self._flush_directory()
 
     def _check_previous_file(self) -> None:
-        """If the open file lost its last lines and was then rotated, arrange to rewrite them."""
+        """If the open file lost its last lines and was then rotated, rewind to rewrite them."""
         if self._inode and bytes_before(self._fd, self._size) == self._tail:
             return
-        if not rotated_copies.is_current(self.path, self._file):  # Otherwise _adopt() checks it.
+        if not rotated_copies.is_current(self.path, self._file):  # Otherwise _adopt() does this.
             size, is_copy = os.fstat(self._fd).st_size, self._head.matches(read_head(self._fd))
             if self._rewind is not None and is_copy:
                 self._count_lines(self._fd, size, False, self._rewind)
@@ -491,7 +491,7 @@ class RotatingFile:
             return
         match self._copy_search().find(self._file):
             case Fate.IN_PLACE:
-                pass  # _adopt() or _check_previous_file() checks whether the last lines remain.
+                pass  # _adopt() or _check_previous_file() checks if the file lost its last lines.
             case Fate.ROTATED:
                 self._rewind_to(self._recognize(self._position))
                 self._forget_lines()
@@ -506,7 +506,7 @@ class RotatingFile:
         return CopySearch(self.path, self._head, *saved, self._position_of, self._flush_with_name)
 
     def _forget_lines(self) -> None:
-        """Treat the file at `path` as a new one, even if it starts with the same line."""
+        """Reset the output file's line count and first-line hashes, so that it counts as new."""
         self._lines, self._head = 0, Head()
 
     def _rewind_to_copy(self, copy: line_files.Contents) -> None:
@@ -538,10 +538,10 @@ class RotatingFile:
         ending, has_entries = (current.ending, bool(current.last)) if current else (b"", False)
 
         if self._rewind is not None:  # logd rewrites lines without asking the operator.
-            # If a deleted file was replaced by one with data, let _locate() examine that first.
+            # If a new file with data has replaced a deleted one, let _locate() examine it first.
             if erased := erased and not (known_loss and ending):
                 self._rewind_emptied(self._rewind)
-            if ending and self._locate is not None:  # The file may be an older log.
+            if ending and self._locate is not None:  # The file may be a restored older log.
                 found, saved_ns = descriptors.stat_first(path), self._checkpoints.modified_ns()
                 older = found is not None and line_files.is_backdated(found, saved_ns)
                 if (located := self._locate(self._position, ending, older)) is not None:
@@ -595,7 +595,7 @@ class RotatingFile:
         return self._audit.has_gap(self._saved, self._position[1], fd)
 
     def _rewind_emptied(self, rewind: Rewind) -> None:
-        """Arrange to rewrite an emptied file's lines, except those already rewritten once."""
+        """Rewind `position` to rewrite an emptied file's lines, but no line more than once."""
         self._warn(
             f"{self.path}: the file was emptied or deleted and its directory has no readable copy, "
             "so its lines count as missing; to prevent this, rotate the file by renaming it"
@@ -613,14 +613,14 @@ class RotatingFile:
 
         A partial last line gets a newline. `same_inode` is false if the file was replaced.
         """
-        # Read both ends now, because the file can be emptied during a slow search for lost lines.
+        # Read the first line and last bytes now, because the file can be emptied during the scan.
         head, tail = read_head(self._fd) if size else Head(), bytes_before(self._fd, size)
         is_copy, before = self._head.matches(head), self._position
         replaced = self._saved is None or self._saved.is_replaced_by(self._fd)
         older = self._saved and line_files.is_backdated(os.fstat(self._fd), self._saved.mtime)
         self.was_restored |= replaced and is_copy
         if self._rewind and not self._count_lines(self._fd, size, same_inode, self._rewind):
-            return  # Keep the old state, so that the next check looks for a rotated copy.
+            return  # The file was emptied. Keep its old hashes, so that its copy can be found.
         self._size, self._head, self._tail = size, head, tail
         if self._tail and not self._tail.endswith(b"\n"):
             self._write_all(b"\n")
@@ -652,13 +652,13 @@ class RotatingFile:
         return last is not None
 
     def _count_lines(self, fd: int, size: int, same_inode: bool, rewind: Rewind) -> bool:
-        """Count the file's lines, and rewind if some are lost. Return False if it was emptied."""
+        """Count the lines and rewind `position` if some are lost. Return False if emptied."""
         intact = same_inode and self._lines and bytes_before(fd, self._size) == self._tail
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
         lines += line_files.count_newlines(fd, start, size)
         ending = bytes_before(fd, size, line_files.CHUNK)
         changed = lines < self._lines or not (start or self._has_tail(fd))
-        head = read_head(fd)  # Read the head last, to detect a truncation during the count.
+        head = read_head(fd)  # Read the first line last, to detect a truncation meanwhile.
         if same_inode and self._lines and self.position and not self._head.matches(head):
             return False
         if changed and self._head.matches(head):
@@ -669,7 +669,7 @@ class RotatingFile:
     def _handle_damage(
         self, lines: int, size: int, ending: bytes, rewind: Rewind, repeated: Position = (0, 0)
     ) -> None:
-        """Arrange to rewrite a file's lost entries. `lines` and `size` describe what remains."""
+        """Rewind `position` to rewrite the lines lost from a file that now has `lines` lines."""
         if (lost := self._lines - lines) > 0:
             self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
         tail = _native.xxh64(ending[-TAIL:])
@@ -719,7 +719,7 @@ class RotatingFile:
             if self._audit and self.position:
                 self._audit.distrust()
                 self._lines = self._audit.adopt(self._fd, self._position[1], self._saved)
-        # Each slot records whether batches are flushed, which may differ from the previous run.
+        # Write both slots, because the previous run may have stored another `synced` value.
         self._write_both_slots()
 
     def _write_both_slots(self) -> None:
@@ -745,7 +745,7 @@ class RotatingFile:
             os.close(fd)  # The file was deleted, and a new one has reused its inode number.
             return None
         self._file = descriptors.Descriptor(fd, path)
-        self._flush(fd)  # The previous writer may not have used synced mode.
+        self._flush(fd)  # The previous writer may not have flushed its batches.
         self._inode, self._size, self._tail = saved.inode, saved.size, bytes_before(fd, saved.size)
         size = os.fstat(fd).st_size
         rebooted = saved.boot not in (self._boot, boot_id())

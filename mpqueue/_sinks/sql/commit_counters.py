@@ -95,8 +95,8 @@ class _Counter(NamedTuple):
     # compared by this time, because two databases that have diverged can reach the same value of
     # `items` through different commits.
     time: int = 0
-    # A counter can have several rows (I8). This random suffix follows the counter ID in the `id`
-    # column, and tells them apart.
+    # A counter can have several rows in the counter table (I8). This random suffix tells those rows
+    # apart. It follows the counter ID in the `id` column.
     branch: str = ""
     epoch: int = 0  # The queue's epoch at the commit, or 0 if the value was read from a row.
 
@@ -116,7 +116,10 @@ def _newest(rows: _Rows, counter_id: str, before: float = math.inf) -> _Counter:
 
 
 def counter_table(inbox_table: str) -> str:
-    """Append the suffix to the SQL name of an inbox table, inside the quotes if it has any."""
+    """Return the SQL name of the counter table that belongs to an inbox table.
+
+    The suffix goes inside the quotes if the inbox table's name is quoted.
+    """
     return f'{inbox_table[:-1]}{_SUFFIX}"' if inbox_table.endswith('"') else inbox_table + _SUFFIX
 
 
@@ -130,7 +133,7 @@ def counter_table_definition(inbox_table: str) -> str:
 
 
 def _is_refusal(error: Exception) -> bool:
-    """Return whether an error means that the table is missing or that access to it is denied."""
+    """Return whether an error means that the counter table is missing or may not be used."""
     return (
         isinstance(error, _Unusable)
         or getattr(error, "sqlite_errorcode", 0) in (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_AUTH)
@@ -150,7 +153,9 @@ class CommitCounters:
         # counters of its previous UUIDs (I7).
         self._key = queue.uuid
         self._keys, self._epoch = [self._key], -1
-        with contextlib.suppress(MpqueueError, OSError):  # The queue itself reports these errors.
+        # Ignore errors in reading the queue's epoch and previous UUIDs. The queue itself reports
+        # them.
+        with contextlib.suppress(MpqueueError, OSError):
             self._epoch = queue._counter_stats().epoch
             self._keys += [uuid for uuid, _ in read_meta(self._directory)[0].previous_uuids]
         self._insert = (
@@ -164,7 +169,8 @@ class CommitCounters:
         """The current path of the queue directory, which can be renamed while it is open."""
         with contextlib.suppress(Closed, OSError):
             path = os.readlink(linux.descriptor_link(fd := self._queue._directory_fd()))
-            # The path leads elsewhere if the directory is in another mount namespace.
+            # The path can name another directory if the queue is in another mount namespace, so
+            # check that it is the same one.
             if os.path.samestat(os.stat(path), os.fstat(fd)):
                 return Path(path)
         return Path(self._queue.path)
@@ -192,8 +198,9 @@ class CommitCounters:
         method returns without raising. A later call can still detect the loss, because a row that
         is older than its copy is never advanced (I2).
         """
-        # Read the copies before the rows. In the opposite order, another thread could commit in
-        # between, and its row would appear to be older than its copy.
+        # Read the counters' copies in the queue directory before reading the table's rows. In the
+        # opposite order, another thread could commit in between, and the row that was read would
+        # appear to be older than its copy.
         copies, _ = self._read_copies()
         if (rows := self._usable_rows()) is None:
             return
@@ -216,7 +223,10 @@ class CommitCounters:
 
     @contextlib.contextmanager
     def transaction(self, items: int, before_commit: Callable[[], None]) -> Iterator[None]:
-        """Run `Database.transaction()`, and add the positive number `items` to a counter."""
+        """Run the block in `Database.transaction()`, which also advances a commit counter.
+
+        `items` is the amount to add to the counter, and must be positive.
+        """
         if self._enabled:
             entered = False
             try:
@@ -227,7 +237,9 @@ class CommitCounters:
             except Exception as error:
                 if entered or not _is_refusal(error):
                     raise
-                self.check()  # A restore may have removed the table.
+                # A database restore may have removed the counter table. If so, report the lost
+                # commits instead of disabling the counters.
+                self.check()
                 self._disable(error)
         with self._database.transaction(before_commit, keep_isolation=True):
             yield
@@ -277,7 +289,9 @@ class CommitCounters:
         name, owner = counter_id.partition("/")[0], object()
         if name in self._names and _owners.setdefault(counter_id, owner) is owner:
             try:
-                copies, unreadable = self._read_copies()  # Another thread may have committed.
+                # Read the file again, because another thread may have committed and written a copy
+                # since the caller read it.
+                copies, unreadable = self._read_copies()
                 if counter_id not in copies and name not in unreadable:
                     self._write_copy(counter_id, row)
             finally:
@@ -316,7 +330,8 @@ class CommitCounters:
         """
         if not self._table_exists():
             with self._database.transaction():
-                if self._database.kind == "postgres":  # Concurrent CREATE statements can fail.
+                # Take a lock, because concurrent CREATE ... IF NOT EXISTS statements can fail.
+                if self._database.kind == "postgres":
                     sql = "SELECT pg_advisory_xact_lock(hashtext(?))"
                     self._database.run(sql, [f"mpqueue {self._table}"])
                 self._database.run(counter_table_definition(self._inbox_table))
@@ -354,7 +369,8 @@ class CommitCounters:
     def _disable(self, reason: Exception) -> None:
         """Stop using the counters, so that rollbacks of the database are no longer detected (I6).
 
-        A process may create many inboxes, so it logs the warning only once for each table.
+        Log a warning that gives `reason`. A process may create many inboxes, so the warning is
+        logged only once for each counter table.
         """
         self._enabled = False
         if (key := (self._database.address(), self._table)) not in _reported:
@@ -412,7 +428,8 @@ class CommitCounters:
         if error := self._find_loss(copies, rows):
             raise error
         # No commit was lost, so `last` was merely out of date. That happens if a process crashes
-        # after a commit but before it writes the copy (I1). Continue from the row's value.
+        # after a commit but before it copies the counter to the queue directory (I1). Continue from
+        # the row's value.
         row = rows.get(counter_id, {}).get(last.branch, _Counter())
         if row.time == last.time:
             raise _Unusable("the database ignored an update, probably because of a trigger")
@@ -479,7 +496,8 @@ class CommitCounters:
     def _tolerating_errors(self, name: str) -> Iterator[None]:
         """Suppress an OSError in the block, and log it unless it is FileNotFoundError.
 
-        A consumer must be able to drain a queue even on a full disk.
+        The block reads or writes the counters' copies in the queue directory. A failure there must
+        not stop the consumer, which has to be able to drain the queue even on a full disk.
         """
         try:
             yield

@@ -29,9 +29,10 @@ if TYPE_CHECKING:
 
     Connection = sqlite3.Connection | psycopg.Connection[Any]
 else:
-    Connection = Any  # psycopg is optional.
+    Connection = Any  # psycopg may not be installed, so its types cannot be named at run time.
 
-# The names of mpqueue's own tables leave space for suffixes within PostgreSQL's limit of 63 bytes.
+# The maximum length of the name of a table that mpqueue creates. It leaves space for suffixes
+# within PostgreSQL's limit of 63 bytes.
 OWN_NAME_MAX = 31
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 SAVEPOINT = "mpqueue_point"
@@ -46,7 +47,7 @@ class WeakDurability(MpqueueError, ValueError):
     """
 
     settings: dict[str, str]
-    """The database settings, as reported by `durability()`."""
+    """The database's durability settings, as reported by `durability()`."""
 
     def __init__(self, message: str = "", settings: dict[str, str] | None = None) -> None:
         super().__init__(message)
@@ -149,7 +150,10 @@ class Database(Protocol):
         """
 
     def settings(self) -> tuple[dict[str, str], str]:
-        """Return the durability settings, and why they can lose a commit ("" if they cannot)."""
+        """Return the database's durability settings, and a description of their weakness.
+
+        The description says why a commit can be lost, and is "" if the settings are durable.
+        """
 
     def address(self) -> str:
         """Return text that distinguishes this database from others that are in use."""
@@ -222,11 +226,12 @@ def limiting_lock_waits(database: Database, seconds: float) -> Iterator[None]:
 def is_locked(error: Exception) -> bool:
     """Return whether a statement timed out while it waited for another transaction's lock."""
     busy = getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY
-    return busy or getattr(error, "sqlstate", None) == "55P03"  # lock_not_available
+    # 55P03 is PostgreSQL's error code lock_not_available.
+    return busy or getattr(error, "sqlstate", None) == "55P03"
 
 
 def ended_inside() -> TransactionError:
-    """Return the error for a block that committed or rolled back the adapter's transaction."""
+    """Return the error for a `with` block that committed or rolled back mpqueue's transaction."""
     return TransactionError(
         "the transaction was ended inside the block (by commit(), rollback(), executescript(), "
         "`with connection:` or a caught error that rolled it back); remove that call or let the "
@@ -235,7 +240,7 @@ def ended_inside() -> TransactionError:
 
 
 def no_transaction() -> TransactionError:
-    """Return the error for an outbox row that would be committed by itself."""
+    """Return the error for an attempt to add an outbox row outside of a transaction."""
     return TransactionError(
         "the connection is not in a transaction, so the outbox row would be committed alone; "
         "begin a transaction that includes the related changes"

@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 _NAME_IN_SCHEMA = re.compile(rf"({NAME.pattern}\.)?{NAME.pattern}", re.ASCII)
 _RELAY_LOCK = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
 _TAG_SETTING = "default_transaction_read_only"
-# Maps each connection to a token for its most recent transaction that inserted an outbox row.
+# Maps each connection to a unique object that identifies the connection's most recent transaction
+# that inserted an outbox row.
 _tagged: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
 
 
@@ -46,8 +47,8 @@ class Postgres:
         self._connection = connection
         self._psycopg = psycopg
         self._pooled = False
-        # True if relay_step() has begun a transaction. transaction() then commits that one instead
-        # of beginning its own.
+        # True while relay_step() has a transaction open. transaction() then uses and commits that
+        # transaction instead of beginning its own.
         self._in_step = False
 
     def require_idle(self) -> None:
@@ -55,7 +56,7 @@ class Postgres:
         info, status = self._connection.info, self._psycopg.pq
         if info.pipeline_status != status.PipelineStatus.OFF:
             raise TransactionError("the connection is in pipeline mode; exit the pipeline first")
-        # If the connection is lost, the next statement raises the appropriate error.
+        # Do not raise for a lost connection. Its next statement raises a more accurate error.
         if info.transaction_status != status.TransactionStatus.IDLE and not self._connection.closed:
             raise TransactionError(
                 "the connection is already in a transaction (without autocommit, even a SELECT "
@@ -138,7 +139,9 @@ class Postgres:
         status = self._psycopg.pq.TransactionStatus
         if untagged:
             _tagged[self._connection] = object()
-            if pipelined:  # The transaction status is unknown while results are pending.
+            if pipelined:
+                # In pipeline mode, the transaction status is unknown while results are pending, so
+                # wait for them by fetching the result of a trivial query.
                 self._cursor().execute("SELECT 1", prepare=False).fetchall()
             explicit = self._connection.info.transaction_status == status.INTRANS
             self.run(f"SET LOCAL {_TAG_SETTING} = on")
@@ -249,7 +252,7 @@ class Postgres:
         return name
 
     def try_relay_lock(self, table: str) -> Callable[[], object] | None:
-        """Take an advisory lock for the session or, behind a pooler, only check that it is free.
+        """Take the relay's advisory lock for the session. Behind a pooler, only test the lock.
 
         A connection pooler such as PgBouncer reuses the server session for other clients after the
         relay has exited, so a session lock might never be released.
@@ -266,7 +269,8 @@ class Postgres:
             return None
 
         def release() -> None:
-            with contextlib.suppress(self._psycopg.Error):  # A lost session holds no locks.
+            # Ignore errors, because PostgreSQL releases the lock anyway if the connection is lost.
+            with contextlib.suppress(self._psycopg.Error):
                 self.read(f"SELECT pg_advisory_unlock{_RELAY_LOCK}", name)
 
         return release
@@ -275,8 +279,8 @@ class Postgres:
     def relay_step(self, table: str) -> Iterator[bool]:
         """Lock the outbox for one batch of a relay. Yield False if another relay has the lock.
 
-        A direct connection already holds the lock. Behind a pooler such as PgBouncer, begin a
-        transaction and try to take the lock for its duration.
+        A connection without a pooler already holds the lock (see `try_relay_lock()`). Behind a
+        pooler such as PgBouncer, begin a transaction and try to take the lock for its duration.
         """
         if not self._pooled:
             yield True

@@ -125,11 +125,13 @@ class Sqlite:
         return getattr(self._connection, "autocommit", None) is False
 
     def _begin(self) -> None:
-        """Begin a transaction with the write lock. Threads that are already waiting go first."""
+        """Begin a transaction and take SQLite's write lock, after any threads already waiting."""
         path = self._opened[0] if self._opened else ""
         try:
             if self._always_open and self._connection.in_transaction:
-                self.run("COMMIT")  # The open transaction has not written anything.
+                # With autocommit=False, a transaction is always open. It has not written anything,
+                # so end it.
+                self.run("COMMIT")
             statement = "BEGIN IMMEDIATE"
             if self._attachments() if self._relay_lock else self._unsafe_attachments():
                 # BEGIN IMMEDIATE would also lock the attached databases. A relay would then wait
@@ -309,7 +311,8 @@ class Sqlite:
         """
         file = self._file()
         if not file:
-            return lambda: None  # An in-memory database is private to its connection.
+            # No lock is needed, because only this connection can use an in-memory database.
+            return lambda: None
         descriptor = descriptors.open_like(f"{file}-{table}-relay", file)
         if not descriptor.lock():
             descriptor.close()

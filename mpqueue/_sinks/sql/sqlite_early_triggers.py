@@ -25,19 +25,22 @@ from mpqueue._sinks.sql.database import Database, text
 from mpqueue._sinks.sql.sqlite_triggers import SIGNATURE, SQL_TOKEN
 
 _EVENTS = ("INSERT", "UPDATE", "DELETE")
-_Write = tuple[str, str]  # An event and the name of a table, in uppercase.
+# A SQL write: "INSERT", "UPDATE" or "DELETE", and the table's name in uppercase.
+_Write = tuple[str, str]
 
 
 class _Trigger(NamedTuple):
     name: str
     fired_by: _Write
     after: bool
-    created: float  # Triggers with higher values fire earlier. Infinite for a TEMP trigger.
+    # The trigger's rowid in sqlite_master, or infinity for a TEMP trigger. Triggers with higher
+    # values fire earlier.
+    created: float
     words: list[str]
 
 
 def problems(database: Database, outbox: str) -> dict[str, str]:
-    """Find the watched tables that have an unsafe early trigger, and describe each problem."""
+    """Map each watched table whose changes a trigger could hide to a description of the problem."""
     query = (
         "SELECT tbl_name, max(rowid) FROM main.sqlite_master WHERE instr(lower(sql), lower(?)) "
         "GROUP BY tbl_name"
@@ -52,7 +55,7 @@ def problems(database: Database, outbox: str) -> dict[str, str]:
 
 
 def require_none(database: Database, outbox: str, table: str) -> None:
-    """Raise ValueError if an early trigger could hide a change to the table."""
+    """Raise ValueError if a trigger could keep a change to `table` from reaching the outbox."""
     if problem := _Schema(database).problem(outbox, table, sys.maxsize):
         raise ValueError(f"cannot watch {table}, because {problem}")
 
@@ -96,7 +99,7 @@ class _Schema:
                     self._actions.setdefault((event, parent), set()).add(write)
 
     def problem(self, outbox: str, table: str, watched: int) -> str | None:
-        """Describe an early trigger that could hide a change to the table, or return None.
+        """Describe a trigger that could keep a change to `table` from the outbox, or return None.
 
         `watched` is the rowid in sqlite_master of the outbox's newest trigger on the table.
         """
@@ -105,7 +108,9 @@ class _Schema:
         early = []
         for trigger in self._triggers:
             is_first = trigger.created > watched and trigger.after and trigger.fired_by in writes
-            # RAISE(IGNORE) affects only the row that fired the trigger.
+            # RAISE(IGNORE) affects only the row that fired the trigger. It can therefore hide a
+            # change only in a trigger on the watched table that runs before the outbox's, or in a
+            # BEFORE INSERT trigger on the outbox table.
             skips = is_first or (trigger.fired_by == adding and not trigger.after)
             if skips and _raises(trigger, "IGNORE"):
                 return _describe(trigger, "RAISE(IGNORE)", "remove that call")
@@ -149,7 +154,7 @@ def _words(sql: str) -> list[str]:
 
 
 def _code(trigger: _Trigger) -> str:
-    """Return the trigger's words separated by spaces, with "?" for each quoted one."""
+    """Return the trigger's SQL tokens joined by spaces, with "?" in place of each quoted token."""
     return " ".join("?" if word[0] in "'\"`[" else word for word in trigger.words)
 
 
@@ -158,7 +163,7 @@ def _raises(trigger: _Trigger, action: str) -> bool:
 
 
 def _writes(words: list[str]) -> Iterator[_Write]:
-    """Yield the writes that the statements of a trigger can make."""
+    """Yield the (event, table) of each write that a trigger with these SQL tokens can make."""
     for index in range(words.index("BEGIN"), len(words) - 1):
         word, following = words[index], words[index + 1 :]
         events: tuple[str, ...] = ()

@@ -30,7 +30,8 @@ SIGNATURE = "/* outbox {} */"
 _SORT_ORDER = re.compile(r"\b(ASC|DESC)\s*$", re.IGNORECASE)
 _EVENTS = ("insert", "update", "delete")
 _AFTER_FOLLOWERS = ("INSERT", "UPDATE", "DELETE", "--", "/[*]")
-# The suffixes of the objects that this version or an earlier one installs.
+# The name suffixes of the triggers and tables that watch() installs, or that an earlier version of
+# mpqueue installed.
 _TRIGGERS = (*_EVENTS, *(f"pre{event}" for event in _EVENTS))
 _TABLES = ("mirror", "candidate", "rowids", "conflicts")
 
@@ -40,7 +41,8 @@ _Key = list[tuple[str, str]]
 
 def statements(database: Database, outbox: str, table: str) -> list[str]:
     """Return the statements that start watching a table, or that renew its triggers."""
-    if sqlite3.sqlite_version_info < (3, 26):  # That version added PRAGMA table_xinfo.
+    # SQLite 3.26 added PRAGMA table_xinfo, which is used to list the table's columns.
+    if sqlite3.sqlite_version_info < (3, 26):
         raise ValueError(
             f"cannot watch {table} with SQLite {sqlite3.sqlite_version}; upgrade to SQLite "
             "3.26 or later, or call Outbox.add() instead"
@@ -55,9 +57,9 @@ def statements(database: Database, outbox: str, table: str) -> list[str]:
     query = "SELECT name, sql FROM main.sqlite_master WHERE type = 'trigger'"
     installed = {text(name): text(sql) for name, sql in database.read(query)}
     if all(installed.get(name, "").endswith(sql) for name, sql in triggers.items()):
-        # The mirror is current, so do not copy the table again. Recreate the triggers anyway.
-        # SQLite fires the newest trigger first, and these must fire before any that the application
-        # has added since.
+        # The installed triggers match the table's schema, so keep the mirror instead of copying the
+        # table again. Recreate the triggers anyway: SQLite fires the newest trigger first, and the
+        # outbox's triggers must fire before any that the application has added since.
         setup = [f'DROP TRIGGER main."{name}"' for name in triggers]
     else:
         # Also remove what watch() installed under an earlier name of the table.
@@ -78,7 +80,7 @@ def statements(database: Database, outbox: str, table: str) -> list[str]:
 
 
 class _Mirror:
-    """The SQL that maintains the mirror of one table.
+    """The SQL that maintains the mirror, which is the outbox's copy of one watched table.
 
     In addition to the table's columns, each row of the mirror stores the row's rowid or primary
     key, and the values that it has in each unique index.
@@ -98,13 +100,15 @@ class _Mirror:
         self._list = ", ".join(map(identifier, self._columns))
         primary, self._unique, has_rowid = _unique_keys(database, table)
         self._rowid = _rowid_name(table, self._columns) if has_rowid else ""
-        # The only primary key without an index is INTEGER PRIMARY KEY, which names the rowid.
+        # The rowid is hidden unless the table has an INTEGER PRIMARY KEY column, which is an alias
+        # for it. That is the only kind of primary key for which `primary` is empty.
         self._hidden_rowid = has_rowid and bool(primary or not any(pk for _, pk in info))
         self._key = [(self._rowid, "BINARY")] if has_rowid else primary
         if not has_rowid:
             self._unique.remove(primary)
         self._cascades = _cascades(database, table)
-        # The names of the mirror's columns for each key, starting with `_key`.
+        # The names of the mirror's columns that hold each key's values. The first list is for the
+        # rowid or primary key (`_key`), and the others are for the unique indexes.
         self._stored = [
             [f"mpqueue_key{number}_{part}" for part in range(len(key))]
             for number, key in enumerate([self._key, *self._unique])
@@ -117,7 +121,7 @@ class _Mirror:
         self._copy = f"INSERT INTO {self._name} ({self._targets}) {self._rows}"
 
     def tables(self) -> list[str]:
-        """Return the statements that create and fill the helper tables."""
+        """Return the statements that create and fill the mirror, its indexes and helper tables."""
         columns = _column_definitions(self._database, self._table, self._columns)
         keys = [
             ", ".join(f"{x} COLLATE {order}" for x, (_, order) in zip(names, key, strict=True))
@@ -125,7 +129,8 @@ class _Mirror:
         ][bool(self._rowid) :]
         definitions = ", ".join([columns, "mpqueue_id INTEGER PRIMARY KEY", *keys])
         found = [f"CREATE TABLE main.{self._name} ({definitions})"]
-        # Name the schema, because a TEMP table can have the name of the watched table.
+        # Copy the rows from `main` explicitly, because a TEMP table can have the same name as the
+        # watched table.
         head, _, tail = self._copy.rpartition(" FROM ")
         found.append(f"{head} FROM main.{tail}")
         indexes = [*zip(keys, self._stored[bool(self._rowid) :], strict=True)]
@@ -147,7 +152,7 @@ class _Mirror:
         return found
 
     def triggers(self) -> dict[str, str]:
-        """Map the name of each trigger to the rest of its definition."""
+        """Map the name of each trigger to the SQL that follows `CREATE TRIGGER name`."""
         found, reporting, before = {}, "", self._guards()
         if self._hidden_rowid:
             # VACUUM, or a dump and restore, can renumber hidden rowids. The table `_rowids` detects
@@ -177,7 +182,7 @@ class _Mirror:
         return found
 
     def _actions(self) -> dict[str, list[str]]:
-        """Return the statements with which each kind of write updates the mirror."""
+        """Return the SQL statements that update the mirror after an insert, update or delete."""
         mirror, table = self._name, f'"{self._table}"'
         old, new, live = ([f"{row}.{x}" for x, _ in self._key] for row in ("OLD", "NEW", table))
         stored = [f"{mirror}.{name}" for name in self._stored[0]]
@@ -244,7 +249,8 @@ class _Mirror:
                 f"UPDATE {mirror} SET ({self._targets}) = ({self._rows} WHERE {live_new}) "
                 f"WHERE {source}",
                 # If the update changed nothing and the mirror lacks the row, do not copy the row.
-                # An enclosing write has added it, and that write's trigger has yet to run.
+                # An outer statement, whose trigger made this update, added the row. The outbox's
+                # trigger for that statement has yet to run.
                 f"{copy} AND NOT ({same_key} AND {self._equal('OLD', 'NEW')})",
             ],
             "delete": [f"DELETE FROM {mirror} WHERE {rows}" for rows in deleted],
@@ -259,7 +265,11 @@ class _Mirror:
         )
 
     def _body(self, event: str) -> str:
-        """Return an expression for the body of the item that reports a change to the mirror."""
+        """Return a SQL expression for the JSON body of the outbox item that reports one change.
+
+        `event` is the kind of change to the mirror, which is the outbox's copy of the watched
+        table.
+        """
         rows = {"row": "OLD" if event == "delete" else "NEW"}
         if event == "update":
             rows["old"] = "OLD"
@@ -312,7 +322,7 @@ class _Mirror:
 
 
 def _match(key: _Key, left: list[str], right: list[str]) -> str:
-    """Return a condition that compares two values of a key in the same way as its index."""
+    """Return a SQL condition that `left` equals `right` under the collations of an index."""
     parts = zip(left, key, right, strict=True)
     return "(" + " AND ".join(f"{a} COLLATE {order} = {b}" for a, (_, order), b in parts) + ")"
 

@@ -18,7 +18,8 @@ from __future__ import annotations
 
 from mpqueue._sinks.sql.database import Database, WeakDurability, text
 
-_SCAN_PAGES_MAX = 64  # About 1,500 rows of pg_class.
+# If pg_class has more pages than this (about 1,500 rows), read pg_locks instead of scanning it.
+_SCAN_PAGES_MAX = 64
 _CAN_READ_LOCKS = (
     "SELECT 1 WHERE has_table_privilege('pg_locks', 'SELECT') "
     "AND has_function_privilege('pg_lock_status()', 'EXECUTE')"
@@ -52,7 +53,10 @@ _WRITTEN = (
 
 
 class UnloggedTables:
-    """Checks the transactions of one inbox. Writes to the inbox's own tables do not count."""
+    """Checks that an inbox's transactions do not write only PostgreSQL's unlogged tables.
+
+    Writes to the inbox table and its counter table do not count.
+    """
 
     def __init__(self, database: Database, inbox_table: str, counter_table: str) -> None:
         self._database = database
@@ -62,7 +66,10 @@ class UnloggedTables:
         self._before: dict[int, int | None] = {}
 
     def begin(self) -> None:
-        """Read the statistics in the open transaction, before the application writes anything."""
+        """Record how many rows this session has written to each known unlogged table so far.
+
+        Call this in the open transaction, before the application writes anything.
+        """
         self._before = {}
         if self._known:
             self._before = dict(self._database.read(_ROWS_OF_KNOWN, [list(self._known)]))

@@ -41,7 +41,7 @@ _LABEL = re.compile(r"d[0-9]{1,20}")
 
 
 def _seq_of(label: str) -> int:
-    """Return the sequence number in a dead letter's label, such as "d3"."""
+    """Return the sequence number in a dead letter's label, for example 3 for "d3"."""
     if not _LABEL.fullmatch(label):
         raise argparse.ArgumentTypeError(
             f"{label!r} is not the label of a dead letter. Items and dead letters are numbered "
@@ -181,7 +181,8 @@ def _print_selected(args: argparse.Namespace) -> int:
                 continue
             shown = dataclasses.replace(letter, body=record.body)
             if args.json:
-                # Start with the fields of an export, which `import` needs to identify the item.
+                # Start with the fields that `export` would write, because `import` needs them to
+                # identify the item.
                 exported = json.loads(encode(record, record.body))
                 print(json.dumps(exported | _as_json(shown) | encoding))
             else:
@@ -203,7 +204,7 @@ def _print_line(letter: DeadLetter) -> None:
 
 
 def _print_all(letter: DeadLetter) -> None:
-    """Print every field, followed by a blank line."""
+    """Print every field of the dead letter, followed by a blank line."""
     rows = []
     for name, value in _as_json(letter).items():
         show = output.utc_time if name.endswith("_at") else str
@@ -213,10 +214,10 @@ def _print_all(letter: DeadLetter) -> None:
 
 
 def _open(args: argparse.Namespace) -> mpqueue.Queue[bytes]:
-    """Open the queue.
+    """Open the main queue for `dead retry` or `dead drop`.
 
-    An encrypted queue needs a key file only if --reason is given, because the stored reasons must
-    then be decrypted.
+    An encrypted queue needs a key file only if --reason is given, because the stored failure
+    reasons must then be decrypted to be compared with it.
     """
     if args.key_file is None and args.reason is None:
         return queues.open_raw(args.path)

@@ -51,8 +51,8 @@ class _Writer:
         self._pending = bytearray()
 
     def write(self, item: bytes) -> None:
-        # Do not buffer the first item. If the export were interrupted before any output, it would
-        # look like the complete export of an empty queue.
+        # Write the first item at once, except for the withheld bytes. If the export were
+        # interrupted before any output, it would look like the complete export of an empty queue.
         is_first = not self._pending
         if len(self._pending) + len(item) > PIPE_BUF:
             self._flush()

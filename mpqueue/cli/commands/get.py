@@ -292,9 +292,10 @@ class _ItemWriter:
         return error is None
 
     def _write_and_ack(self, items: list[mpqueue.Item]) -> Exception | None:
-        """Write and ack the items that precede the first one that must stop the command.
+        """Write and ack the items in order, stopping at one that must end this `get` command.
 
-        Return the error of that item, or None if there is no such item.
+        An example is an item that contains the separator. Return the error of that item, or None if
+        there is no such item.
         """
         written: list[mpqueue.Item] = []
         try:
@@ -331,8 +332,9 @@ class _ItemWriter:
         """Write the items to `out`, and append to `written` each one that may be acked.
 
         If stdout is a pipe or a socket, an item is appended only after it has been read.
-        Undecodable items are handled as --undecodable specifies. Return the error of the item that
-        must stop the command, or None if there is none.
+        Undecodable items are handled as --undecodable specifies. If an item must end this `get`
+        command, for example because it contains the separator, stop and return that item's error.
+        Otherwise, return None.
         """
         piped = self._reader.exists
         for item in items:

@@ -55,7 +55,7 @@ _UNCHECKED = "unchecked"
 
 
 def _skip(text: str) -> tuple[int, str]:
-    """Split the value of --skip into a number of items and their checksum."""
+    """Parse the value of --skip, N:CHECKSUM, into the number of items and their checksum."""
     if found := re.fullmatch(rf"([0-9]{{1,19}}):([0-9a-f]{{8}}|{_UNCHECKED})", text):
         return int(found[1]), found[2]
     raise argparse.ArgumentTypeError(
@@ -242,15 +242,18 @@ class _Importer:
         self._queued: dict[bytes, str] | None = None
         # The queue's lowest unresolved sequence number. It is read at most once per batch.
         self._floor: int | None = None
-        self._seq = 0  # The sequence number from the latest _claim(), or 0 for a duplicate.
+        # The sequence number of the item that _claim() last put, or 0 if it was a duplicate.
+        self._seq = 0
         # The number of the flush that will make all puts so far durable.
         self._ticket: int | None = None
         self._skip, self._expected = skip
         self._skipped = 0
-        self._checksum = 0  # The CRC of the first `done` entries.
-        self._last: framing.Entry | None = None  # The last of those entries.
+        # The CRC of the `done` input entries that were handled so far, for --skip N:CHECKSUM.
+        self._checksum = 0
+        self._last: framing.Entry | None = None  # The last entry handled so far.
         self._finished = False
-        self._deduplicated = True  # Whether a second run would recognize every item put so far.
+        # Whether running this import again would skip every item put so far as a duplicate.
+        self._deduplicated = True
         self._piped = piped
         self._stall_timeout = stall_timeout
         self.done = 0
@@ -260,8 +263,8 @@ class _Importer:
         self._warned: set[str] = set()
         discarded = queue._counter_stats().items_skipped
         self._key_suffix = f"/{discarded}" if discarded else ""
-        # For each recent input line, by the hash of its ID, body and headers: the due time of its
-        # first occurrence, and the number of occurrences so far.
+        # Maps the hash of each recent input line's ID, body and headers to a pair: the due time in
+        # the first such line, and the number of such lines so far.
         self._seen: dict[int, tuple[float | None, int]] = {}
 
     def _identity(self, id: str, enqueued_at: float, content: str, location: str = "") -> bytes:
@@ -333,7 +336,7 @@ class _Importer:
             self._add_to_checksum(entries[first : first + self.done - before])
 
     def finish(self) -> None:
-        """Record the end of the input, and raise UsageError if --skip exceeds it."""
+        """Record that the input has ended. Raise UsageError if it had fewer items than --skip."""
         if self._skipped < self._skip:
             raise exit_codes.UsageError(
                 f"--skip excludes {count(self._skip, 'item')}, but the input has only "
@@ -444,8 +447,8 @@ class _Importer:
         """Put the item unless it is a duplicate. Return the deduplication key used, or None."""
         content, entry = checksum(entry.body, entry.headers), self._encrypted(entry)
         if entry.listed_by == "dead" and not self._window:
-            # The entry is a dead letter, and this queue does not accept deduplication keys. The key
-            # can be dropped, because it stopped applying when the item was dead-lettered.
+            # The entry is a dead letter, and this queue does not accept deduplication keys. The
+            # entry's key can be dropped, because it was released when the item was dead-lettered.
             entry = entry._replace(key=None)
         if entry.metadata is None or not entry.id:
             self._claim(entry, entry.key)
@@ -552,7 +555,8 @@ class _Importer:
                 self._queued = {
                     id: location
                     for each in view._items()
-                    if (location := locate(each))  # An item that never moved is not a copy.
+                    # The location is "" unless the item was moved or imported.
+                    if (location := locate(each))
                     for id in self._identities(each)
                 }
         if self._floor is None:
@@ -564,8 +568,8 @@ class _Importer:
         """Return the `_identity()` values of a stored item, or [] if it cannot be decrypted."""
         with contextlib.suppress(CodecError):
             content = checksum(self._plaintext(record.body), record.headers)
-            # An input line without an enqueue time is identified with the time 0, so return that
-            # identity too.
+            # If the item's input line had no enqueue time, its identity was computed with the time
+            # 0. Return that identity too.
             return [self._identity(record.id, at, content) for at in (record.enqueued_at, 0)]
         return []
 
@@ -600,8 +604,8 @@ class _Importer:
         derived = key not in (None, entry.key)
         stall = Stall(self._queue, self._stall_timeout)
         while True:
-            # Do not wait for space while earlier items are unflushed. The consumer is woken only by
-            # their flush, so it would not free any space.
+            # Do not wait for space while earlier items are unflushed. Only the flush of those items
+            # wakes the consumer, so until then the consumer would not free any space.
             wait = _POLL_S if self._ticket is None else 0
             try:
                 seq, ticket = claim(entry.body, entry.headers, wait, key, None, metadata, derived)
@@ -707,7 +711,8 @@ def _entries(
             for item in itertools.islice(foreign, BATCH):
                 body = _encode_foreign(item, options.codec, next(number))
                 metadata = framing.Metadata(enqueued_at=item.enqueued_at)
-                # This key is the source's row ID. It serves only to detect a repeated import.
+                # `item.key` is the row ID in the other library's queue. It is used as the
+                # deduplication key only to detect a repeated import.
                 key = item.key if options.key_window else None
                 entries.append(framing.Entry(body, None, key, metadata=metadata))
         except BaseException:
@@ -735,7 +740,8 @@ def _encode_foreign(item: other_queues.ForeignItem, codec: str, number: int) -> 
     try:
         target = lookup(name)
         if name in ("json", "json+zstd") and not item.is_object:
-            # The source stored serialized JSON, so validate it and keep its exact bytes.
+            # The other library stored the item as serialized JSON, so validate the JSON and keep
+            # its exact bytes.
             lookup("json").decode(value)
             return bytes(value if name == "json" else lookup("bytes+zstd").encode(value))
         try:

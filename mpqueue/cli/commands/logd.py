@@ -112,8 +112,8 @@ def run(args: argparse.Namespace) -> int:
             output.report(str(error))
             return exit_codes.BUSY
         except exit_codes.Terminated:
-            # If items were lost, report that instead of exiting with status 143 (SIGTERM), which a
-            # service manager treats as a success.
+            # If items were lost, exit with status 5 below instead of 143 (SIGTERM), which a service
+            # manager treats as a success.
             if not (writer.lost or writer.missing or writer.loss_events):
                 raise
         finally:
@@ -148,8 +148,8 @@ class _Log(LogFile):
 
 def _finalize_status() -> None:
     # LogWriter calls this just before it reports its results. From then on, a signal must not
-    # change the exit status. After SinkRefused, however, LogWriter runs again, so signals must
-    # still be able to stop it.
+    # change the exit status. The exception is SinkRefused, which means that the log file does not
+    # match the queue. LogWriter then runs again, so signals must still be able to stop it.
     if not isinstance(sys.exception(), SinkRefused):
         Interrupts.finalize_status()
 
@@ -177,7 +177,8 @@ def _open(path: str, keys: str | None) -> mpqueue.Queue:
     are decoded.
     """
     codec = without_encryption(key_file.stored_codec(path))
-    base = codec.partition(":")[0]  # A schema or dtype does not change the format.
+    # Ignore a parameter after ":", such as a schema or dtype, which does not change the format.
+    base = codec.partition(":")[0]
     if codec.endswith("+zstd") or base not in ("bytes", "json"):
         custom = not (registry.is_safe(base) or base == "unsafe-pickle" or codec.endswith("+zstd"))
         return key_file.open_queue(path, keys, decoded=True, inner=_Text(codec) if custom else None)
@@ -222,7 +223,9 @@ def _line_formatter(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]
         if args.jsonl:
             try:
                 return records.encode(record).decode("ascii")
-            except Exception as error:  # An `extra` field may have replaced a LogRecord method.
+            except Exception as error:
+                # Any exception is possible, because a field from logging's `extra` argument may
+                # have replaced a method of the LogRecord.
                 reason = f"cannot be encoded ({type(error).__name__}: {error})"
                 return records.encode(records.placeholder(item, reason)).decode("ascii")
         try:

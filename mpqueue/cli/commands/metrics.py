@@ -46,7 +46,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Export the metrics. An unreadable queue is logged but does not affect the exit code."""
+    """Export the metrics. Report an unreadable queue on stderr, but still return exit code 0."""
     last_errors: dict[str, str] = {}
 
     def report(queue: str, error: Exception) -> None:
@@ -64,7 +64,8 @@ def run(args: argparse.Namespace) -> int:
         return exit_codes.OK
     text = metrics.render(args.paths, openmetrics=args.openmetrics, report=report)
     if args.textfile is None:
-        sys.stdout.buffer.write(text.encode())  # Both formats require UTF-8 in every locale.
+        # The Prometheus and OpenMetrics formats both require UTF-8, whatever the locale is.
+        sys.stdout.buffer.write(text.encode())
     else:
         output.replace_file(args.textfile, text, rb"# HELP mpqueue_")
     return exit_codes.OK
@@ -76,7 +77,7 @@ def _serve(
     """Print the server's URL and serve requests until SIGINT or SIGTERM."""
 
     class Collector(metrics.Collector):
-        """Removes readable queues from `last_errors`, so that a recurring error is logged again."""
+        """Clears a queue's last error once the queue is readable, so that a repeat is logged."""
 
         def collect(self) -> Iterator[Any]:
             for metric in super().collect():

@@ -54,7 +54,8 @@ def run(args: argparse.Namespace) -> int:
                 code = exit_codes.UNDECODABLE
                 continue
             if args.jsonl:
-                # Encode the line again, to escape characters that could control the terminal.
+                # Pass the line through json.dumps(), which escapes non-ASCII characters that could
+                # control the terminal.
                 print(json.dumps(json.loads(encode(record, record.body)) | fields))
             else:
                 print(_line(record))

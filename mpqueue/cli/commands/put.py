@@ -103,7 +103,7 @@ class _BatchWriter:
         self._timeout = args.timeout
         # Whether one put_many() call may wait for space for a whole batch. With --timeout it may
         # not, because the timeout must apply to each item. With --print-seq it may not either,
-        # because the accepted items must be printed before the wait.
+        # because the sequence numbers of the accepted items must be printed before the wait.
         self._block_batch = self._block and args.timeout is None and not args.print_seq
         self._drop = args.on_full == "drop"
         self._delay = args.delay
@@ -138,8 +138,8 @@ class _BatchWriter:
             seqs: Any = put(atomic=False, block=True)
             return [seqs] if keys else seqs
         # If this batch does not fit, the caller retries its items, and `Stats.full` counts each
-        # item that then finds the queue full. repeat_put() keeps the failure of the batch from
-        # being counted as well.
+        # item that then finds the queue full. repeat_put() runs the put without adding to
+        # `Stats.full`, so that the failed batch is not counted as well.
         return [_native.repeat_put(lambda _: put(block=False), False, 0)]
 
     def _put_plain(self, entries: list[framing.Entry]) -> None:
@@ -226,7 +226,8 @@ def run(args: argparse.Namespace) -> int:
     key_from, key = _keys(args)
     if key_from or key:
         _require_deduplication(args.path)
-    # Report an unreadable file before creating the queue. Opening a FIFO or a device could block.
+    # Open the file now, so that an unreadable one is reported before the queue is created. Skip
+    # this check for a FIFO or a device, because opening one could block.
     if args.file is not None and file_type(args.file) in (0, stat.S_IFREG, stat.S_IFDIR):
         open(args.file, "rb").close()
     form = args.format or "lines"
@@ -292,7 +293,8 @@ def run(args: argparse.Namespace) -> int:
                 dropped = count(writer.dropped, "item", "were")
                 output.report(f"{dropped} dropped: {args.path} was full")
             stored = queues.put_count(queue, writer.accepted)
-            # After a refusal, the number of duplicates would include the refused items.
+            # `refusal` is set if a job's copy of its own item was refused (see `job_input`). Do not
+            # report duplicates then, because their number would include the refused items.
             if (key_from or key) and writer.accepted > stored and not refusal:
                 skipped = count(writer.accepted - stored, "item", "were")
                 output.report(

@@ -54,7 +54,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _warn_of_refusals(path: str, old: Options, new: Options) -> None:
-    """Warn if the new options can keep existing programs from opening the queue or putting."""
+    """Warn if the new options may keep existing programs from opening or putting into the queue."""
     if DURABILITIES.index(new.durability) < DURABILITIES.index(old.durability):
         undo = shlex.join(["mpqueue", "set", path, f"durability={old.durability}"])
         output.report(

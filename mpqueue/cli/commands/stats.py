@@ -146,9 +146,10 @@ def _read_attached(path: str) -> tuple[mpqueue.Stats | None, dict[str, Any]]:
 
 
 def _read_files(path: str, open_error: OSError) -> tuple[mpqueue.Stats | None, dict[str, Any]]:
-    """Read the statistics without write permission, and return the Stats and JSON document.
+    """Return the queue's Stats and the JSON document to print, using only read access.
 
     If the queue awaits recovery, the Stats is None and the items are counted by scanning.
+    `open_error`, the reason why the queue could not be opened, is then reported on stderr.
     """
     with inspect(path) as view:
         stats = read_stats(view)

@@ -27,7 +27,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the findings. Return exit code 5 if any is an error, such as a corrupt unacked item."""
+    """Verify the queue and print the results. Return exit code 5 if the check found an error.
+
+    An example of an error is a corrupt unacked item.
+    """
     with progress_bar.shown(), queues.lost_meta_as_corruption(args.path):
         report = verify(args.path, deep=args.deep)
     code = exit_codes.CORRUPT if report.corrupt else exit_codes.OK

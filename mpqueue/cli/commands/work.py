@@ -97,9 +97,9 @@ def run(args: argparse.Namespace) -> int:
                 f"{args.key_file} is a pipe or a descriptor; omit --start-method, or pass the "
                 "path of a regular file"
             )
-        # The workers cannot reopen this key file, so fork them to let them inherit the encryption
-        # keys. Forking is safe, because this process has not imported the handler's module, which
-        # might start threads.
+        # The key file is a pipe or a descriptor, which the workers cannot reopen, so fork them to
+        # let them inherit the encryption keys. Forking is safe, because this process has not
+        # imported the handler's module, which might start threads.
         args.start_method = "fork"
     with key_file.protect_jobs(args), _open(args) as queue:
         return run_pool(queue, args.handler, args.initializer, args)

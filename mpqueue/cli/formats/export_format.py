@@ -188,7 +188,8 @@ class _LineReader:
         # The number of lines read from the current export. It is reset to 0 at the export's last
         # line.
         self._count = 0
-        self._first = b""  # The `seq` and `id` of that export's first item.
+        # The start of the latest export's first line, which has the item's `seq` and `id`.
+        self._first = b""
         self._repeated = False  # Whether this export and the previous one have the same first item.
         self._edited = False
         self._truncated: list[int] = []  # The number of lines in each truncated export.

@@ -34,7 +34,9 @@ EXT_FRAME_HASH, EXT_CHECKSUM, EXT_LOCATION = 0x7FFD, 0x7FFE, 0x7FFF
 # with the length of its metadata. The trailer has an invalid length there, so that earlier versions
 # of mpqueue, which know no trailer, do not import it as an item.
 TRAILER = b"\xff\xff\xff\xffmpqueue-end\0"
-_FULL_START = struct.pack("<HH", layout.EXT_ORIGIN, 32)  # The start of an exported extension.
+# The first bytes of an item's metadata in `export --frame full`: the type and length of the
+# extension entry that holds the item's ID.
+_FULL_START = struct.pack("<HH", layout.EXT_ORIGIN, 32)
 _FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
 # The fields of the JSON lines that commands such as `get` and `peek` print. An input line that has
 # `enqueued_at` is taken to be such output, and may have these fields instead of only _FIELDS.
@@ -62,7 +64,7 @@ class Metadata(NamedTuple):
     not_before: int = 0
     attempts: int = 0
     history: bytes = b""
-    """The first and latest failures, encoded as in docs/reference/format.md."""
+    """The item's first and latest failures, encoded as described in docs/reference/format.md."""
 
 
 class Entry(NamedTuple):
@@ -75,7 +77,7 @@ class Entry(NamedTuple):
     """The earliest delivery time, as Unix time in seconds."""
     metadata: Metadata | None = None
     codec: str | None = None
-    """The codec of the item's source queue, if known. `body` has already been decrypted."""
+    """The codec of the item's source queue, if known. Even with "+aes", `body` is plaintext."""
     location: str = ""
     """The item's queue and sequence number when it was exported, as "UUID:SEQ". See `locator`.
 
@@ -185,7 +187,10 @@ def read_batches(
 
 
 def _parse_u32(frame: bytes) -> Entry:
-    """Convert a u32 frame to an entry. Reject the format "full", which is also length-prefixed."""
+    """Convert a frame of `--frame u32` to an entry.
+
+    Raise InvalidEntry for a frame of `export --frame full`, which has the same length prefix.
+    """
     if frame.startswith(TRAILER) or (
         frame.startswith(_FULL_START, 4) and EXT_CHECKSUM in extension.unpack(frame[4:])
     ):
@@ -197,7 +202,8 @@ def read_json_lines(
     descriptor: int, max_size: int, parse: Callable[[bytes], Entry | None]
 ) -> Iterator[list[Entry]]:
     """Yield batches of entries, one per input line. `parse` returns None to skip a line."""
-    max_length = 6 * max_size + 16 * HEADERS_MAX  # An escaped byte takes up to six characters.
+    # A JSON escape such as \u0000 takes six characters for one byte of the body.
+    max_length = 6 * max_size + 16 * HEADERS_MAX
     return parse_batches(_read_split(descriptor, "jsonl", max_length, max_size), parse)
 
 
@@ -244,7 +250,7 @@ def parse_batches(
                 if entry := parse(part):
                     entries.append(entry)
             except InvalidEntry as error:
-                yield entries  # The valid entries before the error are still put.
+                yield entries  # Let the caller put the valid entries that precede the invalid one.
                 raise InvalidInput(f"{unit} {number} {error}{put_before(number, unit)}") from None
         yield entries
 
@@ -330,8 +336,9 @@ def read_frames(
     pending = bytearray()
     for chunk in stdin_pipe.chunks(descriptor, form, pending.__len__):
         pending += chunk
-        # The start of a JSON Lines export would be decoded as a length of 1.7 GB. Waiting for that
-        # much data would deadlock with `export`, which does not exit until its output is read.
+        # Read as a u32 length, the first four bytes of a JSON Lines export would mean 1.7 GB.
+        # Waiting for that much data would deadlock with `export`, which does not exit until its
+        # output is read.
         if pending.startswith(b'{"seq": '):
             raise InvalidInput(f"the input is JSON Lines; pass --jsonl instead of --frame {form}")
         frames: list[bytes] = []
@@ -599,9 +606,10 @@ def locator(meta: Meta) -> Locator:
 
 
 def encoder(form: str, locate: Locator, **fields: str) -> Encoder:
-    """Return a function that formats an Item or QueueRecord with a given body.
+    """Return a function `encode(item, body)` that gives an item's bytes in the format `form`.
 
-    `locate` comes from `locator`. `fields` are added to every JSON line.
+    `item` is an Item or a QueueRecord, and `body` is written in place of its stored body. `locate`
+    comes from `locator`. `fields` are added to every JSON line.
     """
     if form == "jsonl":
         return _json_encoder(locate, fields)

@@ -31,9 +31,10 @@ DONE = 2
 
 
 class ForeignItem(NamedTuple):
-    """An item of another queue. `value` is bytes or text, or any object if `is_object` is set.
+    """An item from another library's queue, such as persist-queue.
 
-    `key` (a permanent id) and `enqueued_at` (Unix time in ns) are set if the source stores them.
+    `value` is bytes or text, or any object if `is_object` is set. `key` (a permanent ID) and
+    `enqueued_at` (Unix time in ns) are set if that library stores them.
     """
 
     value: Any
@@ -98,7 +99,8 @@ def _convert_errors(path: str, items: Iterator[ForeignItem]) -> Iterator[Foreign
 def _chunks(path: Path, first: int, offset: int) -> Iterator[BinaryIO]:
     """Yield the open chunk files (q00000, ...) in order, from byte `offset` of chunk `first`."""
     numbers = [int(name[1:]) for name in os.listdir(path) if re.fullmatch(r"q\d{5,}", name)]
-    oldest = min(numbers, default=0)  # Chunks may have been consumed since `first` was recorded.
+    # The library may have consumed and deleted chunk files since it recorded the number `first`.
+    oldest = min(numbers, default=0)
     for number in range(max(first, oldest), max(numbers, default=-1) + 1):
         name = path / f"q{number:05}"
         if not name.exists():
@@ -121,8 +123,9 @@ def _queuelib(path: Path) -> Iterator[ForeignItem]:
     if (path / "info.json").exists():
         info = json.loads((path / "info.json").read_bytes())
         number, _, offset = info["tail"]
-        # Expect at least the number of items that info.json records. If the chunk file in which
-        # those items begin is gone, queuelib has consumed some of them since, so expect nothing.
+        # The chunk files should hold at least the number of items that info.json records. If the
+        # file in which those items begin is gone, queuelib has consumed some of them since it wrote
+        # info.json, so no minimum applies.
         expected = info["size"] if (path / f"q{number:05}").exists() else 0
     for file in _chunks(path, number, offset):
         while head := file.read(4):
@@ -156,7 +159,10 @@ def _persistqueue(path: Path) -> Iterator[ForeignItem]:
 
 
 def _loader(start: bytes, path: Path) -> Callable[[BinaryIO], Any]:
-    """Return a function that reads one object, given the first byte of a serialized file."""
+    """Return a function that reads one object from a file whose first byte is `start`.
+
+    That byte shows whether the file contains pickles or JSON.
+    """
     if start == b"\x80":
         return _unpickle
     if start == b"{":

@@ -46,7 +46,7 @@ _READ_ERRORS = (mpqueue.MpqueueError, OSError, ValueError)
 
 
 class Snapshot(NamedTuple):
-    """The state of one queue at one point in time."""
+    """The statistics, options, members and segments of one queue, as read at one time."""
 
     queue: str
     at: float
@@ -63,18 +63,18 @@ class Snapshot(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A snapshot and the activity since the previous one."""
+    """A queue's latest Snapshot, and the queue's activity since the previous Snapshot."""
 
     now: Snapshot
     rates: Mapping[str, float]
-    """The increase per second of each counter in RATES, and of "flushes"."""
+    """The increase per second of each counter in RATES. The key "flushes" gives the flush rate."""
     flushes: mpqueue.Histogram | None
-    """The durations of the flushes in this interval, or of all flushes if the interval had none.
+    """The durations of the flushes since the previous Snapshot.
 
-    The value is None if the snapshot has no statistics.
+    If there were none, the histogram covers all flushes instead. It is None if `now.stats` is None.
     """
     recent: bool
-    """Whether `flushes` covers only this interval."""
+    """Whether `flushes` covers only the flushes since the previous Snapshot."""
     puts: Mapping[int, float]
     """Items put per second by each attached handle, keyed by its `Member.incarnation`."""
     depths: Sequence[int] = ()

@@ -44,7 +44,10 @@ _INDENT = 11
 
 
 def report(changes: Sequence[sampling.Change], columns: int | None = None) -> list[str]:
-    """Format the queues as lines of at most `columns` characters (default: stdout's width)."""
+    """Return the lines of `top`'s text report, which has one section for each queue.
+
+    A line has at most `columns` characters. The default is the width of stdout.
+    """
     columns = columns or render.width(100)
     lines: list[str] = []
     for change in changes:
@@ -181,7 +184,8 @@ def _sanitize(text: str) -> str:
 
 def show(paths: Sequence[str], interval: float) -> None:
     """Refresh the display every `interval` seconds until the user quits or interrupts it."""
-    # A signal handler can interrupt a write to stdout, so only the main loop redraws the screen.
+    # Receive signals through a pipe, so that only the main loop redraws the screen. A signal
+    # handler that redrew it could run in the middle of another write to stdout.
     with SignalPipe(signal.SIGWINCH, signal.SIGTSTP) as signals, _Screen() as screen:
         _refresh(screen, signals, paths, interval)
 
@@ -199,7 +203,7 @@ def _refresh(screen: _Screen, signals: SignalPipe, paths: Sequence[str], interva
 
 
 def _updated(previous: sampling.Change, path: str) -> sampling.Change:
-    """Read a queue again, and append its depth to the history in `previous`."""
+    """Read the queue again, and return its Change since `previous`, with the new depth appended."""
     now = sampling.try_snapshot(path)
     depths = (*previous.depths, now.stats.depth if now.stats is not None else 0)
     return sampling.change(previous.now, now)._replace(depths=depths[-_HISTORY_MAX:])

@@ -267,7 +267,10 @@ def add_paths(parser: argparse.ArgumentParser) -> None:
 def add_wait(
     parser: argparse.ArgumentParser, what: str = "wait while another process is the consumer"
 ) -> None:
-    """Add --wait to a subcommand that needs an exclusive role, such as the consumer's."""
+    """Add --wait, which sets how long to wait for another process, by default the consumer.
+
+    `what` completes the help text "how long to ...".
+    """
     add_time(parser, "--wait", f"how long to {what}", default="0s")
 
 
@@ -293,10 +296,10 @@ def add_durability(parser: argparse.ArgumentParser) -> None:
 
 
 def add_option(parser: argparse.ArgumentParser, flag: str, text: str, **settings: Any) -> None:
-    """Add an option with the help `text`, followed by its default if it has one.
+    """Add an option whose help is `text`, followed by the default value if there is one.
 
-    Write the default as a user would type it, for example "20ms". argparse passes a string default
-    through the option's `type` function.
+    Pass `default` as a user would type it, for example "20ms". argparse converts a string default
+    with the option's `type` function.
     """
     if settings.get("default") is not None:
         text += f" (default: {settings['default']})"

@@ -29,7 +29,9 @@ _DECRYPTED = "MPQUEUE_DECRYPTED"
 
 
 def _file_name(text: str) -> str:
-    if not text:  # If $FILE is unset, `--key-file "$FILE"` must not turn encryption off.
+    # `--key-file "$FILE"` passes "" if $FILE is unset. Refuse that, so that it does not silently
+    # turn encryption off.
+    if not text:
         raise argparse.ArgumentTypeError("the name is empty; name a file or unset MPQUEUE_KEY_FILE")
     return text
 
@@ -58,9 +60,9 @@ def add_allow_plaintext(parser: argparse.ArgumentParser) -> None:
 
 @contextlib.contextmanager
 def protect_jobs(args: argparse.Namespace) -> Iterator[None]:
-    """Set an environment variable that tells jobs that their input has been decrypted.
+    """Within the block, set an environment variable that tells jobs that their input is decrypted.
 
-    If a job runs `put` or `import` without an encryption key, that command refuses to store
+    If a job then runs `put` or `import` without an encryption key, that command refuses to store
     anything. The variable is set only with --key-file and without --allow-plaintext.
     """
     with contextlib.ExitStack() as stack:
@@ -192,12 +194,12 @@ def open_or_create(path: str, key_file: str | None, **defaults: Any) -> mpqueue.
 
 
 class Decryptor(NamedTuple):
-    """The ciphers for records that are read directly from a queue's files."""
+    """The ciphers that decrypt the items which are read directly from a queue's files."""
 
     bodies: Codec[bytes]
     fields: FieldCipher
-    # Whether the queue has a record of its encryption keys. A dead-letter queue has none if it was
-    # copied or moved out of its main queue.
+    # Whether the queue's file `meta` lists any encryption keys. This is false for a dead-letter
+    # queue that was copied or moved out of its main queue.
     keys_recorded: bool
 
 
@@ -239,10 +241,10 @@ def codec_field(codec: str) -> dict[str, str]:
 
 
 def encoding_fields(view: Inspection, decryptor: Decryptor | None) -> dict[str, object]:
-    """Return the fields that describe the encoding and encryption of a JSON line's body.
+    """Return the fields that tell the reader of a JSON line how its body is encoded or encrypted.
 
-    `import` uses these fields to refuse ciphertext, and to avoid storing decrypted items in an
-    unencrypted queue.
+    The possible fields are `codec`, `body_codec` and `ciphertext`. `import` uses them to refuse
+    ciphertext, and to avoid storing decrypted items in an unencrypted queue.
     """
     name = view.meta.options["codec"]
     if not is_encrypted(name):

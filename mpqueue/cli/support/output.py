@@ -102,7 +102,9 @@ def prepare_stdout() -> None:
     with contextlib.suppress(OSError):
         _stdout_needs_name = descriptors.needs_name(1)
         if _stdout_needs_name and os.path.sameopenfile(1, 2):
-            os.dup2(1, 2)  # After `>file 2>file`, each descriptor would have its own offset.
+            # After `>file 2>file`, stdout and stderr have separate offsets and would overwrite each
+            # other's output. Make them share one offset.
+            os.dup2(1, 2)
 
 
 def _refuse_deleted_stdout() -> None:
@@ -152,7 +154,8 @@ def append_to_stdout(chunks: Iterable[bytes], *, sync: bool = False) -> None:
         with contextlib.suppress(OSError):
             if os.fstat(descriptor).st_size == os.lseek(descriptor, 0, os.SEEK_CUR) == start + done:
                 os.ftruncate(descriptor, start)
-                os.lseek(descriptor, start, os.SEEK_SET)  # The shell may share the file offset.
+                # Move the offset back too, because the shell may share it and write next.
+                os.lseek(descriptor, start, os.SEEK_SET)
                 done = 0
         if done:
             report(

@@ -74,7 +74,7 @@ _FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
 _READERS = _FIRST - 16
 _INCOMPLETE = 1 << 55
-WRITE_LOCK = 1 << 56  # See `pipe_sharing`.
+WRITE_LOCK = 1 << 56  # The offset that a writer locks while it writes an item. See `pipe_sharing`.
 _REJECTED = 1 << 57
 _REJECTION_SEEN = _REJECTED + 1
 _REJECTION_TIMEOUT_S = 5.0
@@ -119,7 +119,7 @@ def announce_job(descriptor: int, uuid: str, seqs: Iterable[int]) -> None:
 
 
 def carries_job(descriptor: int, uuid: str, seq: int) -> bool:
-    """Return whether the pipe's writer has announced an item with announce_job()."""
+    """Return whether the pipe's writer has passed item `seq` of queue `uuid` to announce_job()."""
     return _locked(descriptor, _job_offset(uuid, seq), 1)
 
 
@@ -222,9 +222,9 @@ def has_other_codec(descriptor: int, codec: str) -> bool:
 
 
 def _codec_offset(codec: str) -> int:
-    # Each codec has its own range of lock offsets, called a slot. has_other_codec() looks for locks
-    # before and after a codec's slot. Leave the first and last slots unused so that neither range
-    # is empty, because fcntl() takes a length of 0 to mean "all remaining offsets".
+    # Each codec has its own range of lock offsets, called a slot. has_other_codec() searches the
+    # offsets before a codec's slot and those after it. Leave the first and last slots unused so
+    # that neither search has a length of 0, which fcntl() takes to mean "all remaining offsets".
     return _CODECS + (1 + zlib.crc32(codec.encode())) * _PIDS
 
 

@@ -76,7 +76,7 @@ class WriteLock:
         self._descriptor = descriptor
         self._report = report
         self._held = self._incomplete = False
-        # Whether the reader may be `put` or `import`.
+        # Whether the pipe's reader may be `put` or `import`, which would store a truncated item.
         self._may_store = stat.S_ISFIFO(os.fstat(descriptor).st_mode)
         # The number of bytes that the reader must still remove from the pipe before acquire() can
         # succeed, or None if acquire() is not waiting for the reader.
@@ -120,9 +120,9 @@ class WriteLock:
         return True
 
     def _end_truncated_item(self, separator: bytes | None) -> None:
-        # Do not complete the item for `put` or `import`, which would store it. If a named pipe has
-        # unread data, its reader may not have started and announced itself yet, so assume that the
-        # reader is one of those commands.
+        # Do not add the separator if the reader is `put` or `import`, which would then store the
+        # truncated item. If a named pipe has unread data, its reader may not have started and
+        # announced itself yet, so assume that the reader is one of those commands.
         unknown = not _is_anonymous(self._descriptor) and linux.unread_bytes(self._descriptor)
         if separator is None or unknown or pipe_format.reader_format(self._descriptor):
             raise UsageError(_REFUSAL)
@@ -132,9 +132,11 @@ class WriteLock:
         self._set_flag(False)
 
     def _must_wait_for_reader(self) -> bool:
-        """Return whether the reader has yet to confirm that the pipe ends with a whole item.
+        """Return whether to wait, because the pipe may end in another writer's partial item.
 
-        Raise UsageError if the reader has found that it does not.
+        The wait ends once the reader has removed the other writers' bytes and announces no
+        incomplete item, or has exited, or turns out not to be `put` or `import`. Raise UsageError
+        if the reader has examined all the bytes and still lacks the end of an item.
         """
         if self._awaited is None:
             return False

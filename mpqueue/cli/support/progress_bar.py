@@ -87,7 +87,7 @@ def draw(done: int, total: int, text: str) -> None:
 
 
 class _Bar:
-    """Draws the latest report, at most once per refresh interval."""
+    """Draws a bar for the most recently reported progress, at most once per refresh interval."""
 
     def __init__(self) -> None:
         self._started = time.monotonic()

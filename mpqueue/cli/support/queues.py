@@ -77,8 +77,9 @@ def create(path: str, options: Mapping[str, Any], raw: bool = True) -> mpqueue.Q
 def report_unused(queue: mpqueue.Queue[Any]) -> Iterator[None]:
     """If the block raises UsageError and leaves a new, empty queue behind, say how to remove it.
 
-    This command has already fixed the queue's codec and key_window, but the corrected command may
-    need different ones. The queue is not deleted here, because another process may be using it.
+    A queue's codec and key_window cannot be changed, and the user may need different ones after
+    correcting the command line. The queue is not deleted here, because another process may be using
+    it.
     """
     try:
         yield

@@ -88,8 +88,8 @@ def chunks(
     with attribute_errors_to("stdin"), contextlib.ExitStack() as stack:
         mode = os.fstat(descriptor).st_mode
         if stat.S_ISFIFO(mode):
-            # Announce this reader before looking for another. If two start at the same time, at
-            # least one of them then detects the other.
+            # Announce this process as the pipe's reader before looking for another reader. If two
+            # start at the same time, at least one of them then detects the other.
             pipe_format.announce_reader(descriptor, form)
             if pipe_format.reader_format(descriptor):
                 raise UsageError(

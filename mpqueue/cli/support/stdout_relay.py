@@ -42,7 +42,8 @@ from mpqueue.cli.support.watchdog import watchdog
 # After a signal, the relay stops waiting for a reader that makes no progress for this long.
 STOP_TIMEOUT_S = 5.0
 _REPORT_AFTER_S = 10.0
-_TURN_POLL_S = 0.001  # The polling interval while a job waits for the previous one to be read.
+# The polling interval while a job's output waits until earlier output has been read.
+_TURN_POLL_S = 0.001
 _PENDING_BYTES = 1 << 20
 _PENDING_OUTPUTS = 1000
 _SOCKET_OUTPUTS = 32
@@ -59,7 +60,9 @@ class StdoutRelay(OutputRelay):
         self._reader = reader
         self._report = report
         self._lock = pipe_sharing.WriteLock(reader.descriptor, report)
-        self._form: str | None = None  # The reader's format, _ORDINARY, or None if unknown.
+        # The input format that `put` or `import` has announced, or _ORDINARY if the reader is
+        # another program, or None if the kind of reader is still unknown.
+        self._form: str | None = None
         # The outputs that remain to be written, each with the items to ack afterward. If submit()
         # receives several outputs, it attaches all of their items to the last one.
         self._pending: deque[tuple[JobOutput, Items]] = deque()
@@ -70,7 +73,8 @@ class StdoutRelay(OutputRelay):
         # Each entry is (n, items). The items are acked once the reader has read n bytes in total.
         self._sent: deque[tuple[int, Items]] = deque()
         self._blocked = False
-        # The items and bytes that still fit in the queue, as estimated by _must_wait_for_acks().
+        # How many more items and bytes fit in the jobs' queue, as estimated by
+        # _must_wait_for_acks().
         self._room: tuple[float, float] = (0, 0)
         self._announced: list[int] = []  # The sequence numbers last passed to announce_job().
         # How many bytes the reader had read when it last reported invalid input.
@@ -97,8 +101,9 @@ class StdoutRelay(OutputRelay):
             yield self._reader.descriptor, select.POLLOUT, self._pump
 
     def separates_jobs(self) -> bool:
-        # If the output goes back into the jobs' queue, _announce_job() and _must_wait_for_acks()
-        # work on single jobs. Until the reader has read something, its queue may be unannounced.
+        # If the reader puts the output back into the jobs' queue, _announce_job() and
+        # _must_wait_for_acks() need each job's output separately. Assume that it does until some
+        # output has been read, because the reader may not have announced its destination yet.
         return not self._acked or pipe_format.leads_to(self._reader.descriptor, self.queue.uuid)
 
     def submit(self, items: Items, outputs: Sequence[JobOutput]) -> None:
@@ -162,9 +167,10 @@ class StdoutRelay(OutputRelay):
     def _must_wait_for_acks(self, output: JobOutput) -> bool:
         """Return whether earlier jobs must be acked before `output` is written.
 
-        `put` removes its input from the pipe only after it has stored all that it has seen there.
-        In `exec A | put A`, that input must therefore fit in A without the help of any ack, unless
-        it comes from a single job.
+        `put` removes data from the pipe only after it has stored all the items that it has seen
+        there, and the jobs are acked only after that. In `exec A | put A`, acks therefore cannot
+        free space for those items. The pipe may hold the output of several jobs only if all of it
+        fits in the free space of A.
         """
         if not pipe_format.leads_to(self._reader.descriptor, self.queue.uuid):
             return False
@@ -238,7 +244,8 @@ class StdoutRelay(OutputRelay):
             self._identify(output)
         if not self._reader.is_pipe and len(self._sent) >= _SOCKET_OUTPUTS:
             # A socket reveals only whether all of its data has been read, so items are acked only
-            # when it is empty. Let it drain often, so that few jobs repeat if the reader exits.
+            # when it is empty. Stop writing while _SOCKET_OUTPUTS outputs are unacked, so that few
+            # jobs must run again if the reader exits.
             self.poll_s = _TURN_POLL_S
             return False
         if self._sent and self._form != _ORDINARY:
@@ -282,10 +289,11 @@ class StdoutRelay(OutputRelay):
         self._form = pipe_format.reader_format(self._reader.descriptor)
         if self._form is not None or not has_read:
             return
-        # If the reader has exited, as `head` does, any announcement has disappeared with it. It is
-        # usually still safe to treat it as an ordinary program and ack what it read. The exception
-        # is output that may have filled the pipe. `put` removes an incomplete item from a full pipe
-        # before storing it, so that output may have been read but never stored.
+        # If the reader has exited, as `head` does, any announcement has disappeared with it, so the
+        # reader may have been `put`. It is usually still safe to treat it as an ordinary program
+        # and ack the jobs whose output it read. The exception is output that may have filled the
+        # pipe. `put` removes an incomplete item from a full pipe before storing it, so that output
+        # may have been read but never stored.
         if not (stdout_pipe.reader_gone() and self._reader.may_fill(self._written)):
             self._form = _ORDINARY
 

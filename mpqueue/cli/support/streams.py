@@ -59,8 +59,8 @@ def install() -> None:
     raw = _Unbuffered(2, "w", closefd=False)
     sys.stderr = io.TextIOWrapper(raw, err.encoding, errors, line_buffering=True)
 
-    # Give a forked child the original streams back. A worker of a pool monitors those streams for
-    # write errors.
+    # Restore the original sys.stdout and sys.stderr in a forked child, because a pool's worker
+    # monitors the original streams for write errors.
     if isinstance(out, io.TextIOWrapper):
         out.reconfigure(errors=errors)
     pid = os.getpid()

@@ -76,11 +76,15 @@ def break_unwritable_stdout() -> None:
 
 
 def _needs_relay(descriptor: int) -> bool:
-    """Return whether the output of jobs must be relayed to the socket `descriptor`."""
-    if not os.get_blocking(descriptor):  # Most programs lose output if such a socket is full.
+    """Return whether jobs must pass their output to the supervisor, if stdout is a socket.
+
+    `descriptor` is that socket. If the result is False, jobs write to it directly.
+    """
+    # Relay to a non-blocking socket, because most programs lose output if such a socket is full.
+    if not os.get_blocking(descriptor):
         return True
-    # The systemd journal must show output at once, even if the job then fails. See JOURNAL_STREAM
-    # in systemd.exec(5).
+    # Do not relay to the systemd journal, which must show output at once, even if the job then
+    # fails. See JOURNAL_STREAM in systemd.exec(5).
     status = os.fstat(descriptor)
     if os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}":
         return False

@@ -46,7 +46,8 @@ _OPTIONAL_HINT = (
     "may send the batch. Never apply it to the program that sends the batch. In a pipeline, write "
     "'A | { B || true; }'"
 )
-_HINTS = {  # Hints by the kind of construct that contains the failing program.
+# Advice for the error message, by the `Node.kind` of the construct around the failing program.
+_HINTS = {
     "$(": "To use its output, write 'value=$(PROGRAM);' first, without 'export' or 'local'",
     "shell": "Start a nested shell as 'bash -e -o pipefail -O inherit_errexit -c'",
 }

@@ -17,7 +17,7 @@ from os.path import normpath
 from mpqueue.forward.shell.simulation import ASSIGNED, ignored_conditions, may_send, programs
 from mpqueue.forward.shell.syntax import Node
 
-# A wrapper such as `sudo -u app` or `env` may come first.
+# Matches the word `curl` anywhere in a command, because a wrapper such as `sudo` may precede it.
 _CURL = re.compile(r'(?:^|[ /])"?curl"? ')
 _OTHER_PROTOCOL = re.compile(r"(?!https?:|socks)\w+://")  # A SOCKS URL names a proxy.
 # Matches data from stdin, a file or a command, as in `-d @-`, `-F file=@batch` or `-d "$(cat)"`.
@@ -139,7 +139,7 @@ def _decisive_tests(node: Node) -> set[Node]:
 
 
 def _tests_response(script: Node, curl: Node, words: list[str]) -> bool:
-    """Return whether the script passes the output of the command `curl` to a decisive test."""
+    """Return whether the script checks the output of `curl` with one of its `_decisive_tests()`."""
     tests = _decisive_tests(script)
     pipelines = {x for x in script.walk() if x.kind == "|" and tests & _within(x.parts[1:])}
     captures = {x for x in script.walk() if x.kind == "$(" and tests}

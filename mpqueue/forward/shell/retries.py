@@ -82,7 +82,8 @@ def find_draining_program(script: Node) -> str | None:
 
 def has_second_reader(command: str, script: Node) -> bool:
     """Return whether two programs of `command` read all of stdin. `script` is its syntax tree."""
-    # The tree does not show which programs read a here-document, or a file after `exec <FILE`.
+    # Do not report a command that has a here-document or `exec <FILE`. Its programs may read that
+    # input instead of the batch, and the syntax tree does not show which of them do.
     return _count_readers(script) > 1 and not re.search(r"<<|\bexec +0?<", command)
 
 
@@ -136,7 +137,10 @@ def _senders(node: Node) -> set[Node]:
 
 
 def _names_stdin(node: Node) -> bool:
-    """Return whether a sender in `node` visibly reads the command's stdin, as with `curl -d @-`."""
+    """Return whether a sender in `node` explicitly reads the script's stdin, like `curl -d @-`.
+
+    A sender is a program that may read the batch and send it (see `_senders()`).
+    """
     sources = (each.source for each in _senders(node) - _piped(node))
     return any(map(_NAMES_STDIN.search, sources))
 

@@ -133,8 +133,8 @@ class _Shell:
             case "function":
                 return {state._replace(ok=True)}
             case "&":
-                # The module `checks` verifies that the script waits for a background command or
-                # kills it.
+                # Starting a background command always succeeds. checks.py verifies that the script
+                # later waits for the command or kills it.
                 return {
                     state._replace(ok=True),
                     *(s for s in self._subshell(parts[0], state) if s.ok),
@@ -172,7 +172,8 @@ class _Shell:
             if node.kind != "for":
                 ended, entered = _split(entered, node.kind == "while")
             after = {_catch(each, "continue") for each in self.run(node.parts[-1], entered)}
-            # The status of a loop is that of its last iteration, which may have succeeded.
+            # The status of a loop is that of its last iteration, which may have succeeded. So
+            # assume that the loop ends with status 0, unless `exit` or `return` leaves it.
             for each in ended | {each for each in after if each.jump}:
                 leaves = each.jump in ("exit", "return")
                 results.add(each if leaves else each._replace(ok=True, jump=""))
@@ -185,7 +186,11 @@ class _Shell:
                 yield right._replace(ok=right.ok and (left.ok or not self.pipefail))
 
     def _substitute(self, parts: list[Node], state: _State) -> set[_State]:
-        """Run the substitutions and nested shells of a command, and keep the last exit status."""
+        """Run `parts`, a command's substitutions and nested shells, and return the possible states.
+
+        The exit status in each resulting state is that of the last part. A trap is not run, but is
+        added to the state's `traps`.
+        """
         states = {state}
         for part in parts:
             if part.kind == "trap":
@@ -206,9 +211,9 @@ class _Shell:
         name, _, argument = self._expand(node.text).partition(" ")
         succeeded, failed = state._replace(ok=True), state._replace(ok=False)
         if node is self.failing or (state.lost and node.source == self.failing.source):
-            # If the script has saved the failure in a variable, also simulate a success. A loop may
-            # run this command again for the next item, and `status=$?` could then erase the
-            # failure.
+            # This is the command that is assumed to fail. If the script has already saved its
+            # failure in a variable, also simulate a success. A loop may run the command again for
+            # the next item, and `status=$?` could then erase the saved failure.
             return {failed._replace(lost=True), *([succeeded] if state.saved else [])}
         if name in ("exit", "return"):
             if argument not in ("", "$?"):

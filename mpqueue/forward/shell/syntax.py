@@ -176,7 +176,8 @@ class _Parser:
             elif part := self._take(r"\$\(" if quoted else r"[$<>]\("):
                 substitution = Node(part, [self.sequence()])
                 self._take(r"\)")
-                if not node.text.endswith(" 2> "):  # Skip `2> >(...)`, which gets no items.
+                # Ignore the command in `2> >(...)`, which receives only stderr and no items.
+                if not node.text.endswith(" 2> "):
                     node.parts.append(substitution)
             elif part := self._take(r"`[^`]*`"):
                 node.parts.append(Node("$(", [parse(part[1:-1])]))

@@ -154,14 +154,15 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
      * acks are in a different word from item `seq`, commit them first. */
     if (consumer->record_open && (uint32_t)(seq >> 5) != record->word_value >> 32) {
         write_record(consumer);
-        /* write_record() woke nobody, so make sure that the next commit runs and wakes the
-         * waiters. */
+        /* write_record() does not wake the producers that are waiting for space. Set record_changed
+         * so that the next mpq_resolve_commit() wakes them instead of returning early. */
         consumer->record_changed = true;
     }
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     const bool found = entry->seq == seq;
     /* Marking the item as resolved writes to its mapped file, which can raise SIGBUS and abort this
-     * function. Write the mark first, so that an aborted call leaves the totals unchanged. */
+     * function. Write the mark first, so that an aborted call does not count the item in the totals
+     * of resolved items. */
     if (found && MPQ_UNLIKELY(entry->marked))
         resolve_mark(consumer, entry);
     if (MPQ_LIKELY(seq >= record->window_start))
@@ -213,8 +214,8 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
 /* Acks one delivery. The caller must call mpq_resolve_commit() afterward. Returns MPQ_OK, also for
  * a repeated ack, or MPQ_STALE if the delivery ended in another way, such as a nack.
  *
- * The consumer eventually forgets a resolved item, and can then no longer check its token. The
- * result for a forgotten item is MPQ_STALE. */
+ * The entry of a resolved item, which holds its token, is eventually reused or freed. A repeated
+ * ack after that point also returns MPQ_STALE. */
 static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);

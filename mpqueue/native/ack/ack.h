@@ -14,8 +14,8 @@ enum mpq_resolve_kind { MPQ_RESOLVE_ACK, MPQ_RESOLVE_GAP, MPQ_RESOLVE_LOST, MPQ_
 void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
                  enum mpq_resolve_kind kind);
 
-/* Stores the pending acks and totals in shared memory, where they survive a crash of this process.
- * Also advances the ack window, the bitmap of recent acks. */
+/* Stores the pending acks and the totals of resolved items in shared memory, where they survive a
+ * crash of this process. Also advances the ack window, the bitmap of recent acks. */
 void mpq_resolve_commit(struct mpq_consumer *consumer);
 
 /* Advances the ack window (the fixed-size bitmap of recent acks) until it is empty or has a bit for

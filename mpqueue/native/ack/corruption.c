@@ -223,14 +223,16 @@ static bool is_long(const struct mpq_queue *queue, const struct lost_range *rang
            range->first < mpq_load(queue->control->epoch_previous_seq);
 }
 
-/* The unresolved items, including the lost items that have not been reported yet (I4). */
+/* The result of counting the unresolved items, including the lost items that have not been reported
+ * yet (I4). */
 struct backlog {
     uint64_t items; /* A lost range whose size is unknown (see I1) counts as one item. */
     /* The total size of the readable items. The size of lost items is not estimated, because too
      * high an estimate could make the queue look full forever. */
     uint64_t bytes;
     uint64_t seq; /* the sequence number expected in the next frame */
-    bool incomplete; /* A segment cannot be mapped, but may be intact. */
+    /* True if the count may be too low, because a segment that may be intact cannot be mapped. */
+    bool incomplete;
     bool has_long_range;
 };
 
@@ -332,8 +334,9 @@ static uint64_t long_range_limit(struct mpq_consumer *consumer)
     return 1 + tail.items - mpq_min64(known, tail.items);
 }
 
-/* Commits totals that changed although no item was acked. The cursor file must be written again, or
- * the next rebuild would restore the old totals and the loss would be reported twice. */
+/* Commits the totals of resolved items and bytes after they changed without an ack, as when a loss
+ * is counted. Also requests a write of the cursor file. Without that write, the next rebuild would
+ * restore the old totals and the loss would be reported twice. */
 static void commit_totals(struct mpq_consumer *consumer)
 {
     consumer->record_changed = consumer->cursor_dirty = true;
@@ -457,7 +460,9 @@ static mpq_status record_loss(struct mpq_consumer *consumer, const struct lost_r
     if (lost == 0)
         return MPQ_OK;
     mpq_segment_set_corrupt(queue, MPQ_POSITION_GEN(from));
-    mpq_recount(consumer); /* The sizes of the lost items are unknown, so recompute the totals. */
+    /* The sizes of the lost items are unknown, so recompute the totals of resolved items and bytes
+     * from the items that remain. */
+    mpq_recount(consumer);
     const uint64_t at = segment == NULL ? MPQ_POSITION(missing_generation(queue, range), 0) : from;
     return mpq_report_corruption(consumer, MPQ_POSITION_GEN(at), MPQ_POSITION_OFF(at), lost, extent,
                                  error);

@@ -129,7 +129,8 @@ mpq_status mpq_cursor_open(struct mpq_queue *queue, int *out, struct mpq_error *
     mpq_io *io = queue->io;
     const uint64_t bytes = 2 * slot_bytes(queue);
     int fd = io->open(io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
-    /* The caller is the consumer or has exclusive access, so creation cannot race. */
+    /* No other process can be creating the file at the same time, because the caller is the
+     * consumer or has exclusive access. */
     if (fd < 0 && errno == ENOENT)
         fd = create_cursor(queue);
     if (fd < 0)
@@ -198,7 +199,8 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
         }
     }
     consumer->cursor_next = 1 - newest;
-    /* The previous consumer may have died before it wrote its last acks to disk. */
+    /* Treat the cursor file as out of date, because the previous consumer may have died before it
+     * wrote its last acks to disk. */
     consumer->cursor_dirty = true;
     return MPQ_OK;
 }
@@ -281,7 +283,9 @@ static mpq_status try_write_slot(struct mpq_consumer *consumer, struct mpq_error
     if (mpq_load(queue->control->poison_errno) != 0)
         return mpq_fail_poisoned(queue, error);
     mpq_status status = snapshot_guarded(consumer, error);
-    if (status == MPQ_OK) /* Never persist a snapshot of a control file that was overwritten. */
+    /* If the control file was overwritten, the acks and counters that were just copied from it may
+     * be wrong, so do not write them to disk. */
+    if (status == MPQ_OK)
         status = mpq_check_control(queue, error);
     if (status != MPQ_OK)
         return status;
@@ -357,7 +361,8 @@ static mpq_status sync_if_dirty(struct mpq_consumer *consumer, struct mpq_error 
 {
     mpq_status status = MPQ_OK;
     pthread_mutex_lock(&consumer->cursor_mutex);
-    /* Skip the write if another thread has already persisted these acks. */
+    /* Skip the write if the cursor file is up to date, as when another thread has just written
+     * it. */
     mpq_mutex_lock(&consumer->mutex);
     bool dirty = consumer->cursor_dirty || consumer->record_open || consumer->record_changed ||
                  consumer->cursor_activity != activity_count(consumer->queue->control);
@@ -408,7 +413,7 @@ static uint64_t window_generation(const struct mpq_consumer *consumer)
 #define DELAY_CHECK_MAX_NS (1000 * MPQ_MS)
 #define IDLE_WAIT_NS (3600000 * MPQ_MS)
 
-/* Returns true if an earlier cleanup could not free all the disk space of resolved items, for
+/* Returns true if an earlier mpq_reclaim() could not free all the disk space of resolved items, for
  * example because the `retain` option keeps them or a system call failed. */
 static bool has_unreclaimed(const struct mpq_consumer *consumer)
 {
@@ -514,7 +519,9 @@ static void *writer_main(void *argument)
             mpq_mutex_lock(&consumer->mutex);
             if (consumer->writer_stop)
                 break;
-            mpq_held_check_disk(consumer); /* Other programs can fill the disk at any time. */
+            /* Check the free disk space again, because other programs can fill the disk at any
+             * time. */
+            mpq_held_check_disk(consumer);
         }
         if (!consumer->writer_sync_requested && !consumer->writer_reclaim_requested) {
             writer_idle(consumer);
@@ -570,7 +577,9 @@ bool mpq_cursor_writer_retry(struct mpq_consumer *consumer)
     if (due)
         run_writer(consumer);
     if (due && !consumer->writer_started) {
-        consumer->writer_retry_ns = UINT64_MAX; /* Keep other threads from repeating this work. */
+        /* Make mpq_cursor_writer_retry_due() false, so that no other thread also syncs and reclaims
+         * while this one has the mutex unlocked. */
+        consumer->writer_retry_ns = UINT64_MAX;
         if (consumer->writer_sync_requested || consumer->writer_reclaim_requested)
             (void)serve_requests(consumer);
         if (has_unreclaimed(consumer)) {

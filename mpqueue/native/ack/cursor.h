@@ -8,12 +8,14 @@
  * holds neither consumer->mutex nor cursor_mutex. */
 mpq_status mpq_cursor_write(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* The cursor file stores two snapshots ("slots") of the acks. Reads slot `index` into a buffer of
- * MPQ_CURSOR_SLOT_BYTES. Returns 0 if it is valid, 1 if it is invalid, or -1 with errno set. */
+/* Reads cursor slot `index`, one of the file's two copies of the acks, into `slot`, a buffer of
+ * MPQ_CURSOR_SLOT_BYTES. Returns 0 if the slot is valid, 1 if it is invalid, or -1 with errno
+ * set. */
 int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot);
 
-/* Prepares a cursor slot for writing to disk, by adding its size, identifying fields and checksum.
- * The caller has filled in the ack bitmap and its length. Returns the number of bytes to write. */
+/* Prepares a cursor slot for writing to disk, by filling in its size, magic number, format version,
+ * queue UUID and checksum. The caller has filled in the ack bitmap and its length. Returns the
+ * number of bytes to write. */
 uint64_t mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot);
 
 /* Opens and syncs the cursor file. Creates it if it is missing, and extends it if it is short. */

@@ -9,14 +9,17 @@ enum mpq_entry_state {
     MPQ_ENTRY_NONE,
     MPQ_ENTRY_IN_FLIGHT,
     MPQ_ENTRY_READY,
-    MPQ_ENTRY_LOST, /* a corrupt item, or the first of a corrupt range, not yet counted as lost */
+    /* The item is corrupt, or is the first of a corrupt range, and is not yet counted as lost. */
+    MPQ_ENTRY_LOST,
     MPQ_ENTRY_RESOLVED,
     MPQ_ENTRY_DELAYED,
-    MPQ_ENTRY_MOVING /* being moved to the tail or the dead-letter queue, or waiting for that */
+    /* The item is being moved to the tail or the dead-letter queue, or is waiting for its move. */
+    MPQ_ENTRY_MOVING
 };
 
 #define MPQ_EXPIRIES_MAX 31
-#define MPQ_NODE_INDEX_MAX 0x7FFFFFFFu /* mpq_array_reserve() allows at most 2^31 elements */
+/* The largest node_index. mpq_array_reserve() allows a tree or heap at most 2^31 nodes. */
+#define MPQ_NODE_INDEX_MAX 0x7FFFFFFFu
 
 struct mpq_entry {
     uint64_t seq;
@@ -25,12 +28,14 @@ struct mpq_entry {
     uint32_t token;
     uint32_t node_index : 31; /* index in the ready tree, the lease heap or the delay heap, or 0 */
     uint32_t nack_pending : 1; /* A nack of this delivery ran out of memory (see retry/nack.c). */
-    uint16_t attempts; /* includes the attempts made before the item was copied to the tail */
+    /* The item's attempt count, including any attempts made before it was copied to the tail. */
+    uint16_t attempts;
     uint8_t state : 3; /* enum mpq_entry_state */
     /* How often the item's lease has expired, up to MPQ_EXPIRIES_MAX. Each expiry doubles the
      * duration of its later leases. */
     uint8_t expiries : 5;
-    /* The current delivery has not been counted as an attempt yet, or its attempt was refunded. */
+    /* True if the current delivery is not included in `attempts`, because it has not been counted
+     * yet or because mpq_attempts_refund() subtracted it. */
     bool uncounted : 1;
     bool prefetched : 1; /* The item is reserved, but the application has not received it yet. */
     /* True if a failure of the latest attempt is blamed on this item alone. See attempts.c. */

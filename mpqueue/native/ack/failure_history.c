@@ -41,7 +41,8 @@ uint32_t mpq_utf8_truncate(const char *text, size_t length, uint32_t limit)
 {
     if (length <= limit)
         return (uint32_t)length;
-    while (limit > 0 && ((uint8_t)text[limit] & 0xC0) == 0x80) /* Skip continuation bytes. */
+    /* Move the cut back over UTF-8 continuation bytes, so that it does not split a character. */
+    while (limit > 0 && ((uint8_t)text[limit] & 0xC0) == 0x80)
         limit--;
     return limit;
 }
@@ -56,8 +57,8 @@ void mpq_failure_add(struct mpq_consumer *consumer, uint64_t seq, const char *te
         consumer->failures = io->alloc(io, sizeof *consumer->failures);
     if (consumer->failures == NULL)
         return;
-    /* If the table is full, evict another item's history. The newest failure matters most, because
-     * its item may be about to become a dead letter. */
+    /* If the table is full, evict another item's history. The failure being recorded matters most,
+     * because item `seq` may be about to become a dead letter. */
     if (consumer->failures->count == NODES_MAX && *find_link(consumer, seq) == NULL) {
         uint64_t bucket = seq;
         while (consumer->failures->buckets[bucket % BUCKETS] == NULL)

@@ -4,12 +4,14 @@
 
 #include "include/mpq.h"
 
-#define MPQ_FAILURE_TEXT_MAX 1000u /* in bytes; longer text is truncated */
+/* The maximum length of a failure's reason, in bytes. A longer reason is truncated. */
+#define MPQ_FAILURE_TEXT_MAX 1000u
 
 struct mpq_failure {
     uint64_t first_ns, last_ns; /* wall-clock times of the first and last failure */
     uint32_t first_length, last_length;
-    char first[MPQ_FAILURE_TEXT_MAX], last[MPQ_FAILURE_TEXT_MAX]; /* reasons, in UTF-8 */
+    /* The reasons given for the item's first and last failure, in UTF-8. */
+    char first[MPQ_FAILURE_TEXT_MAX], last[MPQ_FAILURE_TEXT_MAX];
 };
 
 /* Returns the length of the longest prefix of whole characters that fits in `limit` bytes. */

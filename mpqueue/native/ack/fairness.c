@@ -65,7 +65,9 @@
  * assumes that processing this many ordinary items takes about as long as one slow failure, so the
  * retry is not delayed for long. */
 #define OTHERS_PER_FAILURE 1000u
-#define RELEASE_LOOP 1000u /* must equal the limit in mpqueue/_checks/blame.py */
+/* The number of releases of one item that counts as a release loop (I4). It must equal the limit in
+ * mpqueue/_checks/blame.py. */
+#define RELEASE_LOOP 1000u
 /* Ranks must be unique, so the lowest bits of an inherited item's rank are copied from its seq.
  * These constants are the number of copied bits. */
 #define UNDELAYED_SEQ_BITS 46

@@ -16,14 +16,15 @@
  *
  * The first range is also used for items that had to wait while another item was retried alone.
  * They are moved there when their wait ends (see retry/isolation.c). */
-#define MPQ_RANK_INHERITED (1ULL << 62) /* the first group of retries from earlier consumers */
-#define MPQ_RANK_INHERITED_LAST (2ULL << 62) /* the second group; see I3 in fairness.c */
-#define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */
+#define MPQ_RANK_INHERITED (1ULL << 62) /* the first group of inherited retries */
+#define MPQ_RANK_INHERITED_LAST (2ULL << 62) /* the second group of inherited retries */
+#define MPQ_RANK_RETRY (3ULL << 62) /* the items that this consumer demoted */
 /* While one item is retried alone, other items may have to wait (see retry/isolation.c). They get
  * ranks from this value up, which places them last. */
 #define MPQ_RANK_DEFERRED (7ULL << 61)
 
-/* Items that fail together are retried separately once they have had this many attempts. */
+/* Items that fail together are split up once they have had this many attempts, by random retry
+ * delays (retry/nack.c) or by ending their batch early (I5 in fairness.c). */
 #define MPQ_SEPARATE_ATTEMPTS 3u
 
 /* Returns false if failed items must keep their place in the delivery order (I6 in fairness.c). */

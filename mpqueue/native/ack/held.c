@@ -41,7 +41,8 @@
 /* The disk counts as nearly full unless it has room for this many extra segments, which producers
  * and compaction may need at any time. See mpq_held_check_disk(). */
 #define DISK_MARGIN 3u
-#define HOST_PAGE_MAX 65536u /* msync needs alignment to the host's page size */
+/* A multiple of the host's page size. msync needs an address that is aligned to a page. */
+#define HOST_PAGE_MAX 65536u
 
 /* ---- segments */
 
@@ -85,14 +86,14 @@ struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uin
         return NULL;
     }
     held->segments = segment;
-    /* Tolerate a missing segment file. The state of its items is then kept only in memory, and they
-     * count as lost after a restart. */
+    /* Tolerate a missing segment file. The marks of its items cannot be written then, so the items
+     * are tracked only in memory, and count as lost after a restart. */
     struct mpq_segment *mapping = mpq_segment_acquire(consumer->queue, generation, error);
     if (mapping == NULL && error->status != MPQ_CORRUPT)
         return NULL;
     /* Cache the segment's epoch, which is part of its items' IDs. Reading it later could race with
-     * the cursor writer thread, which rewrites that part of the segment header. After a failure,
-     * mpq_consumer_segment() tries again. */
+     * the cursor writer thread, which rewrites that part of the segment header. If the epoch cannot
+     * be read now, mpq_consumer_segment() tries again later. */
     if (mapping != NULL)
         (void)mpq_segment_load_epoch(consumer->queue, mapping, NULL);
     const uint32_t index = index_of_generation(held, generation);
@@ -173,7 +174,8 @@ struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_held *held = &consumer->held;
-    /* log/segment.c already limits the resident pages of segments that are not detached. */
+    /* A segment that is not detached needs no accounting here, because log/segment.c already limits
+     * how many of its pages stay in the resident set. */
     if (segment->generation >= mpq_load(consumer->queue->control->oldest_generation))
         return segment->mapping;
     if (++held->reads == READS_MAX) {

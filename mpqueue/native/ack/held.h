@@ -11,15 +11,17 @@
  * nearly full, small runs are freed too (ALL). */
 enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
 
-/* The consumer's state for a segment file that contains slow, delayed or retried items. */
+/* The consumer's in-memory record of one segment file that contains slow, delayed or retried items:
+ * the file's mapping, and the entries of its held items. */
 struct mpq_held_segment {
     uint64_t generation;
-    struct mpq_segment *mapping; /* a reference, or NULL if the file is missing or unusable */
+    /* A counted reference to the mapped file, or NULL if the file is missing or unusable. */
+    struct mpq_segment *mapping;
     uint64_t first_seq; /* No entry of this segment has a lower seq. */
     struct mpq_entry *entries; /* in seq order; resolved ones remain until the segment is freed */
     uint32_t count, capacity;
-    uint32_t items; /* entries that are not resolved */
-    uint32_t active; /* entries that are neither resolved nor delayed */
+    uint32_t items; /* the number of entries that are not resolved */
+    uint32_t active; /* the number of entries that are neither resolved nor delayed */
     uint64_t *active_bits; /* one bit per entry, so that a search can skip the delayed entries */
     uint32_t words_capacity;
     uint64_t bytes; /* total stored size of the unresolved items in `entries` */
@@ -41,13 +43,17 @@ struct mpq_held_segment {
 struct mpq_held {
     struct mpq_held_segment *segments; /* in generation order */
     uint32_t count, capacity;
-    uint64_t active; /* held items that are neither resolved nor delayed, in all segments */
+    uint64_t active; /* the number of held items that are not delayed, in all segments */
     uint64_t first_active; /* the lowest seq among the entries that `active` counts, or 0 */
-    uint64_t missing; /* held items that were not found, and whose loss is not yet reported */
+    /* The number of held items that the previous consumer recorded but this one could not find.
+     * They are counted here until their loss is reported. */
+    uint64_t missing;
     bool file_missing; /* The items that `missing` counts were lost with a whole segment file. */
     /* Every frame in which the consumer has written a mark starts before this position. */
     uint64_t marks_end;
-    uint32_t reads; /* accesses to detached segments since their pages were last released */
+    /* The number of accesses to detached segments since their pages were last removed from the
+     * process's resident set (see READS_MAX in held.c). */
+    uint32_t reads;
     /* The number of detached segments, which stay on disk for unresolved items while newer ones are
      * freed. */
     uint32_t detached;
@@ -76,22 +82,22 @@ static inline uint64_t mpq_held_weight(const struct mpq_held_segment *segment)
 bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
                          const struct mpq_held_segment *segment);
 
-/* Returns the consumer's state for segment file number `generation`, or NULL if it has none. The
- * pointer is valid until a segment is added to or removed from consumer->held. */
+/* Returns the element of consumer->held.segments for segment `generation`, or NULL if there is
+ * none. The pointer is valid until a segment is added to or removed from consumer->held. */
 struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation);
 
-/* Like mpq_held_segment(), but creates the state if necessary. Returns NULL on error. A missing or
- * unusable file is not an error, but the new state then has no mapping.
+/* Like mpq_held_segment(), but adds the segment to consumer->held if necessary. Returns NULL on
+ * error. A missing or unusable file is not an error, but the added segment then has no mapping.
  *
- * A newly created state gets `seq` as its first_seq, which lookups use to find the segment that
- * contains an item. `seq` must therefore be higher than the seq of every item in earlier segments,
- * and no higher than that of any item in later segments. */
+ * An added segment gets `seq` as its first_seq, which lookups use to find the segment that contains
+ * an item. `seq` must therefore be higher than the seq of every item in earlier segments, and no
+ * higher than that of any item in later segments. */
 struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uint64_t generation,
                                               uint64_t seq, struct mpq_error *error);
 void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);
 
 /* Recounts the detached segments, and stores their total size in shared memory for producers. Also
- * notes whether any of their space can be freed. */
+ * updates held.unfreed, which is true if any of their disk space should be freed. */
 void mpq_held_count_detached(struct mpq_consumer *consumer);
 
 /* Updates held.disk_short, which tells the consumer to free disk space in the detached segments

@@ -52,8 +52,8 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
     return mpq_held_add(consumer, &found) != NULL ? MPQ_OK : mpq_fail_memory(consumer, error);
 }
 
-/* Loads the items that previous consumers left unresolved in this segment, and sets *next_seq to
- * the sequence number after the last one. */
+/* Loads the held items that previous consumers left in this segment. If there are any, sets
+ * *next_seq to one more than the highest seq among them. */
 static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
                                uint64_t *next_seq, struct mpq_error *error)
 {

@@ -40,7 +40,9 @@
  * failure that another item may have caused. See retry/isolation.c. */
 struct mpq_isolation {
     uint64_t seq; /* the item most recently delivered to be retried alone, or 0 */
-    uint64_t until_ns; /* the monotonic time at which the current pause in delivery ends */
+    /* The monotonic time at which delivery stops pausing for a suspect. The pause covers the wait
+     * for the items in flight, and then the suspect's retry. */
+    uint64_t until_ns;
     /* While the suspect `seq` is in flight, other items that may have caused the same failure are
      * not delivered. This is the monotonic time at which that restriction ends, even if the suspect
      * is still in flight. */
@@ -65,24 +67,32 @@ struct mpq_isolation {
     /* True if the ready tree may contain items that isolation has placed behind all other ready
      * items (see MPQ_RANK_DEFERRED). */
     bool deferred;
-    bool reported; /* mpq_take_suspect() has returned a suspect, which it does only once. */
+    /* True once mpq_take_suspect() has returned a suspect for the caller to log. Only one suspect
+     * is reported per consumer. */
+    bool reported;
     bool blocking; /* The last reserve delivered nothing, because isolation paused delivery. */
 };
 
-/* Detects an application that keeps returning the same item unprocessed. See ack/fairness.c. */
+/* Counters that detect an application that keeps reserving and releasing the same item. See I4 in
+ * ack/fairness.c. */
 struct mpq_releases {
-    uint64_t seq, count; /* the item whose releases are counted (or 0), and their number */
+    /* `seq` is the item whose releases are being counted, or 0. `count` is how often that item has
+     * been released. */
+    uint64_t seq, count;
     uint64_t others; /* releases of other items since item `seq` was last released */
 };
 
 /* Describes the delayed items that were copied to the end of the queue to free their old files. See
  * consumer/copies.c. */
 struct mpq_copies {
-    uint64_t end; /* All copies are below this position. */
-    uint64_t first_due, last_due; /* bounds on the due times of unread copies, in ns since 1970 */
+    uint64_t end; /* Every copy that compaction made is below this log position. */
+    /* The lower and upper bound on the due times of the copies that the scan has not reached, in ns
+     * since 1970. */
+    uint64_t first_due, last_due;
 };
 
-struct mpq_fairness { /* see fairness.c */
+/* The state that keeps repeatedly retried items from starving the others. See fairness.c. */
+struct mpq_fairness {
     /* Unread items below this sequence number are delivered before the demoted items. */
     uint64_t others_end;
     /* Items that failed at least twice under earlier consumers wait until the unread items below
@@ -98,7 +108,9 @@ struct mpq_fairness { /* see fairness.c */
     uint64_t round_left;
     /* The put time of the oldest item that was unread when the consumer opened, or 0. */
     uint64_t oldest_unread_at;
-    uint64_t retries; /* a counter that orders demoted items by when they became ready */
+    /* Increases each time an item gets a rank in the range MPQ_RANK_RETRY. The count is part of
+     * that rank, so those items are delivered in the order in which they were demoted. */
+    uint64_t retries;
     /* The lowest rank that the current drain() does not deliver. It is the rank of the first item
      * to be demoted after that drain() began, so such items are left for a later drain(). */
     uint64_t pass_end;
@@ -108,7 +120,7 @@ struct mpq_fairness { /* see fairness.c */
     uint64_t pass_turn_seq;
     uint64_t next_pass_turn_seq; /* the value of pass_turn_seq for the next drain() */
     uint64_t pass_seq; /* the item that drain() delivered most recently, or 0 */
-    bool pass_failed; /* The item `pass_seq` has failed since that delivery. */
+    bool pass_failed; /* True if the item `pass_seq` has failed since drain() delivered it. */
     /* The latest batch has an item that has failed at least MPQ_SEPARATE_ATTEMPTS times. */
     bool batch_has_retry;
 };
@@ -125,7 +137,9 @@ struct mpq_consumer {
      * original would leave a duplicate. */
     _Atomic uint32_t active_moves;
     _Atomic uint32_t close_finished; /* set after the consumer role is released */
-    _Atomic uint32_t references; /* held by the opener and by mpq_consumer_retain() callers */
+    /* The reference count. The code that opened the consumer holds one reference, and each call of
+     * mpq_consumer_retain() adds one. */
+    _Atomic uint32_t references;
 
     struct mpq_entry *entries; /* the entries in the ack window, indexed by seq & entry_mask */
     uint64_t entry_mask;
@@ -141,7 +155,9 @@ struct mpq_consumer {
      * an upper bound on the seqs of such deliveries, or 0 if there are none. */
     uint64_t expired_seq;
     uint64_t highest_expired_seq; /* No item above this seq has ever had a lease expire. */
-    uint64_t unreported_seq; /* the latest item whose lease expiry has not been reported, or 0 */
+    /* The seq of the item whose lease expired most recently, until mpq_take_expiry() returns it.
+     * Otherwise 0. */
+    uint64_t unreported_seq;
     /* A wall-clock time by which previous consumers had stored all their retry delays, or 0 if
      * unknown. timer.c uses it to detect that the clock has since been set back. */
     uint64_t retries_stored_at;
@@ -158,11 +174,15 @@ struct mpq_consumer {
      * disables the fast path of reserve. Delivering another item resets it. */
     uint64_t sole_seq;
     uint32_t next_token;
-    bool supervised; /* The caller counts attempts itself. See mpq_supervise(). */
+    /* True if the code that uses this consumer, such as a worker pool's supervisor, counts the
+     * attempts itself. See mpq_supervise(). */
+    bool supervised;
     /* True if this consumer is closing because of an error. The next consumer then treats the items
      * that were in flight as if this one had crashed. */
     bool failed;
-    bool ordered; /* Items are delivered in order. See mpq_keep_order(). */
+    /* True after mpq_keep_order(). Items are then delivered in seq order, except those that were
+     * put with a delay. */
+    bool ordered;
     uint32_t supervised_attempts; /* replaces max_attempts if `supervised` is set */
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
@@ -173,7 +193,9 @@ struct mpq_consumer {
      * delivers an item or finds none. */
     uint64_t compacted;
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
-    uint64_t open_first, open_end; /* bounds on the seqs that can be acked; see deliveries.h */
+    /* Every delivery that can still be acked has a seq in [open_first, open_end). See
+     * deliveries.h. */
+    uint64_t open_first, open_end;
     uint64_t in_flight_bytes; /* total frame size of the items in flight */
 
     uint64_t read_position, read_seq; /* location and sequence number of the next unread item */
@@ -183,8 +205,8 @@ struct mpq_consumer {
     struct mpq_consumer_snapshot record;
     /* True if record.word_value has ack bits that are not in shared memory yet. */
     bool record_open;
-    /* True if another part of `record`, such as the window start, needs to be committed to shared
-     * memory. */
+    /* True if the consumer record (`record`) has a change other than new ack bits, such as a new
+     * window start, that must be committed to shared memory. */
     bool record_changed;
     bool blocked_on_claim; /* Reading stopped at an item that its producer is still writing. */
     /* The position at which a waiting reserve found an item that a live producer was still writing,
@@ -202,7 +224,9 @@ struct mpq_consumer {
     uint64_t next_path_check_ns;
     bool peeking; /* A peek is in progress, so corruption must not be recorded as a loss. */
     bool has_pending_error; /* The next reserve must report pending_error. */
-    bool has_pending_nacks; /* A nack ran out of memory (see I3 in retry/nack.c). */
+    /* True if a nack ran out of memory, so that the next reserve must finish it (I3 in
+     * retry/nack.c). */
+    bool has_pending_nacks;
     struct mpq_error pending_error;
 
     /* ---- state of the waiting threads (consumer/reserve_wait.c) */
@@ -224,8 +248,9 @@ struct mpq_consumer {
     /* The number of moves to the tail whose copies are known to be on disk. This is the value of
      * moved_items in the newest cursor slot. */
     uint64_t moves_flushed;
-    /* The total number of deliveries, nacks and lease expiries when the latest snapshot for the
-     * cursor file was taken. If the total has changed since then, the file is out of date. */
+    /* The total number of deliveries, nacks and lease expiries when the consumer last prepared a
+     * cursor slot for writing. If the total has changed since then, the cursor file is out of
+     * date. */
     uint64_t cursor_activity;
     pthread_mutex_t cursor_mutex; /* serializes cursor writes; acquired before `mutex` */
 
@@ -234,19 +259,23 @@ struct mpq_consumer {
     bool writer_started, writer_stop, writer_sync_requested, writer_reclaim_requested;
     bool writer_asleep;
     bool writer_failed; /* A background flush of the acks failed, which the close must report. */
-    /* The writer thread checks for ended leases and delays no later than this time. */
+    /* The earliest lease or delay deadline that the cursor writer thread knows about, or
+     * UINT64_MAX. An earlier deadline requires waking the thread. */
     uint64_t writer_deadline;
     uint64_t writer_retry_ns; /* when to try again to start the writer thread, or 0 */
     /* Points to mpq_deadlines_poll(), which is in a higher layer and cannot be called directly. */
     mpq_status (*poll_deadlines)(struct mpq_consumer *consumer, struct mpq_error *error);
     _Atomic uint32_t writer_event; /* futex word, incremented to wake the writer */
-    uint64_t reclaimed; /* The consumer has tried to free all segments numbered below this. */
+    /* The consumer has tried to reclaim every segment whose generation is below this value. */
+    uint64_t reclaimed;
 
     /* ---- state of the notification descriptor (consumer/notify_fd.c) */
     pthread_t notify_thread;
     struct mpq_descriptor notify_file; /* opened on demand, closed when the consumer is freed */
     bool notify_started, notify_armed;
-    _Atomic uint32_t notify_event; /* futex word, incremented to arm or stop the thread */
+    /* The futex word of the notification thread. It is incremented to tell the thread to wait for
+     * items again, or to stop. */
+    _Atomic uint32_t notify_event;
 };
 
 /* Returns true if the ack window shows that the item needs no further delivery. */
@@ -282,7 +311,8 @@ static inline void mpq_count_moving(struct mpq_consumer *consumer, int by)
               (uint64_t)consumer->delays.count + consumer->moving);
 }
 
-/* Makes room for one more delayed or ready item. Returns false if out of memory. */
+/* Makes room for one more item in the delay heap if `delayed` is true, and otherwise in the ready
+ * tree. Returns false if out of memory. */
 static inline bool mpq_make_room(struct mpq_consumer *consumer, bool delayed)
 {
     return delayed ? mpq_heap_reserve(consumer->queue->io, &consumer->delays)

@@ -217,7 +217,9 @@ static void start_retention(struct mpq_consumer *consumer, uint64_t end)
         const bool resolved = held == NULL || is_durably_resolved(consumer, held);
         const uint64_t before = mpq_load(entry->freed_at);
         const uint64_t since = resolved ? period_start(before, now) : 0;
-        if (since != before) /* Avoid dirtying the page. */
+        /* Skip an unchanged value, because even storing the same value would make the kernel write
+         * the control file's page to disk again. */
+        if (since != before)
             mpq_store(entry->freed_at, since);
     }
     mpq_mutex_unlock(&consumer->mutex);
@@ -364,10 +366,12 @@ static void free_detached(struct mpq_consumer *consumer)
             break;
         if (!free_segment(queue, generation, &kept))
             continue;
-        /* This call frees the consumer's in-memory state for the segment. */
+        /* The segment is no longer needed, so is_needed() removes it from consumer->held. */
         (void)is_needed(consumer, generation);
         if (retention_ns(queue) != 0)
-            (void)count_detached(consumer, 0); /* may_retain() needs the new count. */
+            /* Recount the detached segments, because may_retain() checks whether the remaining ones
+             * leave enough space for producers. */
+            (void)count_detached(consumer, 0);
         freed = true;
     }
 }
@@ -408,8 +412,8 @@ static void reclaim_segments(struct mpq_consumer *consumer)
         (void)count_detached(consumer, end);
     }
     /* A put that fails on a full disk sets wanted_bytes, which makes reclamation ignore `retain`.
-     * Clear that request even if too little was freed. The put may never be repeated, and items
-     * that are acked later should be retained again. */
+     * Subtract the amount that this reclamation was asked to free, even if it freed less. The put
+     * may never be repeated, and items that are acked later should be retained again. */
     reduce_wanted(control, wanted);
     mpq_guarded_lock(queue);
     mpq_segments_evict_freed(queue);

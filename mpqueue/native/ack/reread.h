@@ -11,7 +11,7 @@ struct mpq_scan_result {
     struct mpq_segment *segment;
     uint64_t offset;
     struct mpq_frame_info frame;
-    uint16_t attempts; /* deliveries so far that counted as attempts */
+    uint16_t attempts; /* the number of the item's earlier deliveries that counted as attempts */
     bool attributed, marked; /* see the fields of the same names in struct mpq_entry */
     mpq_status status; /* why the scan stopped */
 };

@@ -18,7 +18,8 @@
 
 /* A change of the wall clock is ignored if it is smaller than this. */
 #define CLOCK_STEP_NS ((int64_t)MPQ_MS)
-#define DELAY_MAX_NS (1ULL << 62) /* keeps sums of times from overflowing */
+/* Longer delays are cut to this value, so that adding a delay to a time cannot overflow. */
+#define DELAY_MAX_NS (1ULL << 62)
 
 uint64_t mpq_deadline_after(const struct mpq_consumer *consumer, uint64_t ns)
 {
@@ -215,8 +216,8 @@ mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *er
         struct mpq_entry *entry = mpq_heap_top(&consumer->delays);
         uint64_t rank = mpq_fairness_retry(consumer, entry);
         if (rank == 0)
-            /* This reads the item's file and can raise SIGBUS, so do it before moving the
-             * entry. */
+            /* mpq_ready_rank() reads the item's file and can raise SIGBUS, so call it before moving
+             * the entry from the delay heap to the ready tree. */
             rank = mpq_ready_rank(consumer, entry);
         mpq_delay_end(consumer, entry, MPQ_ENTRY_READY);
         mpq_tree_set(&consumer->ready, entry, rank);

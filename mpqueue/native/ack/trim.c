@@ -37,7 +37,7 @@ struct trim {
      * cursor slots have saved. An item whose mark has a higher number could become unresolved again
      * after a power cut, so its blocks must be kept. */
     uint64_t committed_mark_number;
-    uint64_t min_hole; /* in bytes */
+    uint64_t min_hole; /* the size in bytes of the smallest hole to make */
 };
 
 static bool next_held(const struct trim *trim, struct mpq_frame_iter *iter)

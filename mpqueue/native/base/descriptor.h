@@ -9,17 +9,17 @@
 #include "base/io.h"
 
 struct mpq_descriptor {
-    _Atomic int number; /* -1 when not open */
+    _Atomic int number; /* the file descriptor, or -1 when not open */
     int tag; /* distinguishes our open file description from others of the same file */
-    uint64_t inode, device; /* 0 if unknown */
+    uint64_t inode, device; /* identify the open file; 0 if unknown */
 };
 
 /* Stores fd in `descriptor`, which takes ownership of it. fd may be -1. Returns fd. */
 int mpq_descriptor_adopt(mpq_io *io, struct mpq_descriptor *descriptor, int fd);
 /* Returns the stored file descriptor, or -1 if it is not open or other code has closed it. */
 int mpq_descriptor_get(mpq_io *io, const struct mpq_descriptor *descriptor);
-/* Stats the file with one system call. Returns -1 if that fails or if the stored number no longer
- * refers to the file. */
+/* Calls fstat() on the stored descriptor, and makes no other system call. Returns -1 if that fails
+ * or if the descriptor now refers to a different file. */
 int mpq_descriptor_stat(mpq_io *io, const struct mpq_descriptor *descriptor, struct stat *out);
 /* Returns the stored file descriptor. If other code has closed that descriptor, the function opens
  * `name` again and stores and returns the new descriptor. The function is thread-safe. It returns

@@ -24,7 +24,8 @@ void mpq_process_name(mpq_io *io, char name[16]);
 void *mpq_marker_map(int fd, uint64_t id);
 void mpq_marker_unmap(void *marker);
 
-/* Returns 1 if a process has the marker `id`, 0 if it does not, or -1 if that is unknown. */
+/* Returns 1 if process `pid` has the marker `id` (see mpq_marker_map()), 0 if it does not, or -1 if
+ * that is unknown. */
 int mpq_process_has_marker(mpq_io *io, uint64_t pid, uint64_t id);
 
 /* Checks whether the filesystem that contains `fd` is of a type that is known to be unsafe for a

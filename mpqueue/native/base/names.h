@@ -10,7 +10,7 @@
 enum mpq_name_kind {
     MPQ_NAME_FOREIGN,
     MPQ_NAME_META,
-    MPQ_NAME_DATA, /* a segment, control, cursor or keys */
+    MPQ_NAME_DATA, /* a segment file, or the file `control`, `cursor` or `keys` */
     MPQ_NAME_FORWARD, /* Python's state file for a forwarder, log writer, inbox or relay */
     MPQ_NAME_NEW_META, /* making-<16 hexadecimal digits>: a new meta file or subdirectory */
     MPQ_NAME_NEW_SEGMENT, /* preparing-<incarnation>-<serial> */

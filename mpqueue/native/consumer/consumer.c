@@ -116,7 +116,7 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         pthread_mutex_init(&consumer->cursor_mutex, NULL);
         consumer->role_lock = lock;
         consumer->incarnation = queue->incarnation;
-        /* Lock the mutex although the consumer is new, because loading the state can start the
+        /* Lock the mutex although the consumer is new, because mpq_resume_unacked() can start the
          * cursor writer thread. */
         mpq_mutex_lock(&consumer->mutex);
         status = mpq_resume_unacked(consumer, error);
@@ -135,7 +135,7 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         mpq_mutex_unlock(&queue->mutex);
     }
     if (status != MPQ_OK) {
-        /* Loading the consumer's state may have started the cursor writer thread. */
+        /* mpq_resume_unacked() may have started the cursor writer thread before the open failed. */
         if (consumer != NULL && consumer->writer_started)
             mpq_cursor_writer_stop(consumer);
         mpq_file_lock_release(queue, &lock);

@@ -60,7 +60,7 @@ struct delayed_copy {
 struct delayed_copies {
     struct delayed_copy *list;
     uint32_t count, capacity;
-    bool incomplete; /* Memory ran out. */
+    bool incomplete; /* True if `list` lacks some copies because memory ran out. */
 };
 
 static void add(struct mpq_consumer *consumer, struct delayed_copies *copies,

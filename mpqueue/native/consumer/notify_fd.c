@@ -149,7 +149,7 @@ void mpq_notify_stop(struct mpq_consumer *consumer)
     mpq_mutex_lock(&consumer->mutex);
     const bool started = consumer->notify_started;
     if (started) {
-        /* Leave the descriptor readable so that event loops notice the close. */
+        /* Leave the eventfd readable, so that event loops notice that the consumer is closing. */
         signal_fd(consumer);
         mpq_counter_add(consumer->notify_event, 1);
         (void)queue->io->futex_wake(queue->io, &consumer->notify_event, 1);

@@ -4,8 +4,8 @@
 
 #include "include/mpq.h"
 
-/* Called after a reserve found no item. Makes the descriptor unreadable, and tells the notification
- * thread to wait for items again. */
+/* Called after a reserve found no item. Makes the eventfd that event loops poll unreadable, and
+ * tells the notification thread to wait for items again. */
 void mpq_notify_arm(struct mpq_consumer *consumer);
 
 /* Stops and joins the notification thread. The caller holds no lock. */

@@ -23,8 +23,8 @@ void mpq_note_unfinished_put(struct mpq_consumer *consumer, uint64_t claimant);
 mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                          struct mpq_error *error);
 
-/* Returns the consumer's in-memory state of a ready item. If the item has just been read for the
- * first time, creates that state and adds it to the ready tree. Returns NULL if out of memory. */
+/* Returns the entry of the ready item that `out` describes. If the item has just been read for the
+ * first time, creates the entry and adds it to the ready tree. Returns NULL if out of memory. */
 struct mpq_entry *mpq_ready_entry(struct mpq_consumer *consumer, const struct mpq_scan_result *out);
 
 /* Scans the next item and adds it to the ready tree instead of delivering it. */

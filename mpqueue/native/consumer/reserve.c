@@ -429,7 +429,7 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
         const bool joining = *taken != 0 || continued;
         uint64_t maximum = UINT64_MAX;
         if (max_bytes != 0 && joining) {
-            /* The byte limit is reached, so do not add even an empty item. */
+            /* The batch has reached max_bytes, so do not add even an empty item. */
             if (bytes >= max_bytes)
                 break;
             maximum = max_bytes - bytes;
@@ -451,7 +451,8 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
     }
     if (*taken != 0)
         consumer->compacted = 0;
-    /* Return the items now and report the loss on the next call. */
+    /* The scan found corruption after some items were reserved. Return those items now, and report
+     * the loss on the next call. */
     if (*taken != 0 && status == MPQ_CORRUPT)
         mpq_defer_error_locked(consumer, error);
     if (*taken == 0 && status == MPQ_EMPTY)
@@ -525,7 +526,9 @@ static mpq_status run_guarded(struct mpq_consumer *consumer, struct mpq_run *run
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     while (status == MPQ_OK && run->count < run->wanted)
         status = extend_run(consumer, run, error);
-    if (run->count != 0 && status == MPQ_CORRUPT) /* Report the loss on the next call. */
+    /* The scan found corruption after some items were reserved. Return those items now, and report
+     * the loss on the next call. */
+    if (run->count != 0 && status == MPQ_CORRUPT)
         mpq_defer_error_locked(consumer, error);
     if (run->count == 0 && status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, NULL, error);

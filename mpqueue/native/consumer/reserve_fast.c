@@ -31,9 +31,10 @@
 
 struct wanted {
     uint32_t count;
-    uint64_t length; /* required body length, or ANY_LENGTH */
-    uint64_t below_bytes; /* exclusive limit on the total body length */
-    struct mpq_buffer *buffer; /* NULL to leave the bodies in the segment */
+    uint64_t length; /* the body length that every item must have, or ANY_LENGTH */
+    uint64_t below_bytes; /* The lengths of the reserved bodies must total less than this. */
+    /* The buffer into which the bodies are copied, or NULL to leave them in the segment. */
+    struct mpq_buffer *buffer;
 };
 
 /* Returns true if the fast path can be used, which requires all of these conditions:
@@ -61,7 +62,9 @@ static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 static MPQ_INLINE uint64_t visible_end(struct mpq_consumer *consumer)
 {
     const struct mpq_segment *segment = consumer->segment;
-    if (segment == NULL || segment->epoch == 0) /* The slow path loads the epoch. */
+    /* If the segment's epoch (part of each item ID) is not loaded yet, leave the item to the
+     * general path, which loads it. */
+    if (segment == NULL || segment->epoch == 0)
         return 0;
     if (consumer->read_position >= consumer->limit)
         consumer->limit = mpq_visible_limit(consumer->queue);
@@ -90,7 +93,8 @@ static MPQ_INLINE bool is_first_delivery(const struct mpq_queue *queue, uint64_t
 static MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struct wanted *wanted,
                                       struct mpq_item *items)
 {
-    /* Only the general path handles a wraparound of the counter that numbers the deliveries. */
+    /* Limit the count so that next_token, which numbers the deliveries, cannot wrap around. Only
+     * the general path in reserve.c handles a wraparound. */
     const uint32_t count =
         in_window(consumer, (uint32_t)mpq_min64(wanted->count, UINT32_MAX - consumer->next_token));
     const uint64_t first = consumer->read_seq, end = visible_end(consumer);

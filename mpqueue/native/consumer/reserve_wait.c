@@ -55,7 +55,9 @@ bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (consumer->has_pending_error || consumer->has_pending_nacks || mpq_deadline_due(consumer) ||
         mpq_dead_letter_due(consumer) || mpq_compaction_due(consumer) ||
-        mpq_drained(consumer)) /* The queue may have been sealed since the last reserve. */
+        /* A drained queue counts as work, because a reserve would return MPQ_SEALED. The queue may
+         * have been sealed since the last reserve. */
+        mpq_drained(consumer))
         return true;
     const bool readable = mpq_visible_limit(consumer->queue) > consumer->read_position &&
                           (rescan || !consumer->blocked_on_claim);
@@ -259,11 +261,13 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
         longest_ns = mpq_min64(MPQ_MS << mpq_min64(waits, 7), longest_ns);
     }
     const uint64_t interval_ns = watch_deadline(consumer, watched);
-    if (interval_ns == 0) /* A lease or delay has ended since the check for work. */
+    /* Do not sleep if a lease or delay has ended since poll_progress() looked for work. */
+    if (interval_ns == 0)
         return MPQ_OK;
     status = mpq_wait_sleep(queue, &waiter, call, mpq_min64(interval_ns, longest_ns), error);
     const bool repeated = call->deadline_ns == MPQ_DEADLINE_REPEAT;
-    /* A signal handler may have forked during the sleep, and this may be the child. */
+    /* Check that the consumer is still usable. A signal handler may have forked during the sleep,
+     * and this process may be the child. */
     if (status == MPQ_OK || repeated)
         status = mpq_consumer_check(consumer, error);
     if (status != MPQ_OK)

@@ -4,8 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Loads the state of a new consumer. The caller holds consumer->mutex. A SIGBUS is returned as an
- * error status, so that the caller can still release the file lock of the consumer role. */
+/* Prepares a new consumer, by loading the consumer record, the cursor file and the held items that
+ * earlier consumers left. The caller holds consumer->mutex. A SIGBUS is returned as an error
+ * status, so that the caller can still release the file lock of the consumer role. */
 mpq_status mpq_resume_unacked(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

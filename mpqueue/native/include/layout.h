@@ -53,7 +53,7 @@
 
 /* ---- Offsets of byte-range locks, far beyond the end of the file ----------------------------- */
 
-/* In meta: from here on, a handle locks random bytes to verify that its locks are still held. */
+/* In meta: a handle locks random bytes from this offset on, to check that it keeps its locks. */
 #define MPQ_BYTE_TESTS (1ULL << 60)
 #define MPQ_BYTE_OPEN (1ULL << 61) /* in meta: the open lock, held to open, repair or destroy */
 #define MPQ_BYTE_CONSUMER ((1ULL << 61) + 1) /* in meta: held by the consumer */
@@ -119,7 +119,6 @@ struct mpq_frame {
 _Static_assert(sizeof(struct mpq_frame) == MPQ_FRAME_HEADER, "frame header is 48 bytes");
 _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 8..31");
 
-/* The number of bytes that a frame occupies in a segment. */
 #define MPQ_FRAME_EXTENT(ext, length)                                                              \
     (((uint64_t)MPQ_FRAME_HEADER + (uint64_t)(ext) + (uint64_t)(length) + MPQ_FRAME_ALIGN - 1) &   \
      ~(uint64_t)(MPQ_FRAME_ALIGN - 1))
@@ -162,8 +161,8 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 
 #define MPQ_SEGMENT_HEADER_A 0u
 #define MPQ_SEGMENT_HEADER_B 4096u
-/* A backup tags each segment that it copies with the backup's new UUID (own_uuid in meta). The tag
- * is at this offset from the start of each of the segment's two headers. */
+/* When backup() copies a segment, it writes the backup's new UUID (own_uuid in meta) into the copy
+ * as a tag. The tag is at this offset from the start of each of the segment's two headers. */
 #define MPQ_SEGMENT_BACKUP_TAG 3584u
 #define MPQ_SEGMENT_ROLL_A 8192u
 #define MPQ_SEGMENT_ROLL_B 12288u
@@ -221,8 +220,8 @@ struct mpq_roll {
 };
 _Static_assert(sizeof(struct mpq_roll) == 128, "roll record is 128 bytes");
 
-/* Records how far the queue has been flushed. It is written after a flush, into the segment that
- * contains `position`. A segment may have no such record. */
+/* A watermark record, which says how far the log has been flushed. It is written after a flush,
+ * into the segment that contains `position`. A segment may have no such record. */
 struct mpq_watermark {
     uint64_t position; /* the durable watermark */
     /* Lifetime count of flushed items. Counts from different epochs cannot be compared. */
@@ -234,9 +233,9 @@ _Static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes
 
 /* ---- meta ------------------------------------------------------------------------------------ */
 
-/* The meta file stores an upper bound on segment generations (generation_high_water). When a new
- * segment reaches the bound, the segment's file is made durable first. The bound is then raised to
- * that segment's generation plus MPQ_GENERATION_BLOCK. */
+/* The step by which generation_high_water in meta is raised. When a new segment's generation
+ * reaches that bound, the segment's file is made durable first. The bound is then raised to that
+ * generation plus MPQ_GENERATION_BLOCK. */
 #define MPQ_GENERATION_BLOCK 1024u
 
 #define MPQ_DURABILITY_NONE 0u
@@ -279,7 +278,7 @@ _Static_assert(sizeof(struct mpq_options) == 400, "options are 400 bytes");
 struct mpq_encryption_key { /* Identifies an encryption key. The key itself is never stored. */
     uint32_t id; /* user-assigned key id, which is also stored in each item */
     uint32_t reserved;
-    uint64_t since; /* when the key was added, in ns since 1970 */
+    uint64_t since; /* when the encryption key was added, in ns since 1970 */
     uint8_t check[16]; /* derived from the key and the queue's UUID to detect a wrong key */
 };
 _Static_assert(sizeof(struct mpq_encryption_key) == 32, "a key's entry is 32 bytes");
@@ -289,19 +288,20 @@ _Static_assert(sizeof(struct mpq_encryption_key) == 32, "a key's entry is 32 byt
 /* Identifies an ancestor of a backup: the queue from which the backup was copied or, if that queue
  * was itself a backup, one of its ancestors. */
 struct mpq_previous_uuid {
-    uint8_t uuid[16]; /* used in the ids of items that were put into the ancestor */
-    uint64_t epoch; /* last epoch in which the UUID was in use */
+    uint8_t uuid[16]; /* the UUID in the ids of items that were put into the ancestor */
+    uint64_t epoch; /* the ancestor's last epoch that used this UUID */
 };
 
-/* Describes a rebuild that may have discarded items but has not finished. See recovery/intent.c. */
+/* The intent record. A rebuild saves its counts here before it discards items, so that the next
+ * rebuild can finish the work if this one is killed. See recovery/intent.c. */
 struct mpq_rebuild_intent {
-    uint64_t active; /* 1 during such a rebuild; otherwise all fields are 0 */
+    uint64_t active; /* 1 while that rebuild is unfinished; otherwise all fields are 0 */
     uint64_t torn_items; /* the number of torn items that the rebuild discards */
     uint64_t torn_before; /* the lifetime count of torn items before the rebuild */
     /* The number of items that the queue has ever accepted, or 0 if unknown. It is the sum of
      * `resolved_before`, the intact unresolved items, and the items that the rebuild found lost. */
     uint64_t accepted;
-    uint64_t position; /* A power cut cannot have torn the data before this position. */
+    uint64_t position; /* a power cut cannot have torn the log before this position */
     uint64_t resolved_before; /* the lifetime count of resolved items before the rebuild */
 };
 
@@ -310,17 +310,17 @@ struct mpq_rebuild_intent {
 struct mpq_meta_slot {
     uint64_t magic;
     uint32_t version;
-    uint32_t slot_bytes; /* size of this slot; always 4096 */
-    uint64_t number; /* write counter; readers use the valid slot with the higher value */
-    uint8_t uuid[16]; /* identifies the files of this queue; a backup has the same value */
+    uint32_t slot_bytes; /* size of this meta slot; always 4096 */
+    uint64_t number; /* counts writes to meta; readers use the valid slot with the higher value */
+    uint8_t uuid[16]; /* identifies the queue's files; a backup keeps the original's value */
     uint64_t hash_seed;
     uint64_t created_at; /* when the queue was created, in ns since 1970 */
     uint64_t epoch;
     uint64_t seq_high_water; /* greater than every sequence number issued */
     uint64_t generation_high_water; /* greater than every generation used */
-    uint64_t inode; /* inode of meta itself; a mismatch shows that the queue was copied */
+    uint64_t inode; /* inode of the meta file; if the actual one differs, the queue was copied */
     uint64_t device;
-    uint32_t poison_errno; /* 0 or the errno of the failed flush */
+    uint32_t poison_errno; /* errno of the failed flush that poisoned the queue, or 0 */
     uint32_t poison_stage; /* the step of the flush that failed (MPQ_STAGE_*) */
     uint32_t sealed;
     uint32_t directory_inode; /* low 32 bits of the inode of the queue's directory; 0 if unknown */
@@ -349,8 +349,8 @@ _Static_assert(sizeof(struct mpq_meta_slot) == MPQ_PAGE, "a meta slot is a page"
 _Static_assert(offsetof(struct mpq_meta_slot, encryption_key_count) == 2048,
                "encryption keys start at 2048");
 
-/* Each static segment header is followed by a snapshot of the used part of the meta slot, and by
- * the XXH64 (seed 0) of that snapshot. Only repair reads it, to restore a lost meta file. */
+/* Each static segment header is followed by a snapshot (a copy) of the meta slot up to reserved2,
+ * and by its XXH64 with seed 0. Only repair reads the snapshot, to restore a lost meta file. */
 #define MPQ_META_SNAPSHOT_OFFSET 512u /* from the start of the header */
 #define MPQ_META_SNAPSHOT_BYTES 2600u
 _Static_assert(offsetof(struct mpq_meta_slot, reserved2) == MPQ_META_SNAPSHOT_BYTES,
@@ -397,13 +397,13 @@ struct mpq_cursor_slot {
     uint64_t magic;
     uint32_t version;
     uint32_t slot_bytes; /* size of the header and the ack bitmap, which `hash` covers */
-    uint64_t number; /* incremented by every write */
+    uint64_t number; /* incremented by every write to the cursor */
     uint8_t uuid[16];
     uint64_t window_start;
-    /* Position of the frame at the window start, or of the end of the data if there is no such
-     * frame. */
+    /* Log position of the frame at the window start, or of the end of the log's data if there is no
+     * such frame. */
     uint64_t window_position;
-    uint64_t next_seq; /* high-water mark of the sequence numbers issued */
+    uint64_t next_seq; /* the tail's next sequence number when this slot was written */
     uint64_t durable_position; /* durable watermark */
     uint64_t epoch;
     uint64_t written_at; /* when this slot was written, in ns since 1970 */
@@ -412,7 +412,7 @@ struct mpq_cursor_slot {
     uint64_t redelivered_items;
     uint64_t nacked_items;
     uint64_t loss_events;
-    uint32_t attempts_count; /* used only in format 1 */
+    uint32_t attempts_count; /* number of attempt counts after the ack bitmap; format 1 only */
     /* The number of items that the ack bitmap covers. Bit 0 represents the window start rounded
      * down to a multiple of 32, and each further bit represents the next sequence number. No item
      * beyond the bitmap is resolved. */
@@ -467,19 +467,19 @@ struct mpq_dedup_slot {
     /* The position of the first frame of the put that added the key, or one of the MPQ_DEDUP_*
      * constants that follow this struct. */
     _Atomic uint64_t position;
-    _Atomic uint64_t previous; /* number of the next older key in the same bucket, or 0 */
+    _Atomic uint64_t previous; /* serial number of the next older key in this hash bucket, or 0 */
 };
-#define MPQ_DEDUP_DURABLE 0u /* the item is known to be published and durable */
-#define MPQ_DEDUP_INVALID UINT64_MAX /* the claim became a gap, so the key is ignored */
+#define MPQ_DEDUP_DURABLE 0u /* the key's item is known to be published and durable */
+#define MPQ_DEDUP_INVALID UINT64_MAX /* the put left only a gap, so its key is ignored */
 /* The item was dead-lettered, lost or purged, so a new put may use its key. */
 #define MPQ_DEDUP_RELEASED (UINT64_MAX - 1)
 
 /* The header of the deduplication table, followed by the hash buckets and the slots. The table is
  * the last part of the control file, and exists only if key_window is set. */
 struct mpq_dedup_ring {
-    _Atomic uint64_t count; /* number of the newest key */
-    _Atomic uint64_t saved; /* the `keys` file is up to date through this key number */
-    _Atomic uint64_t corrupt; /* number of corrupt records that the last rebuild found */
+    _Atomic uint64_t count; /* serial number of the newest deduplication key */
+    _Atomic uint64_t saved; /* serial number of the newest key saved in the `keys` file */
+    _Atomic uint64_t corrupt; /* corrupt records that the last rebuild found in the `keys` file */
     _Atomic uint64_t lost; /* number of keys released because their items were lost or purged */
     /* The value that `lost` had when the released keys were last written to the `keys` file. If
      * `lost` is higher, some keys have been released since, and the file must be updated. */
@@ -503,21 +503,21 @@ _Static_assert(sizeof(struct mpq_dedup_ring) == 128, "the dedup header fills one
 #define MPQ_RING_KEPT 0x55u /* all items are durably resolved; the file is kept for reuse */
 
 struct mpq_ring_entry {
-    _Atomic uint64_t state; /* MPQ_STATE(incarnation, MPQ_RING_*) */
+    _Atomic uint64_t state; /* MPQ_STATE(incarnation of the preparing member, MPQ_RING_*) */
     _Atomic uint64_t generation;
-    _Atomic uint64_t bytes; /* size of the file */
+    _Atomic uint64_t bytes; /* size of the segment file */
     _Atomic uint64_t freed_at; /* start of the segment's `retain` period in ns since 1970, or 0 */
 };
 
 struct mpq_tail { /* written under the header lock and read without it; see shm/control.c */
-    _Atomic uint64_t position; /* where the next frame goes */
+    _Atomic uint64_t position; /* log position at which the next frame will be claimed */
     _Atomic uint64_t next_seq;
     _Atomic uint64_t items; /* lifetime count of claimed items */
     _Atomic uint64_t bytes;
     _Atomic uint64_t check; /* checksum of the preceding words */
 };
 
-struct mpq_consumer_record { /* written by the consumer process under its mutex */
+struct mpq_consumer_record { /* written by the consumer process under the consumer mutex */
     _Atomic uint64_t window_start;
     _Atomic uint64_t window_position;
     _Atomic uint64_t word_index; /* index of the ack window word that was updated last */
@@ -531,7 +531,7 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
      * frame, and then saves the number here. An item whose mark has a higher number is still held
      * (see MPQ_MARK_RESOLVED). */
     _Atomic uint64_t committed_mark_number;
-    _Atomic uint64_t totals[8]; /* struct mpq_totals */
+    _Atomic uint64_t totals[8]; /* the fields of struct mpq_totals, in order */
     _Atomic uint64_t check; /* checksum of the preceding words */
 };
 _Static_assert(sizeof(struct mpq_consumer_record) == MPQ_LINE, "the record fills one cache line");
@@ -562,10 +562,10 @@ struct mpq_window_word {
 #define MPQ_ROLE_PRODUCER 1u
 #define MPQ_ROLE_CONSUMER 2u
 
-/* Process details and statistics of one member. Only that member updates the counters, except for
- * flushed_bytes, which is updated by whichever member completes a flush. */
+/* An entry in the member table: one member's process identity and counters. Only that member
+ * updates the counters, except flushed_bytes, which the member that completes a flush updates. */
 struct mpq_member {
-    _Atomic uint64_t incarnation; /* 0 if the entry is free; written after the other fields */
+    _Atomic uint64_t incarnation; /* 0 if the entry is free; stored last when a member joins */
     _Atomic uint64_t pid;
     _Atomic uint64_t start_time; /* process start time, from field 22 of /proc/pid/stat */
     _Atomic uint64_t pid_namespace; /* inode of /proc/self/ns/pid */
@@ -611,10 +611,10 @@ struct mpq_control {
     uint64_t attempts_offset;
     uint64_t total_bytes;
     uint64_t epoch;
-    uint64_t built_at; /* when this file was created, in ns since 1970 */
+    uint64_t built_at; /* when the control file was created, in ns since 1970 */
     uint64_t identity_hash; /* checksum of the preceding bytes, with seed 0 */
-    /* A fingerprint of meta and this file (mpq_files_stamp()), saved after each write to meta, or 0
-     * if unknown. If an open computes a different value, the files were restored from a copy. */
+    /* A fingerprint of the meta and control files (mpq_files_stamp()), saved after each write to
+     * meta, or 0 if unknown. If an open computes another value, the files are restored copies. */
     _Atomic uint64_t files_stamp;
     uint8_t pad0[72];
 
@@ -625,16 +625,16 @@ struct mpq_control {
     _Alignas(MPQ_LINE) _Atomic uint64_t owner;
     _Atomic uint64_t tail_select;
     struct mpq_tail tail[2];
-    /* State that rarely changes. Producers check it when they claim frames. */
+    /* Fields that rarely change. Producers check them when they claim frames. */
     _Alignas(MPQ_LINE) _Atomic uint32_t poison_errno;
     _Atomic uint32_t poison_stage;
     _Atomic uint32_t sealed;
     _Atomic uint32_t fault; /* set when an invariant is violated; all further claims fail */
     _Atomic uint64_t seq_high_water; /* copied from meta; puts use only numbers below it */
     _Atomic uint64_t config_number; /* incremented whenever the options change */
-    /* The oldest segment in the ring. Only reclamation advances it. */
+    /* The generation of the oldest segment in the ring. Only reclaiming a segment advances it. */
     _Atomic uint64_t oldest_generation;
-    _Atomic uint64_t epoch_first_seq; /* the sequence number at which this epoch began */
+    _Atomic uint64_t epoch_first_seq; /* the first sequence number of the queue's current epoch */
     /* The sequence number that follows the last item of the previous epoch. */
     _Atomic uint64_t epoch_previous_seq;
     /* Set once any member has no semaphore and must wait for the header lock on a futex. The flag
@@ -643,9 +643,9 @@ struct mpq_control {
     /* Set while the options or the sealed state are being changed. The change is written to meta
      * first, so the copy in this file may be out of date while the flag is set. */
     _Atomic uint32_t settings_pending;
-    _Atomic uint64_t generation_high_water; /* copied from meta; it may lag behind */
-    _Atomic uint64_t semaphore_device; /* st_dev of the members' semaphore, 0 if unknown */
-    _Atomic uint64_t semaphore_inode; /* st_ino of the same semaphore */
+    _Atomic uint64_t generation_high_water; /* copied from meta; may lag behind that value */
+    _Atomic uint64_t semaphore_device; /* st_dev of the header lock's semaphore, 0 if unknown */
+    _Atomic uint64_t semaphore_inode; /* st_ino of the header lock's semaphore */
     /* When producers have reached their limit on segments, the consumer can still add a spare
      * segment for the items that it moves to the tail. This is the generation of the newest spare
      * segment. */
@@ -690,7 +690,7 @@ struct mpq_control {
      * here, encoded as in the attempts table. If the consumer dies before it commits the new mark,
      * the item is still held, and the next consumer restores the count from this field. */
     _Atomic uint64_t held_attempts;
-    _Atomic uint64_t unfinished_items; /* gauge: acked items that are still being processed */
+    _Atomic uint64_t unfinished_items; /* gauge: items that get() acked, awaiting task_done() */
     /* After a consumer restart, an item that has failed repeatedly waits until the unread items
      * below this sequence number have been delivered (see ack/fairness.c). Later consumers reuse
      * the number, because choosing a new one at each restart could keep the item waiting forever.
@@ -704,7 +704,7 @@ struct mpq_control {
     _Atomic uint64_t reserved_items; /* gauge: items in flight */
     _Atomic uint64_t read_position; /* gauge: position at which the consumer's scan continues */
     _Atomic uint64_t read_seq; /* gauge: next sequence number that the consumer will scan */
-    /* Gauge: the position of the first held item that is ready or in flight, or 0. */
+    /* Gauge: the log position of the first held item that is ready or in flight, or 0. */
     _Atomic uint64_t active_held_position;
     /* Gauge: the incarnation of the producer whose unpublished frame the consumer is waiting for,
      * or 0. */
@@ -714,8 +714,8 @@ struct mpq_control {
     _Atomic uint64_t corrupt_saved;
     _Atomic uint64_t corrupt_skipped;
     _Atomic uint64_t reserved_bytes; /* gauge: total extent of the items in flight */
-    _Atomic uint64_t lost_segments; /* missing or unreadable files with unresolved items */
-    /* Gauge: the number of scanned items that are delayed or being moved. */
+    _Atomic uint64_t lost_segments; /* missing or unreadable segments with unresolved items */
+    /* Gauge: the number of items that the consumer has read and that are delayed or being moved. */
     _Atomic uint64_t delayed_items;
     /* State shared by the members that flush. */
     /* Incarnation of the member that is flushing on behalf of all waiters, or 0. */
@@ -732,7 +732,7 @@ struct mpq_control {
     _Atomic uint64_t durable_bytes;
     _Atomic uint64_t flush_recent_ns; /* moving average of the flush duration */
     _Atomic uint64_t flushed_at_ns; /* monotonic time at which the latest flush ended */
-    _Atomic uint64_t torn_items; /* incomplete writes that recovery found */
+    _Atomic uint64_t torn_items; /* lifetime count of torn items that recovery discarded */
     /* An estimate of the most items that the last crash can have lost. It is the number of torn
      * items that the last rebuild found. Under the policy `interval`, it is at least the option
      * interval_items. */
@@ -762,8 +762,8 @@ struct mpq_control {
     _Atomic uint64_t priority_renewed_ns;
     /* Set if smaller puts may be waiting because they leave the free space to the priority put. */
     _Atomic uint64_t priority_enforced;
-    _Atomic uint64_t progress_items; /* the count of resolved items that a waiting put last saw */
-    _Atomic uint64_t progress_ns; /* when progress_items last changed */
+    _Atomic uint64_t progress_items; /* totals.resolved_items when a waiting put last checked it */
+    _Atomic uint64_t progress_ns; /* monotonic time at which progress_items last changed */
     /* When a put finds the disk full, it stores here how many bytes it tried to allocate. To make
      * room, the consumer frees up to that many bytes of the acked segments that the `retain` option
      * would otherwise keep. It then resets this field to 0. */
@@ -783,12 +783,12 @@ struct mpq_control {
     _Atomic uint64_t segments_made;
     _Atomic uint64_t segments_reused;
     _Atomic uint64_t segments_removed;
-    _Atomic uint64_t members_dead; /* member entries reused after their owner closed or died */
+    _Atomic uint64_t members_dead; /* count of entries reused from closed or dead members */
     /* Every delayed item is stored before this position in the log. When a put or a retry delays an
      * item whose frame is further on, this field is advanced past that frame. */
     _Atomic uint64_t delayed_end;
-    struct mpq_member retired; /* accumulated counters of former members */
-    struct mpq_member shared; /* counters of the members that did not fit in the table */
+    struct mpq_member retired; /* summed counters of former members whose entries were reused */
+    struct mpq_member shared; /* counters shared by members that the member table cannot hold */
 };
 _Static_assert(offsetof(struct mpq_control, owner) == 256, "the identity fills two cache lines");
 _Static_assert(offsetof(struct mpq_control, poison_errno) == 256 + MPQ_LINE,

@@ -73,9 +73,9 @@ struct mpq_error {
     mpq_status status;
     int os_errno;
     uint32_t reason; /* for MPQ_FULL, the limit that was reached (MPQ_FULL_*) */
-    int64_t pid; /* the other process involved, or -1 if unknown */
+    int64_t pid; /* the other process that the error is about, or -1 if unknown */
     uint64_t generation, offset, lost_items, lost_bytes;
-    uint64_t accepted; /* number of items that were put before the error */
+    uint64_t accepted; /* number of items that the failed put call had already added */
     const char *fstype; /* for MPQ_FILESYSTEM, the type name as a static string */
     char message[512]; /* names the queue's path, what failed and how to fix it */
 };
@@ -149,7 +149,7 @@ struct mpq_open_args {
     const char *path; /* absolute, NUL-terminated bytes */
     bool create; /* create the directory and the queue if they are missing */
     bool nested; /* the last path component is untrusted and must not be a symbolic link */
-    int parent_fd; /* the parent directory, used if both `nested` and `create` are set */
+    int parent_fd; /* descriptor of the parent of `path`; used only with `nested` and `create` */
     uint32_t given; /* bit mask of the options that the caller specified (MPQ_GIVEN_*) */
     struct mpq_options options; /* initialize this with mpq_options_default() */
     /* Filesystem types to accept although they are unsupported, separated by commas, or NULL. */
@@ -206,7 +206,7 @@ MPQ_CHECKED mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
                                        const struct mpq_options *options,
                                        const struct mpq_call *call, struct mpq_error *error);
 
-struct mpq_meta_info { /* metadata that can be read without opening the queue */
+struct mpq_meta_info { /* the fields of the meta file that can be read without opening the queue */
     uint8_t uuid[16];
     char codec[32]; /* NUL padded */
     uint32_t encryption_key_count;
@@ -230,9 +230,9 @@ MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
                                               const uint8_t dedup_mask[MPQ_DEDUP_MASK],
                                               const struct mpq_call *call, struct mpq_error *error);
 
-/* Stops the `retain` clock of this handle's consumer at wall_ns (ns since 1970). Acked segments
- * that would expire later are kept, unless producers need the space. A wall_ns of 0 restores normal
- * expiry. This may be called before the consumer is opened. */
+/* Makes this handle's consumer apply the `retain` option as if time stopped at wall_ns (ns since
+ * 1970). Acked segments that would expire later are kept, unless producers need the space. A
+ * wall_ns of 0 restores normal expiry. This may be called before the consumer is opened. */
 void mpq_limit_retention(struct mpq_queue *queue, uint64_t wall_ns);
 /* Makes this handle's consumer treat the `retain` option as at least `ns`. */
 void mpq_retain_at_least(struct mpq_queue *queue, uint64_t ns);
@@ -309,28 +309,28 @@ MPQ_CHECKED mpq_status mpq_put_batch(struct mpq_queue *queue, const struct mpq_i
 const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigned type,
                                   size_t *length);
 
-struct mpq_dedup_key { /* the deduplication state of one item */
+struct mpq_dedup_key { /* the hash of one item's deduplication key, and the result of its lookup */
     uint64_t hash[2];
-    uint64_t seq; /* the item's seq, or the original item's seq for a duplicate */
-    uint32_t first_index; /* index of the first item in this batch that has the same key */
+    uint64_t seq; /* the item's seq; for a duplicate, the seq of the item that it duplicates */
+    uint32_t first_index; /* index of the batch's first item with this key, possibly this one */
     bool has_key; /* an item without a key is never a duplicate */
     bool duplicate;
 };
-struct mpq_dedup_batch { /* the state of one mpq_put_dedup operation */
+struct mpq_dedup_batch { /* the items, keys and progress of one mpq_put_dedup operation */
     const struct mpq_item_in *items;
     struct mpq_dedup_key *keys;
     struct mpq_item_in *new_items; /* the items that are not duplicates */
     uint32_t count;
     uint32_t new_count; /* length of new_items */
-    /* The position of the newest original item that this batch duplicates and that may not be on
+    /* The log position of the newest earlier item that this batch duplicates and that may not be on
      * disk yet, or 0 if there is none. The put may have to wait until that item is flushed. */
     uint64_t newest;
-    /* The position of the first frame of another put that uses one of this batch's keys and may not
-     * have finished. This batch must wait for the outcome of that put. */
+    /* The log position of the first frame of another put that uses one of this batch's keys and may
+     * not have finished. This batch must wait for the outcome of that put. */
     uint64_t wait_position;
-    struct mpq_dedup_slot *wait_slot; /* the slot that holds that put's key */
+    struct mpq_dedup_slot *wait_slot; /* holds the key of the put at wait_position */
     uint64_t wait_since_ns, lost_generation;
-    struct mpq_dedup_key one_key; /* inline storage for a batch of one item */
+    struct mpq_dedup_key one_key; /* `keys` points here if the batch has one item */
     struct mpq_item_in one_item;
 };
 /* Initializes `keyed` for mpq_put_dedup by hashing the items' deduplication keys (MPQ_EXT_KEY).
@@ -366,15 +366,15 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
  * for the close, and the close would wait for the interrupted call to return. */
 MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
                                      const struct mpq_call *call, struct mpq_error *error);
-/* These two functions flush all published items to disk, whatever the durability policy. mpq_flush
- * also flushes this handle's acks. */
+/* mpq_flush and mpq_flush_puts flush all published items to disk, whatever the durability policy.
+ * mpq_flush also flushes this handle's acks. */
 MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                  struct mpq_error *error);
 MPQ_CHECKED mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
                                       struct mpq_error *error);
-/* Declares that this thread's next blocking put retries a put that found the queue full. `repeat`
- * keeps the `full` statistic from counting the put twice. `yields` makes the put leave free space
- * to a larger put that is also waiting (see producer/starvation.c). */
+/* Sets two flags for this thread's next blocking put, which retries a put that found the queue
+ * full. `repeat` keeps the `full` statistic from counting the put twice. `yields` makes the put
+ * leave free space to a larger put that is also waiting (see producer/starvation.c). */
 void mpq_put_set_repeat(bool repeat, bool yields);
 /* Increments the `full` statistic. */
 void mpq_count_full(struct mpq_queue *queue);
@@ -386,7 +386,7 @@ void mpq_count_dropped(struct mpq_queue *queue);
 
 struct mpq_item {
     uint64_t seq;
-    uint64_t epoch; /* the epoch in which the item was first put */
+    uint64_t epoch; /* the queue's epoch when the item was first put */
     uint64_t origin_seq; /* the original seq; differs from `seq` after a move to the tail */
     uint64_t enqueued_at; /* time of the put, in ns since 1970 */
     uint64_t token; /* identifies this delivery; pass it to mpq_ack or mpq_nack */
@@ -395,8 +395,8 @@ struct mpq_item {
     const uint8_t *body; /* points into `segment`, or into the caller's mpq_buffer */
     const uint8_t *ext; /* ext_length bytes */
     uint16_t ext_length;
-    struct mpq_segment *segment; /* the caller must release it; NULL if the item was copied */
-    uint64_t frame_epoch; /* epoch in which `seq` was assigned, even if the item was moved */
+    struct mpq_segment *segment; /* a reference for the caller to release; NULL if copied */
+    uint64_t frame_epoch; /* the queue's epoch when `seq` was assigned, by a put or a move */
 };
 
 /* A buffer, owned by the caller, into which reserved items are copied until it is full. For small
@@ -432,7 +432,7 @@ bool mpq_consumer_is_local(const struct mpq_consumer *consumer);
 struct mpq_range {
     uint64_t first, end;
     uint64_t next; /* output: pass this as `first` to continue after the returned item */
-    /* After MPQ_EMPTY, a later reserve may still find items if either output below is true. */
+    /* After MPQ_EMPTY, the range may still yield items if `incomplete` or `isolating` is set. */
     bool incomplete; /* An unpublished or unflushed put may still add items to the range. */
     /* Either delivery is paused so that one item can be retried alone, or a ready item has been
      * deferred, that is, placed behind all other ready items (see retry/isolation.c). */
@@ -474,7 +474,7 @@ struct mpq_run {
     uint64_t seq, token; /* for the first item; both increase by one per item */
     uint64_t stride; /* bytes from the start of one body to the start of the next */
     const uint8_t *body; /* the first body, valid until `segment` is released */
-    struct mpq_segment *segment; /* one reference, owned by the caller */
+    struct mpq_segment *segment; /* the run's segment; the caller must release this reference */
 };
 /* Reserves up to run->wanted adjacent items whose bodies are run->length bytes long. Returns MPQ_OK
  * if at least one item was reserved, and otherwise leaves run->segment NULL. The run ends before
@@ -645,7 +645,7 @@ bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t toke
 bool mpq_delivery_is_acked(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Returns true if any delivery is in flight. The consumer must be open. */
 bool mpq_any_in_flight(struct mpq_consumer *consumer);
-/* Returns false if mpq_record_failure stores nothing, so the caller need not format a text. */
+/* Returns whether mpq_record_failure stores its text. If not, the caller need not format one. */
 bool mpq_records_failures(struct mpq_consumer *consumer);
 /* Records a UTF-8 description of why processing failed, which is included if the item becomes a
  * dead letter. Only the item's first and latest descriptions are kept. Does nothing if the number
@@ -696,7 +696,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
      * the last recovery found. */
     uint64_t keys_remembered, keys_corrupt;
     uint64_t resolved_items, resolved_bytes;
-    uint64_t depth; /* enqueued - resolved */
+    uint64_t depth; /* enqueued_items - resolved_items */
     uint64_t backlog_bytes;
     uint64_t ready_items, reserved_items, reserved_bytes, delayed_items;
     uint64_t unsynced_items, unsynced_bytes;
@@ -717,17 +717,17 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t members, members_alive;
     uint64_t consumer_pid; /* 0 if there is no consumer or it is not in the member table */
     uint64_t blocked_on_claim_pid; /* the process whose unpublished frame the consumer waits for */
-    uint64_t unfinished_items; /* acked items that the live consumer is still processing */
+    uint64_t unfinished_items; /* items that get() acked, awaiting task_done(); 0 if no consumer */
     uint64_t recoveries, recovered_at_most;
     uint32_t sealed, poison_errno, poison_stage, weak, fault, durability;
-    uint32_t consumer_attached; /* set even if the consumer is not in the member table */
-    uint32_t consumer_is_other; /* set if that consumer belongs to another handle */
+    uint32_t consumer_attached; /* set if there is a consumer, even one not in the member table */
+    uint32_t consumer_is_other; /* set if the queue's consumer belongs to another handle */
     uint32_t delays_unknown; /* if nonzero, ignore ready_items, delayed_items, oldest_age_ns */
 };
-/* In a forked child, the first call on an inherited handle joins the queue as a new member. Joining
- * blocks while another process is opening the queue, and only a function that takes a struct
- * mpq_call can interrupt that wait. To keep the wait interruptible, call mpq_ensure_joined before
- * any function that takes no struct mpq_call. */
+/* In a forked child, the first call on an inherited handle joins the queue as a new member, and
+ * mpq_is_joined is false until then. Joining blocks while another process is opening the queue.
+ * Only a function that takes a struct mpq_call can interrupt that wait, so call mpq_ensure_joined
+ * before any function that takes no struct mpq_call. */
 bool mpq_is_joined(const struct mpq_queue *queue);
 MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct mpq_call *call,
                                          struct mpq_error *error);
@@ -743,9 +743,9 @@ uint64_t mpq_abandoned_items(struct mpq_queue *queue, uint64_t end);
  * since opening. Also fails if the control file was truncated or its identity was overwritten.
  * Segment files are not checked. */
 MPQ_CHECKED mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *error);
-/* Returns MPQ_REMOVED if the handle's path now leads to another queue, and makes later puts on this
- * handle fail too. Flushes keep working in that case, so that the consumer can finish the items of
- * the original queue. */
+/* Returns MPQ_REMOVED if the handle's path now leads to another queue. In that case, later puts on
+ * this handle fail too, but flushes keep working, so that the consumer can finish the items of the
+ * original queue. */
 MPQ_CHECKED mpq_status mpq_check_path(struct mpq_queue *queue, struct mpq_error *error);
 /* Returns the directory's descriptor, or -1 on failure. Reopens it if other code has closed it. */
 int mpq_dir_fd(struct mpq_queue *queue);
@@ -771,12 +771,12 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 #define MPQ_EVENT_LOSS (1u << 0)
 #define MPQ_EVENT_TAKEOVER (1u << 1)
 #define MPQ_EVENT_END_UNKNOWN (1u << 2) /* The newest segment is gone, and may have had items. */
-#define MPQ_EVENT_LOCK_WAIT (1u << 3) /* waited over 10 s for the header lock */
+#define MPQ_EVENT_LOCK_WAIT (1u << 3) /* A call waited over 10 s for the header lock. */
 #define MPQ_EVENT_RECOVERED (1u << 4)
-#define MPQ_EVENT_NO_SEMAPHORE (1u << 5) /* lock waits fall back to a futex */
+#define MPQ_EVENT_NO_SEMAPHORE (1u << 5) /* Waits for the header lock fall back to a futex. */
 /* Dead-lettering an item failed and will be retried. mpq_event_info.dead_status is the cause. */
 #define MPQ_EVENT_DEAD_LETTER_FAILED (1u << 6)
-/* An unfinished put has blocked delivery for 2 s. mpq_event_info.producer_pid is its process. */
+/* An unfinished put by process mpq_event_info.producer_pid has blocked delivery for 2 s. */
 #define MPQ_EVENT_STALLED_PUT (1u << 7)
 #define MPQ_EVENT_RESTORED (1u << 8) /* This is the first open of a backup. */
 #define MPQ_EVENT_KEYS_LOST (1u << 9) /* A rebuild found the `keys` file missing or corrupt. */
@@ -785,7 +785,7 @@ struct mpq_event_info {
     mpq_status dead_status;
     int dead_errno; /* the errno that accompanies dead_status, or 0 */
 };
-/* Returns and clears this handle's pending MPQ_EVENT_* bits, and stores their details in *info. */
+/* Returns and clears this handle's pending MPQ_EVENT_* bits. *info gets their counts and PIDs. */
 uint32_t mpq_events_take(struct mpq_queue *queue, struct mpq_event_info *info);
 
 const uint8_t *mpq_uuid(const struct mpq_queue *queue); /* returns the queue's 16-byte UUID */

@@ -98,7 +98,7 @@ mpq_status mpq_report_failure(struct mpq_queue *queue, mpq_status status)
 
 struct snapshot {
     uint64_t from; /* position at which the flush starts */
-    uint64_t tail; /* position of the tail when the snapshot was taken */
+    uint64_t tail; /* position of the tail when the flush read it */
     uint64_t complete; /* position of the first unfinished put, or `tail` if there is none */
     uint64_t items; /* number of items ever put, excluding those still being written */
     uint64_t bytes;
@@ -205,7 +205,8 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
         if (segment == NULL) {
             if (is_reclaimed(queue, generation) ||
                 (error->status == MPQ_CORRUPT && generation < MPQ_POSITION_GEN(tail.position))) {
-                position = MPQ_POSITION(generation + 1, 0); /* a lost file cannot be flushed */
+                /* Skip the segment, because a reclaimed or lost file cannot be flushed. */
+                position = MPQ_POSITION(generation + 1, 0);
                 continue;
             }
             return error->status;
@@ -557,11 +558,13 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
     }
 }
 
-/* Adjusts the error from a flush that follows a put. The items are already published, so the
- * error must not suggest that the queue is unchanged. */
+/* Adjusts the error from a flush that follows a put. The items are already in the queue, so the
+ * error must not suggest that the put had no effect. MPQ_SYSTEM, MPQ_MEMORY and MPQ_NO_SPACE become
+ * MPQ_FLUSH_FAILED, with a message that says to call flush() again. */
 static mpq_status outcome_unknown(mpq_status status, struct mpq_error *error)
 {
-    if (status == MPQ_OK) /* error->message is uninitialized in this case. */
+    /* After a success, error->message is uninitialized and must not be read. */
+    if (status == MPQ_OK)
         return status;
     const size_t used = error != NULL ? strlen(error->message) : 0;
     if (status == MPQ_REMOVED && error != NULL)
@@ -620,7 +623,8 @@ mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error)
      * wait_for_close_flush stops waiting and must find the result. */
     atomic_store(&queue->close_flush_result, 1 + (uint32_t)failed);
     if (status == MPQ_OK && failed != 0 && pending && !mpq_load(queue->failure_reported))
-        return mpq_fail_poisoned(queue, error); /* This handle's last puts cannot be flushed. */
+        /* The queue is poisoned, so this handle's last puts cannot be flushed. */
+        return mpq_fail_poisoned(queue, error);
     if (failed != 0 || mpq_load(queue->control_truncated) != 0 || mpq_load(queue->removed) != 0)
         return status;
     /* Under the interval policy, also flush the items of other producers. Those producers may have

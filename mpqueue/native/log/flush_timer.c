@@ -132,7 +132,9 @@ bool mpq_interval_unsynced(const struct mpq_queue *queue)
 void mpq_flush_if_due(struct mpq_queue *queue)
 {
     if (mpq_interval_unsynced(queue) && flush_due(queue, mpq_tail_read(queue->control).items))
-        (void)mpq_flush_now(queue, NULL); /* If writing fails, the next put reports it. */
+        /* Ignore the result. A failed write to disk poisons the queue, so the next put reports
+         * it. */
+        (void)mpq_flush_now(queue, NULL);
 }
 
 uint64_t mpq_interval_check_ns(struct mpq_queue *queue)

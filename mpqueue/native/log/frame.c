@@ -20,8 +20,8 @@
 #include "log/segment.h"
 
 #define ITER_READ_AHEAD (1024u * 1024u)
-/* A search for a valid frame reads pages ahead in steps of this many bytes, one step ahead of its
- * position. */
+/* mpq_frame_next_candidate() asks the kernel to read ahead in steps of this many bytes, staying one
+ * step ahead of the offset that it is examining. */
 #define SEARCH_STEP (128u * 1024u)
 
 unsigned mpq_state_decode(uint64_t state)
@@ -231,7 +231,7 @@ const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigne
 {
     size_t at = 0;
     while (at + 4 <= ext_length) {
-        uint16_t head[2]; /* type, length */
+        uint16_t head[2]; /* the extension entry's type and length */
         memcpy(head, ext + at, sizeof head);
         if (head[0] == 0 || at + 4 + head[1] > ext_length)
             return NULL;

@@ -15,9 +15,10 @@ enum mpq_frame_result {
 };
 
 struct mpq_frame_info {
-    struct mpq_frame header; /* a copy; `state` was loaded with acquire ordering */
+    struct mpq_frame header; /* a copy of the header; `state` was loaded with acquire ordering */
     uint64_t extent;
-    unsigned code; /* the decoded state, or MPQ_PAD for padding and holes */
+    /* The code in the state word, such as MPQ_READY; MPQ_PAD for padding and holes. */
+    unsigned code;
 };
 
 static inline uint64_t mpq_header_seed(uint64_t hash_seed, uint64_t generation, uint64_t offset)
@@ -103,10 +104,12 @@ uint64_t mpq_frame_search(const struct mpq_queue *queue, const struct mpq_segmen
 struct mpq_frame_iter {
     const struct mpq_segment *segment;
     uint64_t next, limit; /* offsets of the next frame and of the end of the range */
-    uint64_t offset; /* where `frame` is stored */
+    uint64_t offset; /* offset of `frame` in the segment */
     struct mpq_frame_info frame;
     uint64_t prefetch_end; /* The iterator has asked the kernel to read ahead up to this offset. */
-    uint64_t corrupt_from, corrupt_to; /* a range that includes all skipped corrupt bytes, or 0 */
+    /* The byte range that spans all the corrupt data that the iterator has skipped, or zeros if it
+     * has skipped none. */
+    uint64_t corrupt_from, corrupt_to;
 };
 
 /* Returns an iterator over the segment's frames that are stored before the log position `position`.

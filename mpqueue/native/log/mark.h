@@ -7,10 +7,11 @@
 
 struct mpq_mark {
     bool present; /* The state word is a mark. If not, the other fields are 0. */
-    bool attributed; /* no other item can have caused the last failure; see ack/attempts.c */
+    /* No other item can have caused this item's last failure; see ack/attempts.c. */
+    bool attributed;
     uint16_t attempts;
     uint64_t due; /* due time of a retry, in ns since 1970, or 0 */
-    uint64_t number; /* the serial number of a resolved mark (see ack/held.c), or 0 */
+    uint64_t number; /* the mark number of a resolved item (see ack/held.c), or 0 */
 };
 
 /* Returns the MPQ_MARK_* code in a state word, correcting a single-bit error, or 0 for no mark. */

@@ -21,7 +21,9 @@
 #include "log/generations.h"
 #include "log/segment.h"
 
-#define REFRESHED 2u /* the segment at the tail, and the one that may be prepared after it */
+/* The number of segments whose copies of `meta` are updated: the segment at the tail, and the one
+ * that may be prepared after it. */
+#define REFRESHED 2u
 
 _Static_assert(sizeof(struct mpq_meta_snapshot) == MPQ_META_SNAPSHOT_BYTES + 8, "no padding");
 
@@ -36,7 +38,7 @@ struct mpq_meta_snapshot mpq_meta_snapshot_of(const struct mpq_meta_slot *meta)
 #define SNAPSHOT_B (MPQ_SEGMENT_HEADER_B + MPQ_META_SNAPSHOT_OFFSET)
 #define KEYS_START offsetof(struct mpq_meta_slot, encryption_key_count)
 
-/* Compares the encryption fields, which are at the end of a snapshot. */
+/* Returns true if two copies of `meta` have the same encryption fields, which come last. */
 static bool same_keys(const struct mpq_meta_snapshot *left, const struct mpq_meta_snapshot *right)
 {
     const size_t bytes = sizeof left->bytes - KEYS_START;

@@ -258,7 +258,8 @@ static void evict_slot(struct mpq_queue *queue, unsigned slot)
     struct mpq_segment *segment = queue->maps[slot];
     queue->maps[slot] = NULL;
     /* The consumer may keep this mapping for a long time if the segment has unresolved items.
-     * Release its pages now, because limit_resident() sees only the mappings in queue->maps. */
+     * Remove the mapping's pages from the resident set now, because limit_resident() sees only the
+     * mappings in queue->maps. */
     if (mpq_load(segment->references) > 1)
         mpq_release_pages(queue->io, segment->base, segment->bytes);
     mpq_segment_release(segment);

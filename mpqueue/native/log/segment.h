@@ -107,7 +107,9 @@ uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation);
  * recovery/shorten_segment.c). */
 uint64_t mpq_ring_limit(const struct mpq_queue *queue);
 
-/* Recomputes control->extra_segments. Only recovery and reclamation may call this. */
+/* Recomputes control->extra_segments, the number of segments by which the queue may exceed
+ * max_segments because some of its files are smaller than segment_size. Only recovery and
+ * reclamation may call this. */
 void mpq_ring_count_extra(struct mpq_queue *queue);
 
 /* Fills in *error to report that max_segments has been reached, and returns MPQ_FULL. `generation`

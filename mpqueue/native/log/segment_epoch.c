@@ -22,7 +22,8 @@ mpq_status mpq_segment_infer_epoch(struct mpq_queue *queue, uint64_t generation,
     for (uint32_t i = 0; status == MPQ_OK && i < found.count && !valid; i++) {
         errno = 0;
         valid = found.list[i] > generation && mpq_roll_read_file(queue, found.list[i], &roll);
-        /* EIO means that this file is truncated or unreadable too, so a retry would not help. */
+        /* Fail after an error that may be transient. EIO is an exception: it means that this later
+         * segment is truncated or unreadable too, so go on to the next one. */
         if (!valid && errno != 0 && errno != EIO && mpq_errno_is_inconclusive(errno))
             status = mpq_fail_errno(error, "%s: cannot read the header of segment %llu",
                                     queue->path, (unsigned long long)found.list[i]);

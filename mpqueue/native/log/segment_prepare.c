@@ -84,15 +84,17 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
          * it could fail on a full disk. */
         const bool allocated = mpq_segment_trimmed_bytes(queue, generation) == 0;
         if (io->rename(io, mpq_dir_fd(queue), kept, name) != 0) {
-            (void)mpq_segment_delete(queue, kept); /* No ring entry refers to the file any more. */
+            /* The ring entry is already EMPTY, so nothing refers to the file any more. Delete
+             * it. */
+            (void)mpq_segment_delete(queue, kept);
             mpq_store(entry->bytes, 0);
             continue;
         }
         int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
         struct stat now;
-        /* Reuse the file only if MPQ_BYTE_VIEWS can be locked. The lock fails while any process,
-         * such as a forked child, still has zero-copy views of the file. Do not overwrite a file
-         * that has another hard link either. */
+        /* Reuse the file only if its byte MPQ_BYTE_VIEWS can be locked. The lock fails while any
+         * process, such as a forked child, still has zero-copy views of the file. Do not overwrite
+         * a file that has another hard link either. */
         if (fd >= 0 && allocated && io->lock(io, fd, F_WRLCK, MPQ_BYTE_VIEWS, 1) == 0 &&
             io->fstat(io, fd, &now) == 0 && (uint64_t)now.st_size == bytes &&
             (uint64_t)now.st_blocks * 512 >= bytes && now.st_nlink <= 1 &&
@@ -335,8 +337,9 @@ static mpq_status prepare(struct mpq_queue *queue, uint64_t generation, uint64_t
     for (;;) {
         if (mpq_ring_ready(queue, generation) && (spare || !mpq_ring_is_spare(queue, generation)))
             return MPQ_OK;
-        /* The space check also fails for a segment that was filled and reclaimed in the meantime,
-         * because the count of segments wraps around. The queue is not full in that case. */
+        /* The max_segments check also fails if other members have already filled and reclaimed this
+         * segment, because the unsigned subtraction in mpq_ring_used() can then underflow. The
+         * queue is not full in that case. */
         if (!(spare ? spare_available : mpq_ring_has_space)(queue, generation))
             return generation < atomic_load(&control->oldest_generation)
                        ? MPQ_OK

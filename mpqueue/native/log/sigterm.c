@@ -59,7 +59,8 @@ void mpq_sigterm_hold(void)
         return;
     sigfillset(&action.sa_mask);
     if (sigaction(SIGTERM, &action, &old) == 0 && old.sa_handler != SIG_DFL)
-        (void)sigaction(SIGTERM, &old, NULL); /* Another thread has just installed a handler. */
+        /* Another thread has just installed its own handler, so put that handler back. */
+        (void)sigaction(SIGTERM, &old, NULL);
 }
 
 void mpq_sigterm_release(void)

@@ -76,7 +76,8 @@ int mpq_watermark_write(struct mpq_queue *queue, bool sync)
         return 0;
     struct mpq_segment *segment = mpq_segment_acquire(queue, generation, NULL);
     if (segment == NULL)
-        return 0; /* The record is optional, so this is not an error (see I3). */
+        /* Recovery works without the watermark record, so this is not an error (see I3). */
+        return 0;
     /* Writers take no lock, so this store may overwrite a newer record from another process. To
      * correct that, read the control file's watermark again after storing, and repeat the store if
      * the watermark has changed. */

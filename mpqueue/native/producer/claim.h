@@ -21,10 +21,10 @@ enum mpq_need {
 };
 
 enum mpq_claim_kind {
-    MPQ_CLAIM_PUT, /* a new item, to which all limits apply */
-    /* An item that moves to or from the dead-letter queue. The limits apply, with one exception.
-     * The move adds metadata to the item, which can make it larger than max_bytes. Such an item is
-     * still accepted if the destination queue is empty. */
+    MPQ_CLAIM_PUT, /* a new item, which is subject to all size and capacity limits */
+    /* An item that moves to or from the dead-letter queue. The destination queue's limits apply,
+     * with one exception. The move adds metadata to the item, which can make it larger than
+     * max_bytes. Such an item is still accepted if the destination queue is empty. */
     MPQ_CLAIM_MOVE,
     /* Adds no items, but starts a new segment if the given items would not fit in the current one.
      * Success is reported as MPQ_EMPTY. */
@@ -47,7 +47,7 @@ struct mpq_claim {
     bool waiting; /* the put is waiting for space, so the rules in starvation.c apply to it */
     bool delayed; /* some item in the claim has a due time */
     struct mpq_segment *segment;
-    uint64_t offset, bytes; /* offset and total extent of the claimed frames */
+    uint64_t offset, bytes; /* offset in `segment` and total size of the claimed frames */
     uint64_t first_seq;
     uint64_t items_after; /* number of items ever put, including those of this put */
     uint64_t enqueued_at;

@@ -220,7 +220,9 @@ static enum found classify_match(struct mpq_queue *queue, const struct bounds *b
     if (segment == NULL)
         return FOUND_UNMAPPED;
     if (offset < MPQ_SEGMENT_FIRST || offset + MPQ_FRAME_HEADER > segment->bytes)
-        return FOUND_ITEM; /* The position is corrupt, so the frame cannot be checked. */
+        /* The position stored with the key is corrupt, so the frame cannot be checked. Assume that
+         * the item exists. */
+        return FOUND_ITEM;
     /* Memory ordering (publish): this acquire pairs with the release in mpq_claim_publish. */
     switch (mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset))))) {
     case MPQ_GAP: return FOUND_NONE;
@@ -417,7 +419,8 @@ static uint64_t first_key_from(struct mpq_queue *queue, uint64_t seq)
                 high = middle;
         }
         count = atomic_load(&queue->dedup->count);
-    } while (count - before >= MPQ_BATCH_MAX); /* Retry if slots may have been overwritten. */
+        /* Search again if producers added enough keys to overwrite the slots that were read. */
+    } while (count - before >= MPQ_BATCH_MAX);
     return low;
 }
 
@@ -478,8 +481,8 @@ struct mpq_lost_key mpq_dedup_identify(const struct mpq_queue *queue,
     size_t length;
     bool has_attempts = false;
     /* Search the extension for an original seq and an attempt count, either of which shows that the
-     * item is a copy. Try every aligned offset instead of following the list of entries, because a
-     * corrupt entry would hide the later ones. */
+     * item was moved to the tail. Try every aligned offset instead of following the list of
+     * extension entries, because a corrupt entry would hide the later ones. */
     for (size_t at = 0; at + 8 <= ext_length && !has_attempts; at += 8) {
         if (lost.original_seq == seq)
             lost.original_seq =
@@ -500,9 +503,9 @@ void mpq_dedup_release_lost(struct mpq_queue *queue, struct mpq_lost_key lost)
     mpq_dedup_release_range(queue, lost.seq, lost.seq + 1);
     if (!lost.moved)
         return;
-    /* If the frame's body checksum failed, either its key or its original seq may be wrong. Use
-     * both: release the table entry that has the original seq here, and the entry that has the
-     * frame's key below. Releasing the wrong entry at worst lets one other item be put twice.
+    /* If the frame's body checksum failed, either its key or its original seq may be wrong.
+     * Therefore release two table entries: the one with the original seq (here), and the one with
+     * the frame's key (below). Releasing the wrong entry at worst lets one other item be put twice.
      * Missing the right entry is worse, because a new put of the lost item would be discarded as a
      * duplicate. */
     if (lost.uncertain) {

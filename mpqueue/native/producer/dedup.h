@@ -44,8 +44,11 @@ void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq);
  * under 5. For such an item, `original_seq` (5) and the key's `hash` are needed too. */
 struct mpq_lost_key {
     uint64_t seq, original_seq, hash[2];
-    bool moved; /* If false, only `seq` is set. */
-    bool uncertain; /* Either `original_seq` or `hash` may be corrupt. */
+    /* Set if the item appears to have been moved to the tail. If false, `seq` alone identifies the
+     * key. */
+    bool moved;
+    /* Set if the frame's body checksum failed, so that `original_seq` or `hash` may be wrong. */
+    bool uncertain;
 };
 
 /* Reads the corrupt frame of item `seq`, which starts at byte `offset` in `segment` and ends no

@@ -38,9 +38,9 @@ static uint64_t file_bytes(const struct mpq_queue *queue)
     return MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
 }
 
-/* Returns how many of the newest keys have their records in the `keys` file kept up to date. The
+/* Returns how many of the newest deduplication keys are kept up to date in the `keys` file. The
  * number exceeds key_window because a power cut can lose the newest puts. Older keys then return to
- * the deduplication window, so the file must still show which of those keys were released. */
+ * the deduplication window, so the file must still show which of them were released. */
 static uint64_t lookback_of(const struct mpq_queue *queue)
 {
     return queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
@@ -146,8 +146,10 @@ mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t end, struct mp
     return status;
 }
 
-/* Writes every slot at offset `base` of `fd` and syncs the file. Slot n receives key number n if n
- * is below `end` or that key was released. All other slots are zeroed. */
+/* Writes the full contents of a `keys` file at offset `base` of `fd`, and syncs `fd`. Slot n
+ * receives key number n, so the table must be freshly rebuilt and must not have wrapped around.
+ * build_record() decides which keys are saved, with `end` as `saved_end`. Other slots are
+ * zeroed. */
 static int write_all_slots(struct mpq_queue *queue, int fd, uint64_t base, uint64_t end)
 {
     const uint64_t slots = MPQ_DEDUP_SLOTS(queue->initial_options.key_window);

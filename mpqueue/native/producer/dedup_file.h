@@ -4,7 +4,7 @@
 
 #include "include/mpq.h"
 
-#define MPQ_DEDUP_CHUNK 512 /* maximum number of records per read or write of the file */
+#define MPQ_DEDUP_CHUNK 512 /* maximum number of key records per read or write of `keys` */
 
 /* Durably saves the deduplication keys of the items below the window start in the `keys` file.
  * Until then, those keys are stored only in their items' segments, which therefore cannot be
@@ -34,8 +34,8 @@ uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint
  * - The recent keys that were released, whatever their numbers, with a flag that says so. */
 mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t end, struct mpq_error *error);
 
-/* Returns false if the file is missing or has the wrong size. mpq_dedup_save() replaces such a
- * file. */
+/* Returns false if the `keys` file is missing or has the wrong size. mpq_dedup_save() replaces such
+ * a file. */
 bool mpq_dedup_file_is_complete(struct mpq_queue *queue);
 
 /* On a full disk, recovery keeps a safety copy of the `keys` file inside the previous control file,

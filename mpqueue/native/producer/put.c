@@ -70,8 +70,8 @@ static mpq_status attempt_put(struct mpq_queue *queue, const struct mpq_item_in 
                               struct attempt *attempt, struct mpq_error *error)
 {
     struct mpq_guard guard;
-    /* The claim's segment, if the put holds a reference to it in order to copy without
-     * queue->mutex. */
+    /* The claim's segment if the put has released queue->mutex to copy a large amount of data, and
+     * otherwise NULL. The put holds a reference to that segment during the copy. */
     struct mpq_segment *volatile unlocked = NULL;
     volatile bool held = true;
     mpq_mutex_lock(&queue->mutex);
@@ -275,10 +275,10 @@ static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
     return status == MPQ_NO_SPACE && mpq_segments_delete_kept(queue) ? MPQ_OK : status;
 }
 
-/* Records in the control file whether a put could allocate its segment of `bytes` bytes. A failure
- * lets monitoring show that the disk is full (refused_bytes), and asks the consumer to free
- * retained segments (wanted_bytes). A full disk also increments the `full` statistic, unless
- * `counted_full` is true. */
+/* Records in the control file whether a put could allocate its segment of `bytes` bytes. After a
+ * failure, refused_bytes lets monitoring show the refused size. If the disk is full, wanted_bytes
+ * also asks the consumer to free retained segments, and the `full` statistic is incremented unless
+ * `counted_full` is true. A success resets both fields to 0. */
 static void record_allocation(struct mpq_queue *queue, mpq_status status, uint64_t bytes,
                               bool counted_full, const struct mpq_error *error)
 {

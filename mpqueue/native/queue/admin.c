@@ -248,7 +248,7 @@ struct removal {
     const char *directory;
     int dirfd;
     bool (*matches)(const char *name);
-    mpq_status status; /* the first failure */
+    mpq_status status; /* the status of the first removal that failed, or MPQ_OK */
     struct mpq_error *error;
 };
 
@@ -345,7 +345,8 @@ static mpq_status destroy_dead(struct mpq_queue *queue, struct mpq_error *error)
     mpq_status status = destroy(&args, NULL, unused_semaphore, error);
     if (status != MPQ_NOT_A_QUEUE)
         return status;
-    /* The dead-letter queue was only partly created. */
+    /* dead/ exists but is not a queue, as when its creation was interrupted. Remove any queue files
+     * that it contains. */
     return remove_directory(queue, MPQ_DEAD_LETTER_DIR, is_queue_file, error);
 }
 
@@ -439,7 +440,8 @@ static mpq_status destroy(const struct mpq_open_args *args, const struct mpq_cal
         status = check_dead_letters_unused(queue, error);
         if (status == MPQ_OK && confirm != NULL && confirm->check(confirm->arg) != 0)
             status = mpq_fail(error, MPQ_INTERRUPTED, "%s: the queue was not deleted", args->path);
-        /* The rename must be durable before any file is removed. */
+        /* Rename `meta` to mark the queue as destroyed. The rename must be durable before any file
+         * is removed. */
         if (status == MPQ_OK &&
             queue->io->rename(queue->io, mpq_dir_fd(queue), "meta", DESTROYED) != 0)
             status = mpq_fail_errno(error, "%s: cannot rename the meta file", args->path);

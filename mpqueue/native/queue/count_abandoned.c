@@ -24,7 +24,8 @@ static bool is_abandoned(struct mpq_queue *queue, const struct mpq_frame_iter *i
 {
     if (iter->frame.code != MPQ_CLAIMED)
         return iter->frame.code == MPQ_GAP;
-    /* Read the state again, because the producer may have finished the put just before it died. */
+    /* Read the frame's state word again after checking that its producer is dead, because the
+     * producer may have finished the put just before it died. */
     const uint64_t state = iter->frame.header.state;
     return mpq_member_is_dead(queue, MPQ_STATE_INC(state)) &&
            atomic_load(mpq_frame_state((void *)(iter->segment->base + iter->offset))) == state;
@@ -44,8 +45,10 @@ static uint64_t search(struct mpq_queue *queue, uint64_t position, uint64_t end,
             break;
         struct mpq_frame_iter iter = mpq_frames_below(segment, tail);
         iter.next = MPQ_POSITION_OFF(position);
-        iter.prefetch_end = UINT64_MAX; /* Too few frames are needed to justify reading ahead. */
-        uint64_t batch_next = 0; /* the next sequence number of an abandoned batch, or 0 */
+        /* Turn off read-ahead, because the search reads too few frames to benefit from it. */
+        iter.prefetch_end = UINT64_MAX;
+        /* The seq of the next frame in a batch that was found to be abandoned, or 0. */
+        uint64_t batch_next = 0;
         while (mpq_frame_next(queue, &iter)) {
             const struct mpq_frame *header = &iter.frame.header;
             if (header->seq >= end)

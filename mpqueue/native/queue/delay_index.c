@@ -33,23 +33,28 @@ struct delayed_frame {
 };
 
 struct block {
-    uint64_t next_due; /* at most the earliest due time of its frames */
+    uint64_t next_due; /* No frame in this block is due before this time. */
     uint32_t count;
     struct delayed_frame frames[BLOCK_FRAMES]; /* in position order */
 };
 
 struct mpq_delay_index {
-    /* The index becomes invalid if any of these three values changes. */
+    /* The queue's epoch, the incarnation of the live consumer (or 0), and the number of consumers
+     * opened so far, as they were when the index was started. The index becomes invalid if any of
+     * them changes. */
     uint64_t epoch, holder, consumer_opens;
-    struct mpq_generations files; /* lists the detached segments, if there is no consumer */
+    /* The generations of the segment files, used to find the detached segments. They are listed
+     * only if there are held items and no live consumer. */
+    struct mpq_generations files;
     struct mpq_generations present; /* all segment files; valid only if pass->listed is true */
-    uint64_t indexed; /* the position up to which the frames have been read */
+    uint64_t indexed; /* The frames below this log position have been examined for due times. */
     uint64_t ready_from;
     struct block **blocks; /* in position order; none is empty */
     uint32_t count, capacity;
     uint64_t delayed; /* the number of frames in all blocks */
-    uint64_t checked_at; /* when the frames that were due were last removed */
-    uint64_t next_due; /* at most the earliest due time of the remaining frames */
+    /* The wall-clock time at which trim() last removed the due frames from the index. */
+    uint64_t checked_at;
+    uint64_t next_due; /* No frame in the index is due before this time. */
 };
 
 struct pass {
@@ -60,7 +65,7 @@ struct pass {
     uint64_t budget; /* how many more frames may be read */
     bool listed;
     bool incomplete; /* Some frames could not be read, so the index must not be kept. */
-    int failed; /* the errno of a transient failure that has hidden some frames, or 0 */
+    int failed; /* The errno of a transient failure that kept some frames from being read, or 0. */
 };
 
 /* ---- reading frames */
@@ -321,7 +326,9 @@ static uint64_t summarize(struct pass *pass, uint64_t holder)
     if (pass->ready_since == 0)
         index->ready_from =
             visit_frames(pass, mpq_max64(index->ready_from, from), index->indexed, skip_if_delayed);
-    pass->failed = failed; /* The search for a ready item does not affect the count. */
+    /* Ignore any failure during the search for the oldest ready item, because the count of delayed
+     * items is valid regardless. */
+    pass->failed = failed;
     return index->delayed + (holder != 0 ? mpq_load(control->delayed_items) : 0);
 }
 

@@ -13,9 +13,9 @@ struct mpq_delay_summary {
     int unknown;
 };
 
-/* Summarizes the unresolved items, reading at most `max_frames` frames. `consumer` is a snapshot of
- * the consumer record. `holder` is the incarnation of the live consumer, or 0. The caller has armed
- * a SIGBUS guard and holds no lock. */
+/* Counts the delayed items, and finds when the oldest undelayed item became ready. Reads at most
+ * `max_frames` frames. `consumer` is a copy of the consumer record. `holder` is the incarnation of
+ * the live consumer, or 0. The caller has armed a SIGBUS guard and holds no lock. */
 struct mpq_delay_summary mpq_delays_summarize(struct mpq_queue *queue,
                                               const struct mpq_consumer_snapshot *consumer,
                                               uint64_t holder, uint64_t max_frames);

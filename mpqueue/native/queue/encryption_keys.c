@@ -47,8 +47,8 @@ mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *info
     /* Make meta durable before reporting its keys. The user may delete the previous encryption key
      * after seeing a new one, so a power cut must not undo the addition of the new key. */
     status = mpq_meta_read_durable(queue, &meta, error);
-    /* The process that added the key may have been killed before it updated the copies of meta in
-     * the segments. */
+    /* Update the copies of meta in the segments, because the process that added the newest
+     * encryption key may have been killed before it updated them. */
     if (status == MPQ_OK && meta.encryption_key_count != 0)
         status = mpq_meta_snapshot_refresh(queue, error);
     if (status == MPQ_OK)

@@ -546,11 +546,13 @@ static mpq_status last_flush(struct mpq_queue *queue, const struct mpq_call *cal
 /* Returns true if an earlier call has told the application that the queue was removed. Normally,
  * the flag `removed` shows this, because the call that sets the flag also reports the removal.
  * However, the background flush timer thread can set `removed` without telling the application. If
- * that thread has items to flush, `failure_reported` must therefore be set too. */
+ * that thread has items to flush, the result is therefore true only if `failure_reported` is also
+ * set. */
 static bool removal_is_reported(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);
-    /* If another thread is closing the handle, it may have unmapped the control file. */
+    /* Call mpq_interval_pending() only if the handle is not closing, because the closing thread may
+     * have unmapped the control file. */
     const bool deferred = atomic_load(&queue->closing) == 0 && mpq_interval_pending(queue);
     mpq_mutex_unlock(&queue->mutex);
     return mpq_load(queue->removed) != 0 && (!deferred || mpq_load(queue->failure_reported));
@@ -615,7 +617,8 @@ static mpq_status wait_for_close(struct mpq_queue *queue)
 
 mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
 {
-    /* A forked child must not wait, because the closing thread may belong to the parent. */
+    /* If a close has already begun, wait for it to finish. A forked child must not wait, because
+     * the closing thread may belong to the parent. */
     if (atomic_load(&queue->closing) != 0)
         return mpq_forked(queue) ? MPQ_OK : wait_for_close(queue);
     mpq_status status = MPQ_OK;

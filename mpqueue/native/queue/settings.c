@@ -54,7 +54,7 @@ static void apply(uint32_t given, const struct mpq_options *from, struct mpq_opt
 struct change {
     uint32_t given; /* the MPQ_GIVEN_ bits of the options to take from `options` */
     const struct mpq_options *options;
-    const uint32_t *sealed; /* NULL to leave the sealed state unchanged */
+    const uint32_t *sealed; /* the new value of the sealed flag, or NULL to leave it unchanged */
 };
 
 /* Copies the settings in `meta` to the control file, where they take effect. */

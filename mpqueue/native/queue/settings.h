@@ -1,4 +1,4 @@
-/* settings.h - Finish an interrupted change of the settings. */
+/* settings.h - Finish an interrupted change of a queue's settings (its options and sealed flag). */
 #ifndef MPQ_QUEUE_SETTINGS_H
 #define MPQ_QUEUE_SETTINGS_H
 

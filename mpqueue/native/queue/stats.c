@@ -143,8 +143,9 @@ static void add_limits(struct mpq_queue *queue, struct mpq_stats *stats, uint64_
         stats->free_bytes = items * average;
 }
 
-/* Adds the consumer's gauges to `stats`, unless the consumer has died and left stale values.
- * Returns the incarnation of the live consumer, or 0. */
+/* Fills in the fields of `stats` that describe the consumer, such as its PID and the items in
+ * flight. Ignores the values that a dead consumer left in the control file. Returns the incarnation
+ * of the live consumer, or 0. */
 static uint64_t add_consumer(struct mpq_queue *queue, const struct mpq_consumer_snapshot *consumer,
                              struct mpq_stats *stats)
 {
@@ -270,7 +271,9 @@ static void get(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_f
         return;
     }
     struct mpq_consumer *consumer = mpq_consumer_retain(queue);
-    if (consumer != NULL) { /* Count the items whose delay or lease has just ended as ready. */
+    /* If this handle has the consumer, process its deadlines first, so that the statistics reflect
+     * the delays and leases that have just ended. */
+    if (consumer != NULL) {
         (void)mpq_deadlines_poll(consumer, NULL);
         mpq_consumer_free(consumer);
     }
@@ -284,7 +287,9 @@ static void get(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_f
         MPQ_GUARD_DISARM(&guard);
     }
     const uint64_t disk_bytes = mpq_disk_bytes(queue);
-    if (disk_bytes != 0) /* If measuring failed, keep the estimate from the control file. */
+    /* A result of 0 means that the disk usage could not be measured. In that case, keep the
+     * estimate from the control file. */
+    if (disk_bytes != 0)
         stats->disk_bytes = disk_bytes;
     mpq_exit(queue);
 }
@@ -296,7 +301,9 @@ void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats)
 
 void mpq_stats_get_bounded(struct mpq_queue *queue, struct mpq_stats *stats)
 {
-    get(queue, stats, 4096); /* Reading this many frames takes less time than opening a queue. */
+    /* Read at most 4096 frames to count the delayed items, which takes less time than opening a
+     * queue. */
+    get(queue, stats, 4096);
 }
 
 uint64_t mpq_depth(struct mpq_queue *queue)

@@ -13,8 +13,9 @@
 #include "recovery/rebuild_control.h"
 
 /* Returns true if all segment files from the window start on have disappeared. Two things must be
- * true. First, the scan found no frame and no valid segment header. Second, the high-water mark in
- * meta shows that a segment was created after the last position recorded in the cursor. */
+ * true. First, the scan found no frame and no valid segment header. Second,
+ * meta->generation_high_water shows that a segment was created beyond both the window start and the
+ * durable watermark. */
 static bool all_segments_missing(const struct mpq_rebuild_state *r,
                                  const struct mpq_meta_slot *meta)
 {
@@ -64,7 +65,8 @@ static void quarantine_end(struct mpq_rebuild_state *r)
      * durable watermark in the cursor. A dry run writes nothing, so its cursor may be out of date,
      * and it must also consult the previous control file. */
     const uint64_t durable = mpq_max64(r->durable, r->options->dry_run ? r->bounds.position : 0);
-    /* If the last segment was truncated, the watermark may be at the start of the next one. */
+    /* Examine the segment that contains the last flushed byte. If that segment was truncated, the
+     * durable watermark itself may be at the start of the next segment. */
     const uint64_t generation = MPQ_POSITION_GEN(mpq_excess(durable, 1));
     struct mpq_segment *segment = mpq_rebuild_borrow(r, generation);
     if (segment == NULL || (generation != r->last && !r->options->repair))
@@ -87,7 +89,8 @@ static void discount_unissued(struct mpq_rebuild_state *r, uint64_t resolved)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
     const uint64_t claimed = head->claimed_items + r->next - mpq_min64(r->next, head->next_seq);
-    /* A backup from an earlier release does not record the total, so `claimed` is 0. */
+    /* A backup made by an earlier mpqueue release does not record the number of items ever put, so
+     * `claimed` is 0 for such a backup. */
     if (r->valid == 0 || claimed == 0 || resolved + r->accounted <= claimed)
         return;
     const uint64_t unissued = mpq_min64(resolved + r->accounted - claimed, r->uncertain);
@@ -124,9 +127,9 @@ void mpq_rebuild_count_end(struct mpq_rebuild_state *r, const struct mpq_meta_sl
     uint64_t count = 0;
     if ((r->valid != 0 || r->bounds.resolved_known) && accepted > resolved + r->accounted)
         count = accepted - resolved - r->accounted;
-    /* If the cursor file is lost, the scan cannot tell which items were acked, and counts the acked
-     * items that it finds in r->accounted. `resolved` includes those items too, so they were
-     * subtracted twice above, and `count` can be too low. Compute a second estimate from the
+    /* If the cursor file is lost, the scan cannot tell which items were acked, so r->accounted
+     * includes the acked items that it found. `resolved` includes the same items. Subtracting both
+     * values from `accepted` can thus make `count` too low. Compute a second estimate from the
      * sequence numbers, and use the larger one. */
     if (r->valid == 0 && r->bounds.resolved_known && r->bounds.window_start == 0) {
         const uint64_t window = r->queue->initial_options.window_items;

@@ -23,8 +23,9 @@ static void resume(struct mpq_rebuild_state *r, const struct mpq_rebuild_intent 
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
     r->resumed = *intent;
     r->bounds.position = mpq_max64(r->bounds.position, intent->position);
-    /* If the cursor file was lost after the interrupted rebuild, the lifetime totals have restarted
-     * at zero. The saved count cannot be compared with them, so ignore it. */
+    /* If the cursor file was lost after the interrupted rebuild, the queue's total of resolved
+     * items has restarted at zero. The intent record's count of accepted items includes the old
+     * total, so ignore that count. */
     if (head->totals.resolved_items < intent->resolved_before)
         r->resumed.accepted = 0;
 }
@@ -34,8 +35,9 @@ static mpq_status scan(struct mpq_rebuild_state *r, const struct mpq_generations
 {
     const mpq_status status = mpq_rebuild_scan(r, found, meta, error);
     if (r->resumed.torn_items != 0) {
-        /* The interrupted rebuild may or may not have added its torn items to the lifetime total.
-         * Restore the earlier total, so that they are added exactly once. */
+        /* The interrupted rebuild may or may not have added its torn items to totals.torn_items in
+         * the cursor. Reset that total to its value from before the interrupted rebuild, so that
+         * the items are added exactly once. */
         struct mpq_cursor_slot *head = (void *)r->slots[0];
         head->totals.torn_items = r->resumed.torn_before;
         r->torn = r->resumed.torn_items;
@@ -53,7 +55,8 @@ static void record_counts(const struct mpq_rebuild_state *r, struct mpq_rebuild_
     intent->resolved_before = head->totals.resolved_items;
 }
 
-/* Resets the counts, and repeats the scan with permission to discard items. */
+/* Resets `r` to its contents from before the first scan, and scans the segments again, this time
+ * discarding the torn or lost items. */
 static mpq_status scan_and_discard(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                    const struct mpq_meta_slot *meta, struct mpq_error *error)
 {

@@ -5,7 +5,8 @@
 #include "include/mpq.h"
 #include "log/generations.h"
 
-/* Lifetime totals recovered from a control file that is outdated or partly corrupt. */
+/* What a rebuild can still learn from the previous control file, which is outdated or partly
+ * corrupt. The rebuild uses these values to count the items that are missing from the segments. */
 struct mpq_loss_bounds {
     uint64_t accepted; /* a lower bound on the number of items ever put, or 0 if unknown */
     uint64_t position; /* A power cut cannot have torn the data before this position. */
@@ -13,7 +14,8 @@ struct mpq_loss_bounds {
      * mpq_loss_bounds_load_acks() sets these two fields. If they are 0, the rebuild uses the values
      * from the cursor file. */
     uint64_t window_start, window_position;
-    uint64_t held_items, committed_mark_number; /* valid if window_start is not 0 */
+    /* From the previous control file's consumer record. Valid only if window_start is not 0. */
+    uint64_t held_items, committed_mark_number;
     uint64_t resolved;
     bool resolved_known;
     bool same_boot; /* The control file was written since the last boot, so it records every put. */

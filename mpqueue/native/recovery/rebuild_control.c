@@ -41,7 +41,8 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
      * file is then recreated later, by mpq_rebuild_commit(), which first frees space for it. */
     if (queue->control_buffer != NULL)
         r->cursor_missing_bytes = mpq_cursor_missing_bytes(queue);
-    /* In a dry run or on a full disk, open the cursor file without creating or extending it. */
+    /* Open the cursor file without creating or extending it in a dry run, or if the disk is full
+     * and the file is missing or short. */
     if (r->options->dry_run || r->cursor_missing_bytes != 0) {
         r->cursor_fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
         if (r->cursor_fd < 0 && errno != ENOENT)
@@ -265,9 +266,10 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
     mpq_status status = attempt_rebuild(queue, meta, boot_id, options, false, report, error);
     if (status != MPQ_NO_SPACE)
         return status;
-    /* The failed attempt may have changed the files, but only as a crash would have. Read the meta
-     * file again and repeat the whole rebuild. Keep the intent record even if the failed attempt
-     * has cleared it, so that the torn items are still logged. */
+    /* The rebuild ran out of disk space, so repeat it with the control file built in memory. The
+     * failed attempt may have changed the files, but only as a crash would have, so it is enough to
+     * read the meta file again. Keep the intent record even if the failed attempt has cleared it,
+     * so that the torn items are still logged. */
     const struct mpq_rebuild_intent intent = meta->intent;
     status = mpq_meta_read(queue, meta, error);
     if (status != MPQ_OK)

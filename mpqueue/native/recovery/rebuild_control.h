@@ -30,21 +30,27 @@ struct mpq_rebuild_state {
     const struct mpq_rebuild_options *options;
     struct mpq_repair_report *report;
     struct mpq_rebuild_intent resumed; /* the intent record of an interrupted rebuild, or zeros */
-    bool discarding; /* This is the second scan, which discards what the first one counted. */
-    struct mpq_rebuild_state *initial; /* a copy of this state from before the scan, or NULL */
+    /* Set during the second scan, which discards the torn or lost items that the first scan counted
+     * (see intent.c). */
+    bool discarding;
+    /* A copy of this structure from before the first scan, or NULL. The second scan restarts from
+     * the copy. */
+    struct mpq_rebuild_state *initial;
     uint8_t *slots[2]; /* the two cursor slots, newest valid one first */
-    int valid; /* number of valid slots */
+    int valid; /* number of valid cursor slots: 0, 1 or 2 */
     int newest_index;
     int cursor_fd;
-    uint64_t cursor_missing_bytes; /* the disk space that the cursor file still needs */
+    /* The disk space needed to recreate a missing or short cursor file. It is computed only if the
+     * disk is full, and is otherwise 0. */
+    uint64_t cursor_missing_bytes;
     uint64_t window_start, window_position, durable;
     /* The seq that follows the last frame that a repair has kept. For example, if a repair keeps
      * item 7 and discards the corrupt items 8 and 9, kept_end is 8 while `next` is 10. The repair
      * records kept_end as the end of the log. If it recorded `next`, the consumer would find items
      * 8 and 9 missing and count them as lost a second time. */
     uint64_t kept_end;
-    uint64_t next; /* seq expected next */
-    uint64_t last_epoch; /* the epoch that this rebuild ends */
+    uint64_t next; /* the sequence number that the scan expects in the next frame */
+    uint64_t last_epoch; /* the queue's epoch before this rebuild */
     uint64_t last; /* generation of the segment that contains the last item found, or 0 */
     uint64_t end; /* offset just past the last frame in segment `last` */
     uint64_t scanned; /* position after the last scanned frame or padding */
@@ -73,10 +79,15 @@ struct mpq_rebuild_state {
     uint64_t missing_end;
     /* The newest segment is missing or invalid, and it is unknown whether it contained items. */
     bool end_unknown;
-    bool missing_head; /* items are missing before the first frame */
+    /* Unresolved items are missing before the first frame that the scan found. */
+    bool missing_head;
     bool any_file; /* A segment at or above the window start has a valid header. */
-    bool restored; /* This is the first open of a backup, which does not count as a recovery. */
-    bool upgraded; /* This rebuild upgrades an older format, which does not count as a recovery. */
+    /* Set if this is the first open of a backup. Such a rebuild is not counted in the queue's total
+     * of recoveries. */
+    bool restored;
+    /* Set if this rebuild upgrades an older format. Such a rebuild is not counted in the queue's
+     * total of recoveries. */
+    bool upgraded;
     bool has_old_attempts; /* Attempt counts were loaded from files of format version 1. */
     bool keys_unsaved; /* The `keys` file is lost, and the disk has no space for a new one. */
     struct mpq_error map_error; /* an error that is saved for mpq_rebuild_check() to report */
@@ -87,15 +98,17 @@ struct mpq_rebuild_state {
     /* Partly written bytes of the current segment that still have to be saved in corrupt/. */
     uint64_t torn_from, torn_to;
     uint32_t batch_count;
-    uint64_t batch_seq; /* seq expected next in the partly scanned batch, or 0 if there is none */
-    /* An item of the current batch was already resolved, which proves that the producer finished
-     * writing the whole batch. */
+    /* The sequence number with which a partly scanned batch should continue, or 0 if the scan is
+     * not inside a batch. */
+    uint64_t batch_seq;
+    /* Set if the producer is known to have finished writing the batch that is being scanned, for
+     * example because one of its items was already resolved. */
     bool batch_complete;
 };
 
-/* Notes that mpq_rebuild_dedup() must release the key of the corrupt item `seq`, which is
- * stored within [offset, end). If memory runs out, returns false, and mpq_rebuild_check() reports
- * the error. */
+/* Remembers the deduplication key of the corrupt item `seq`, so that mpq_rebuild_dedup() releases
+ * the key later. The item is stored within the bytes [offset, end) of the segment. If memory runs
+ * out, returns false, and mpq_rebuild_check() reports the error. */
 bool mpq_rebuild_lose_key(struct mpq_rebuild_state *r, const struct mpq_segment *segment,
                           uint64_t offset, uint64_t end, uint64_t seq);
 
@@ -136,9 +149,9 @@ mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error
 void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                      uint64_t to);
 
-/* Saves the bytes [from, to) in corrupt/ and counts them in the report. A dry run only counts them.
- * The function does nothing if an earlier scan has already saved the bytes, which is assumed in two
- * cases:
+/* Saves the segment's bytes [from, to) in corrupt/ and increments r->report->quarantined. A dry run
+ * only increments that counter. The function does nothing if an earlier scan has already saved the
+ * bytes, which is assumed in two cases:
  * - This is the rebuild's second scan (see intent.c).
  * - This rebuild is not a repair, and it resumes an interrupted rebuild that found torn items. */
 void mpq_rebuild_quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
@@ -187,8 +200,9 @@ static inline bool mpq_rebuild_may_write(const struct mpq_rebuild_state *r)
     return !r->options->dry_run && (r->discarding || r->torn + r->lost + r->lost_bytes == 0);
 }
 
-/* Returns the number of items that were resolved before this rebuild, plus those that the scan has
- * found or counted as missing. Torn items and failed puts that the scan has found are excluded. */
+/* Returns how many accepted items this rebuild can account for: those that were resolved before the
+ * rebuild, plus those that the scan has found or counted as missing. Torn items and gaps (failed
+ * puts) are not included. */
 static inline uint64_t mpq_rebuild_items_counted(const struct mpq_rebuild_state *r)
 {
     const struct mpq_cursor_slot *head = (const void *)r->slots[0];

@@ -284,8 +284,8 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
 }
 
 /* Adds the segments that contain deduplication keys to r->held. Such a segment then stays on disk
- * as a detached segment even if all its items are resolved. The consumer frees it after saving its
- * keys. Returns false if memory runs out. */
+ * as a detached segment even if all its items are resolved. The consumer frees the segment after
+ * saving those keys in the `keys` file. Returns false if memory runs out. */
 static bool keep_keyed_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found)
 {
     struct mpq_generations kept = {.io = r->queue->io};

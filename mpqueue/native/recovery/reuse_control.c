@@ -113,7 +113,8 @@ static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq, mpq_stat
     mpq_io *io = queue->io;
     const int fd = io->open(io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
     if (fd < 0) {
-        /* If the file is missing or inaccessible, leave it to oldest_needed() to handle that. */
+        /* Do not report a missing or inaccessible cursor file here, because oldest_needed() handles
+         * those cases later. */
         if (mpq_errno_is_inconclusive(errno))
             *status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
         return false;
@@ -304,10 +305,10 @@ static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *er
             return MPQ_OK; /* The queue still opens. It can be read, but refuses puts. */
         }
     }
-    /* Advance the durable watermark to the window start if it is behind. That can happen if the
-     * policy was `none` or `interval` earlier, because the consumer then reads unflushed items.
-     * This step must follow the flush above, because the range that the watermark passes can
-     * contain held items that were not on disk. */
+    /* Advance the durable watermark to the window start if the watermark is lower. That can happen
+     * if the policy was `none` or `interval` earlier, because the consumer then reads unflushed
+     * items. This step must follow the flush above, because held items between the old watermark
+     * and the window start may not have been on disk before that flush. */
     mpq_atomic_max(&control->durable_position, window_start);
     return MPQ_OK;
 }
@@ -434,7 +435,8 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     check_preallocated(queue, found);
     restore_ring(queue, found, oldest);
     mpq_ring_count_extra(queue);
-    /* Keep the old segments if their deduplication keys cannot be saved. */
+    /* Remove the unneeded segments only if their deduplication keys were saved in the `keys`
+     * file. */
     struct mpq_error unsaved;
     if (mpq_dedup_save(queue, &unsaved) == MPQ_OK)
         mpq_sweep_segments(queue, found, &held, oldest,

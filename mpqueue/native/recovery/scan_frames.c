@@ -205,7 +205,9 @@ static bool has_torn_roll(const struct mpq_rebuild_state *r, const struct mpq_se
            !mpq_roll_read(r->queue, segment, &roll);
 }
 
-/* Returns the sequence number in [r->next, upto] at which the segment's missing items start. */
+/* Returns the first sequence number that may be counted as missing from the segment. That is
+ * normally r->next. If a power cut tore the segment's roll record, the result is
+ * first_unflushed_seq(), limited to the range [r->next, upto]. */
 static uint64_t first_torn_seq(const struct mpq_rebuild_state *r, const struct mpq_segment *segment,
                                uint64_t upto)
 {
@@ -252,9 +254,9 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
     else
         drop_batch(r, segment);
     /* If the corrupt bytes interrupt a batch, keep_batch() has set r->batch_seq, so that the frame
-     * after them is accepted as the rest of that complete batch. Undo this if the frame is
-     * unpublished or a power cut may have torn it. Such a frame may belong to a different batch
-     * that is incomplete and must be discarded. */
+     * after those bytes is accepted as the rest of the batch. Clear r->batch_seq again if that
+     * frame is unpublished or a power cut may have torn it. Such a frame may belong to a different
+     * batch that is incomplete and must be discarded. */
     struct mpq_frame_info after;
     if (mpq_frame_read(r->queue, segment, to, upto, &after) == MPQ_FRAME_VALID &&
         (after.code == MPQ_CLAIMED || !is_guaranteed(r, segment->generation, to)))
@@ -274,9 +276,9 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
     mpq_rebuild_pad(r, segment, from, to);
 }
 
-/* Decides whether a stored item with a valid header is intact, an unfinished put or corrupt, and
- * updates its state and the counts. `verified` means that the caller has already found the body
- * checksum valid. */
+/* Decides whether a stored item with a valid header is intact, an unfinished put or corrupt.
+ * Updates the frame's state word and the item counts in `r` accordingly. `verified` means that the
+ * caller has already found the body checksum valid. */
 static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                           const struct mpq_frame_info *info, bool verified)
 {
@@ -447,8 +449,8 @@ static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segme
     struct mpq_frame_info info;
     bool padded = mpq_frame_read(r->queue, segment, end, r->next, &info) == MPQ_FRAME_VALID &&
                   info.code == MPQ_PAD;
-    /* A segment that ends with padding needs no work. If it lacks any seqs below `upto`, an earlier
-     * recovery has already counted them. */
+    /* If padding already follows the segment's last readable item, there is nothing to do. Any
+     * items that are missing below `upto` were counted by the recovery that wrote the padding. */
     if (padded)
         return;
     if (upto > r->next)
@@ -587,9 +589,9 @@ static void restore_torn_roll(struct mpq_rebuild_state *r, struct mpq_segment *s
         mpq_roll_write(r->queue, segment, &roll);
 }
 
-/* Rewrites the roll record of segment `to` to say that the preceding items ended at sequence number
- * `next`. Recovery has already counted the missing items from `next` on, and the change keeps the
- * consumer or a later recovery from counting them again. */
+/* Rewrites the roll record of segment `to` to say that the previous segment ended just before
+ * sequence number `next`. Recovery has already counted the missing items from `next` on, and the
+ * change keeps the consumer or a later recovery from counting them again. */
 static void resolve_before(struct mpq_rebuild_state *r, struct mpq_segment *to, uint64_t next,
                            uint64_t first_seq)
 {
@@ -680,8 +682,8 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
         const uint64_t first = here ? first_torn_seq(r, segment, ended) : r->next;
         const bool missing = count_missing(r, guaranteed, first, ended) != 0 && guaranteed;
-        /* A repair counts the missing files here. After a normal rebuild, the consumer counts them
-         * when it reaches them. */
+        /* A repair adds the missing segment files to r->lost_segments here. Any other rebuild
+         * leaves them for the consumer to count. */
         if (missing && r->options->repair)
             r->lost_segments +=
                 found->list[i] -

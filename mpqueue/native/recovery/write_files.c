@@ -377,8 +377,9 @@ static mpq_status check_space(struct mpq_rebuild_state *r, const struct mpq_gene
 static mpq_status replace_cursor(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                  uint64_t window_generation, struct mpq_error *error)
 {
-    /* Save the deduplication keys first (I2). If there is no space for that, their segments are
-     * kept, and the caller tries again after the other segments have been removed. */
+    /* Save the deduplication keys first (I2). If the disk has no space for the `keys` file, the
+     * segments that contain keys are kept. The caller then tries to save the keys again after the
+     * other unused segments have been removed. */
     const mpq_status saved = r->keyed.count != 0 ? mpq_rebuild_save_keys(r, found, error) : MPQ_OK;
     if (saved != MPQ_OK && saved != MPQ_NO_SPACE)
         return saved;
@@ -494,8 +495,8 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     if (status != MPQ_OK)
         return status;
     /* If there was no space for the `keys` file earlier, try again, because removing segments may
-     * have freed enough. The control file was given that space first, because the queue cannot be
-     * opened without a control file. */
+     * have freed enough. This comes after installing the control file, which needs the space more:
+     * the queue cannot be opened without it. */
     struct mpq_error unsaved;
     if (r->keys_unsaved)
         (void)mpq_dedup_save(queue, &unsaved);

@@ -30,7 +30,8 @@
 #include "retry/item_copy.h"
 #include "retry/requeue.h"
 
-#define BATCH_ITEMS 256u /* maximum items per flush */
+/* The most items that compaction moves in one batch, which shares one flush. */
+#define BATCH_ITEMS 256u
 #define RETRY_NS (1000 * MPQ_MS)
 
 /* Returns true if copies of the held items would take at most half of the segment's file (I1). */
@@ -100,7 +101,7 @@ void mpq_compaction_note_copy(struct mpq_consumer *consumer, uint64_t end, uint6
 struct copies {
     uint64_t seqs[BATCH_ITEMS];
     uint64_t deadlines[BATCH_ITEMS];
-    uint64_t dues[BATCH_ITEMS]; /* in ns since 1970 */
+    uint64_t dues[BATCH_ITEMS]; /* the due time of each copy, in ns since 1970 */
     /* If limits[i] is not 0, copy i gets an attempt count below that value. limits[i] is
      * max_attempts if the item's last failure may have been caused by another item, and 0
      * otherwise. Such an item must be delivered once more before it can be dead-lettered, but a
@@ -224,8 +225,9 @@ static void move_batch(struct mpq_consumer *consumer, struct copies *copies)
     if (status == MPQ_OK)
         status = note_batch(consumer, copies, &error);
     /* Flush the copies before acking the originals, even under the policy `none`. The ack
-     * overwrites the due time in the original's mark. If a power cut then undoes the ack, the next
-     * consumer needs the copy to restore that due time (see consumer/copies.c). */
+     * overwrites the due time in the original's mark. If that mark reaches the disk but a power cut
+     * loses the ack, the next consumer needs the copy to restore the due time (see
+     * consumer/copies.c). */
     if (status == MPQ_OK && mpq_load(queue->control->durability) == MPQ_DURABILITY_NONE)
         status = mpq_flush_now(queue, &error);
     if (status == MPQ_OK)

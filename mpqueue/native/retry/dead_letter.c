@@ -213,7 +213,9 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     args.options.segment_size = now.segment_size;
     args.options.max_segments = SEGMENTS_MAX; /* the largest allowed value */
     args.options.keep_segments = 0;
-    args.options.backoff_count = 0; /* A retry delay would reorder the dead letters. */
+    /* Use no backoff in the dead-letter queue, because a retry delay would reorder the dead
+     * letters. */
+    args.options.backoff_count = 0;
     args.options.max_item = now.max_item;
     args.options.durability = now.durability;
     args.options.interval_ns = now.interval_ns;
@@ -250,7 +252,8 @@ void mpq_dead_letter_free(struct mpq_consumer *consumer)
     mpq_io *io = consumer->queue->io;
     if (consumer->dead_letters == NULL)
         return;
-    /* Do not lock. In a forked child, the mutex may be held by a thread of the parent. */
+    /* Do not lock dead_letters->mutex. In a forked child, it may be held by a thread of the
+     * parent. */
     close_dead(consumer->dead_letters);
     io->free(io, consumer->dead_letters->pending);
     io->free(io, consumer->dead_letters);
@@ -284,8 +287,8 @@ static mpq_status release_key(struct mpq_consumer *consumer, uint64_t seq,
     if (key == NULL || consumer->queue->dedup == NULL)
         return MPQ_OK;
     /* Release the deduplication key only if it still belongs to this item, and not to a later put
-     * with the same key. The key's entry stores the seq that the item had when it was first put,
-     * even if it has since been requeued. */
+     * with the same key. The deduplication window lists the key under the seq that the item had
+     * when it was first put, even if the item has since been requeued. */
     seq = mpq_original_seq(consumer->queue, item->ext, item->ext_length, seq);
     /* cursor_mutex protects the `keys` file, which mpq_reclaim() also writes. */
     pthread_mutex_lock(&consumer->cursor_mutex);
@@ -492,7 +495,8 @@ mpq_status mpq_dead_letter_retry_now(struct mpq_consumer *consumer, const struct
         dead->after_ns = 0;
     mpq_mutex_unlock(&consumer->mutex);
     mpq_status status = MPQ_OK;
-    /* A signal handler can close the consumer or fork between two moves. */
+    /* Check the consumer before each move, because mpq_call_check() can run a signal handler that
+     * closes the consumer or forks. */
     while (status == MPQ_OK && mpq_consumer_check(consumer, NULL) == MPQ_OK &&
            mpq_dead_letter_run(consumer))
         status = mpq_call_check(consumer->queue, call, error);

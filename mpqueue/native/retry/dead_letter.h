@@ -6,7 +6,8 @@
 #include "base/util.h"
 #include "ack/inflight.h"
 
-#define MPQ_DEAD_LETTER_DIR "dead" /* relative to the queue directory */
+/* The directory of the dead-letter queue, relative to the main queue's directory. */
+#define MPQ_DEAD_LETTER_DIR "dead"
 
 /* Queues a ready item to be moved to the dead-letter queue by
  * mpq_dead_letter_run(). Returns false if out of memory. */

@@ -179,7 +179,9 @@ static bool long_job_in_flight(struct mpq_consumer *consumer)
 static void note_long_job(struct mpq_consumer *consumer)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
-    uint32_t age = 0; /* Compare differences, because the tokens wrap around. */
+    /* A delivery's age is next_token minus its token. Compare ages instead of tokens, because
+     * tokens wrap around. */
+    uint32_t age = 0;
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
          entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_IN_FLIGHT && consumer->next_token - entry->token >= age) {

@@ -39,7 +39,7 @@ struct inherited {
     uint64_t enqueued_at;
     const uint8_t *history;
     uint16_t history_length;
-    const uint8_t *reason; /* NULL unless the item is a dead letter */
+    const uint8_t *reason; /* why the item was dead-lettered; NULL unless it is a dead letter */
     uint16_t reason_length;
     bool parked;
 };

@@ -52,7 +52,7 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
             return status;
         entry->token = token;
         /* The token is 0 if the application ended the lease itself with extend_lease(0). In that
-         * case, do not warn or double the next lease. */
+         * case, neither warn about the expiry nor double the item's next lease. */
         if (token != 0) {
             if (entry->expiries < MPQ_EXPIRIES_MAX)
                 entry->expiries++;

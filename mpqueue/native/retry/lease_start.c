@@ -41,7 +41,9 @@ bool mpq_delivery_resume(struct mpq_consumer *consumer, struct mpq_entry *entry,
     else
         mpq_tree_remove(&consumer->ready, entry);
     entry->state = MPQ_ENTRY_IN_FLIGHT;
-    entry->expiries--; /* The item was not redelivered, so do not double its lease. */
+    /* The expiry did not lead to a redelivery, so do not count it. Otherwise the new lease would be
+     * twice as long. */
+    entry->expiries--;
     mpq_deliveries_add(consumer, entry->seq, 1, entry->extent);
     mpq_lease_begin(consumer, entry);
     return true;

@@ -24,7 +24,8 @@
 #include "ack/timer.h"
 #include "retry/lease_start.h"
 
-#define BACKOFF UINT64_MAX /* as a delay, this value selects the queue's backoff */
+/* Passing this value as a delay means that the queue's backoff determines the delay. */
+#define BACKOFF UINT64_MAX
 
 /* Shortens a delay by a random fraction of at most `millionths` / 1,000,000. */
 static uint64_t with_jitter(struct mpq_queue *queue, uint64_t ns, uint64_t millionths)
@@ -244,12 +245,14 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
     for (struct mpq_entry *entry = mpq_delivery_next(consumer, 0); entry != NULL;
          entry = mpq_delivery_next(consumer, entry->seq + 1))
         if (entry->state != MPQ_ENTRY_IN_FLIGHT) {
-            entry->token = 0; /* The lease has expired. Prevent a late ack. */
+            /* This delivery's lease has already expired. Clear its token so that a late ack fails
+             * as stale. */
+            entry->token = 0;
         } else if (!entry->prefetched) {
             /* A rewound item is redelivered at once for its first MPQ_BUSY_LOOP_ATTEMPTS attempts.
              * After that, the backoff applies, starting from its first step. The early attempts are
-             * subtracted because a retry loop can make that many during a brief outage. If they
-             * were counted, the item would go straight from no delay to the longest one. */
+             * subtracted because a retry loop can use them all up during a brief outage. If the
+             * backoff counted them, the item would go straight from no delay to the longest one. */
             const uint64_t delay_ns =
                 entry->attempts > MPQ_BUSY_LOOP_ATTEMPTS
                     ? mpq_backoff(consumer->queue, entry->attempts - MPQ_BUSY_LOOP_ATTEMPTS)

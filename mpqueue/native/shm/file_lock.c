@@ -194,7 +194,8 @@ static int try_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
 {
     mpq_io *io = queue->io;
     *file_lock = MPQ_NO_FILE_LOCK;
-    if (queue->weak_lock) /* See I5. */
+    /* Take a weak lock directly if the handle is known to need one, as on overlayfs (I5). */
+    if (queue->weak_lock)
         return try_weak_lock(queue, offset, bytes, file_lock);
     int fd;
     const int rc = open_and_lock(queue, offset, bytes, &fd);

@@ -38,8 +38,9 @@ struct mpq_flush_timer { /* see flush_timer.c; guarded by queue->mutex */
 struct mpq_fork_page {
     _Atomic uint64_t incarnation; /* 0 until the handle has joined the queue in this process */
     _Atomic uint64_t joining; /* 1 while a thread is performing the join */
-    _Atomic uint32_t joiners; /* threads that are joining the queue or waiting for that */
-    _Atomic bool joins_stopped; /* set when mpq_close begins */
+    /* The number of threads that are performing the join or waiting for it to finish. */
+    _Atomic uint32_t joiners;
+    _Atomic bool joins_stopped; /* set when mpq_close begins, so that no new join starts */
     /* Set once this process has run or waited for a flush. If it is set, closing the handle also
      * syncs the watermark record, which stores how far the queue was flushed (see
      * log/watermark.c). */
@@ -70,10 +71,9 @@ struct mpq_queue {
      * be used to test any lock, including those of this handle. */
     struct mpq_descriptor meta_file;
     uint64_t meta_inode, meta_device;
-    /* The process's root directory when the queue was opened. mpq_detect_replacement() checks
-     * whether `path` now leads to another queue. It ignores such a finding if the root directory
-     * has changed, because chroot() changes the meaning of `path`. If root_inode is 0, the check is
-     * disabled. */
+    /* The process's root directory when the queue was opened. mpq_detect_replacement() reports no
+     * replacement if the root directory has changed since then, because chroot() changes the
+     * meaning of `path`. If root_inode is 0, it never reports one. */
     uint64_t root_inode, root_device;
     uint8_t uuid[16]; /* the UUID in the file headers, which a backup shares with its source */
     uint8_t own_uuid[16];
@@ -87,12 +87,12 @@ struct mpq_queue {
     struct mpq_control *control;
     uint64_t control_bytes;
     uint64_t control_inode; /* inode of the mapped control file */
-    uint64_t identity; /* control->identity_hash at the time of mapping */
+    uint64_t identity; /* control->identity_hash when the control file was mapped */
     struct mpq_member *members;
     struct mpq_ring_entry *ring;
     struct mpq_window_word *window;
     _Atomic uint64_t *attempts;
-    struct mpq_dedup_ring *dedup; /* NULL without key_window */
+    struct mpq_dedup_ring *dedup; /* the deduplication table, or NULL if key_window is 0 */
     uint32_t window_words;
     uint64_t window_mask; /* window_items - 1 if window_items is a power of two, else 0 */
     uint64_t segment_size;
@@ -113,7 +113,8 @@ struct mpq_queue {
 
     struct mpq_mutex mutex;
     pthread_mutex_t flush_mutex;
-    /* Each member's enqueued_bytes at the start of the current flush. Protected by flush_mutex. */
+    /* For each member, the bytes that it had put (enqueued_bytes) when the current flush started.
+     * Protected by flush_mutex. */
     struct mpq_member_bytes *member_bytes;
     struct mpq_segment *maps[MPQ_MAX_MAPPINGS];
     struct mpq_consumer *consumer;
@@ -137,22 +138,28 @@ struct mpq_queue {
     _Atomic uint32_t control_truncated; /* set if the control file was truncated; see sigbus.c */
     /* The value of control->consumer_select that this handle last wrote, or 0. See progress.h. */
     _Atomic uint64_t consumer_select;
-    _Atomic uint32_t active_calls; /* number of blocking calls in progress */
+    _Atomic uint32_t active_calls; /* number of calls in progress that mpq_close must wait for */
     /* The number of times that the header lock was found busy since the last sched_yield(). */
     _Atomic uint32_t lock_contentions;
     _Atomic uint64_t quarantined; /* the number of files that this handle has saved in corrupt/ */
     bool published; /* this handle has put items, so mpq_close may have to flush them */
     uint64_t last_put_ticket; /* flush ticket of the latest put; protected by `mutex` */
-    uint64_t stamp_ns, stamp_ticks; /* cached wall clock time, and the CPU counter at that time */
+    /* The wall clock time that puts last read, and the CPU's time stamp counter at that moment. */
+    uint64_t stamp_ns, stamp_ticks;
     _Atomic uint64_t prepare_after_ns; /* earliest time to retry a failed segment preallocation */
-    _Atomic uint64_t retention_limit_ns; /* see mpq_limit_retention(); 0 if there is no limit */
-    _Atomic uint64_t min_retention_ns; /* see mpq_retain_at_least() */
+    /* The wall clock time at which mpq_limit_retention() has stopped the `retain` clock, or 0. */
+    _Atomic uint64_t retention_limit_ns;
+    /* A lower bound on the `retain` option for this handle's consumer; see
+     * mpq_retain_at_least(). */
+    _Atomic uint64_t min_retention_ns;
     struct mpq_stats last_stats;
 
     _Atomic uint32_t events;
     struct mpq_event_info event_info;
     uint64_t map_clock; /* counts lookups in `maps`; protected by `mutex` */
-    void *control_buffer; /* the allocation that holds `control` during a rebuild in memory */
+    /* The memory that `control` points into while a rebuild on a full disk builds the control file
+     * in memory, and otherwise NULL. */
+    void *control_buffer;
     struct mpq_delay_index *delay_index; /* see queue/delay_index.c; protected by `mutex` */
     _Atomic uint32_t file_locks; /* bit mask of the locks held (enum mpq_file_lock_kind) */
 };

@@ -34,11 +34,14 @@ struct mpq_segment {
      * (see `flushed_before`). */
     uint64_t inherited_end;
     uint64_t prefetch_end; /* The consumer has asked the kernel to read ahead up to this offset. */
-    uint64_t read_ahead; /* The consumer asks for more pages when it reaches this offset. */
+    /* When the consumer reaches this offset, it asks the kernel to read further ahead. */
+    uint64_t read_ahead;
     /* The value of queue->map_clock when this mapping was last looked up, or 0 if its pages have
      * since been removed from the process's resident set. */
     uint64_t used_at;
-    uint64_t epoch; /* cached from the roll record; 0 until the consumer enters the segment */
+    /* The epoch in which the segment was written, or 0 until mpq_segment_load_epoch() has set
+     * it. */
+    uint64_t epoch;
     uint64_t prefaulted[MPQ_PREFAULT_MAX_CHUNKS / 64]; /* one bit per prefaulted chunk */
 };
 

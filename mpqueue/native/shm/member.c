@@ -75,7 +75,8 @@ void mpq_members_snapshot_bytes(struct mpq_queue *queue)
     if (queue->member_bytes == NULL)
         queue->member_bytes = io->alloc(io, max * sizeof *queue->member_bytes);
     if (queue->member_bytes == NULL)
-        return; /* A later flush will update the statistics. */
+        /* Out of memory. A later flush will update the members' unsynced_bytes statistics. */
+        return;
     for (uint32_t i = 0; i < max; i++) {
         struct mpq_member_bytes *snapshot = &queue->member_bytes[i];
         snapshot->incarnation =
@@ -326,7 +327,9 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
     mpq_store(queue->active_calls, adjust_thread_calls(queue, 0));
     mpq_store(queue->events, 0);
     queue->member_lock.map = NULL; /* A forked child does not inherit the mapping. */
-    mpq_file_lock_release(queue, &queue->member_lock); /* The parent keeps its lock. */
+    /* In a forked child, this only discards the inherited copy of the lock. The parent keeps its
+     * lock. */
+    mpq_file_lock_release(queue, &queue->member_lock);
     queue->consumer = NULL; /* The consumer role and any close in progress stay with the parent. */
     atomic_store(&queue->close_started, 0);
     queue->published = false;

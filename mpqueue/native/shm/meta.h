@@ -69,7 +69,7 @@ mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_fail_flush(struct mpq_queue *queue, const char *what, int failed_errno,
                           struct mpq_error *error);
 
-/* Returns MPQ_FLUSH_FAILED for a failed attempt to make acks durable. */
+/* Fills in *error to report that flushing acks to disk failed, and returns MPQ_FLUSH_FAILED. */
 mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,
                                   struct mpq_error *error);
 

@@ -110,7 +110,9 @@ void mpq_lock_release(struct mpq_queue *queue)
         wake_waiter(queue);
         return;
     }
-    mpq_store(control->fault, 1); /* The lock was taken over although this process is alive. */
+    /* Another member took over the lock although this process is alive. Set `fault`, so that all
+     * further puts fail. */
+    mpq_store(control->fault, 1);
 }
 
 static void sleep_on_lock(struct mpq_queue *queue, uint64_t owner, uint64_t timeout_ns)

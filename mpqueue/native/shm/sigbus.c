@@ -42,8 +42,8 @@
 
 MPQ_THREAD_LOCAL struct mpq_guard *mpq_guard_top;
 
-/* A registered control mapping. Nodes are never freed, so the handler can traverse the list at
- * any time. */
+/* The mapping of one registered handle's control file. The nodes of this list are never freed, so
+ * the SIGBUS handler can traverse the list at any time. */
 struct region {
     _Atomic uintptr_t base; /* start address; 0 = unused node, 1 = being initialized */
     _Atomic uint64_t bytes;
@@ -170,7 +170,8 @@ static void chain_to(const struct sigaction *outer, int signal_number, siginfo_t
     if (outer->sa_handler == SIG_IGN && !fault)
         return;
     if (outer->sa_handler == SIG_DFL || outer->sa_handler == SIG_IGN || chain_has_cycle()) {
-        take_default_action(signal_number, fault); /* a fault cannot be ignored */
+        /* Terminate even if SIGBUS is set to SIG_IGN, because a memory fault cannot be ignored. */
+        take_default_action(signal_number, fault);
         return;
     }
     if ((outer->sa_flags & (int)SA_RESETHAND) != 0)
@@ -192,9 +193,9 @@ static void on_bus(const struct entry *entry, int signal_number, siginfo_t *info
     struct mpq_guard *guard = mpq_guard_top;
     const bool fault = mpq_signal_is_fault(info);
     /* Another library's handler may have caught the fault first, and passed it on by calling
-     * raise(). Such a signal has no fault address, so the truncated pages cannot be replaced now.
-     * Only jump to the guard, and replace the pages when a later fault reaches our handler
-     * directly. */
+     * raise(). Such a signal has no fault address, so the truncated pages of a control file cannot
+     * be replaced with private memory now. Only jump to the guard. The pages are replaced when a
+     * later fault reaches our handler directly. */
     const bool reraised = guard != NULL && mpq_signal_is_from_raise(info);
     const bool replaced = fault && replace_truncated_pages((uintptr_t)info->si_addr);
     if (guard != NULL && (fault || reraised)) {
@@ -271,7 +272,9 @@ void mpq_guard_install(void)
         struct sigaction ours, found;
         const unsigned index = entry_for(&now);
         if (index == ENTRIES)
-            return; /* No entry is free, so the other handler stays installed. */
+            /* All elements of `entries` are in use, so leave the other library's handler
+             * installed. */
+            return;
         memset(&ours, 0, sizeof ours);
         ours.sa_sigaction = handlers[index];
         /* SA_NODEFER keeps SIGBUS from staying blocked after the handler jumps out. */
@@ -279,7 +282,9 @@ void mpq_guard_install(void)
         sigemptyset(&ours.sa_mask);
         if (sigaction(SIGBUS, &ours, &found) != 0 || same_action(&found, &now))
             return;
-        now = found; /* Another thread installed a handler in the meantime. */
+        /* Another thread installed a handler in the meantime. Repeat, so that our handler forwards
+         * signals to that one. */
+        now = found;
     }
 }
 

@@ -41,15 +41,16 @@ mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *wait
                           const struct mpq_call *call, uint64_t interval_ns,
                           struct mpq_error *error);
 
-/* Wakes all waiters. Call this after changing the state that they wait for. */
+/* Wakes all threads that wait on `event`. Call this after changing the condition that they wait
+ * for. */
 void mpq_wake(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
 /* Wakes one waiter, normally the one that has slept the longest. That waiter must then call this
  * function itself to wake the next one, unless it knows that no other waiter can proceed. */
 void mpq_wake_next(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* Wakes one waiter, like mpq_wake_next, if the latest waiter used mpq_wait_arm_shared. Otherwise
- * wakes all waiters, like mpq_wake. */
+/* Wakes one waiter, like mpq_wake_next, if the thread that most recently set `flag` did so with
+ * mpq_wait_arm_shared. Otherwise wakes all waiters, like mpq_wake. */
 void mpq_wake_some(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
 /* Like mpq_wait_sleep, but without an event that can end the sleep early. */

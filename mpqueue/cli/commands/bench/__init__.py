@@ -180,7 +180,7 @@ def _produce(
 
 
 def _consume(path: str) -> None:
-    """Ack items until the queue is sealed and empty, or the parent exits."""
+    """Ack items until the queue is sealed and empty, or the parent process exits."""
     parent = os.getppid()
     with mpqueue.Queue(path, create=False) as queue, queue.consumer(wait=30) as consumer:
         while os.getppid() == parent:

@@ -21,7 +21,9 @@ from typing import NamedTuple
 import mpqueue
 
 TAG = struct.Struct("<HI")  # Prefix of each body: producer index, line number.
-LOG_ENTRY = struct.Struct("<QIHH")  # Sequence number, line number, producer, intact flag.
+# An entry in the consumer's delivery log: the sequence number, line number, producer index, and 1
+# if the delivered line matches the input or else 0.
+LOG_ENTRY = struct.Struct("<QIHH")
 _COUNTS = struct.Struct("<QQ")
 
 
@@ -48,7 +50,7 @@ def lines_of(files: Iterable[Path]) -> Iterator[bytes]:
 
 
 def digests_of(files: Iterable[Path]) -> tuple[array[int], int]:
-    """Return the digest of every input line and the total input size in bytes."""
+    """Return an array with the digest of each line in `files`, and their total size in bytes."""
     digests = array("Q")
     size = 0
     for line in lines_of(files):
@@ -103,8 +105,9 @@ def produce(job: Job, producer: int, stop_at: int) -> None:
 def consume(job: Job, digests: list[array[int]], stop_at: int) -> None:
     """Verify, log and ack items until the queue is sealed and empty, or the parent exits.
 
-    Unless `stop_at` is negative, pause and wait to be killed after the batch that brings the log to
-    at least `stop_at` entries.
+    `digests[p][n]` is the expected digest of producer p's line n. Unless `stop_at` is negative,
+    pause and wait to be killed after the batch that brings the delivery log to at least `stop_at`
+    entries.
     """
     parent = os.getppid()
     log = os.open(job.log, os.O_WRONLY | os.O_APPEND)

@@ -34,7 +34,7 @@ mpqueue doctor spool
 mpqueue doctor spool --json
 """
 
-# The label and color for each level.
+# The label and color that are printed for each value of `Advice.level`.
 _LEVELS = {
     "ok": ("ok", "green"),
     "warning": ("warning", "yellow"),
@@ -49,7 +49,8 @@ _LIMITATIONS = {
         "has the mount option volatile; use a mounted volume"
     ),
 }
-_UNWRAPPED_WIDTH = 10_000  # Wide enough that redirected output has one line per finding.
+# The line width for redirected output, large enough that no message is wrapped.
+_UNWRAPPED_WIDTH = 10_000
 _MANY_ATTEMPTS = 10
 _RETRY_SAMPLE = 100  # The number of oldest items whose attempts are checked.
 _DEAD_LETTER_METADATA = 16 << 10  # The estimated size of a dead letter's metadata, in bytes.
@@ -75,7 +76,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the findings, and return the exit code.
+    """Print the result of each check, and return the exit code.
 
     The first of these codes that applies is returned:
 
@@ -137,7 +138,9 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
         yield Advice("error", "blocked", f"{cannot_store}: not a directory; move it elsewhere")
         return
     waiting = _awaiting_dead_letter(view)
-    if not (path / "meta").exists():  # If `meta` existed but was lost, _files() reports the loss.
+    if not (path / "meta").exists():
+        # The dead-letter queue may not have been created yet. If it was, and its file `meta` has
+        # been lost, _files() reports that.
         if waiting is not None:
             yield _stuck_item(view, waiting, free_bytes=0, backlog=0)
         return
@@ -328,7 +331,8 @@ def _history(view: Inspection) -> Iterator[Advice]:
 
 
 def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
-    # Prefer the totals from the control file to those of the scan, which may have skipped items.
+    # Prefer the depth and backlog size from the control file (`report.stated`) to those counted by
+    # the scan, which may have skipped items.
     counts = report.counts._replace(**report.stated)
     text = f"{count(counts.depth, 'unacked item')} ({output.human_bytes(counts.backlog_bytes)})"
     now = read_stats(view)
@@ -385,11 +389,11 @@ def _retries(view: Inspection) -> Iterator[Advice]:
 
 
 def _fitting_limits(view: Inspection, report: Report, available: int) -> list[str]:
-    """Return NAME=VALUE limits for `mpqueue set` that fit the segment files in `available` bytes.
+    """Return NAME=VALUE arguments for `mpqueue set` that limit the segments to `available` bytes.
 
-    Both `max_bytes` and `max_segments` are set. `max_bytes` alone does not limit the size of the
-    files, because segments can be partly unused. The list is empty if the new limits would leave
-    too little room for more items, or if `mpqueue set` would not accept them.
+    The arguments set both `max_bytes` and `max_segments`. `max_bytes` alone does not limit the size
+    of the files, because segments can be partly unused. The list is empty if the new limits would
+    leave too little room for more items, or if `mpqueue set` would not accept them.
     """
     options, counts = view.options, report.counts
     # Compute how many segments fit. Set aside a tenth of the space for dead letters and other
@@ -445,8 +449,9 @@ def _disk_space(view: Inspection, report: Report) -> Iterator[Advice]:
     if disk.f_files and disk.f_favail < 2:
         text = "the disk is out of inodes, so puts fail when they need a new segment; delete files"
         yield Advice("warning", "disk", text)
-    # Report a failed segment allocation as a warning instead of an error. The cause may be gone, or
-    # it may be a limit that applies only to the producer, which doctor cannot test.
+    # Report a producer's earlier failure to allocate a segment as a warning, not an error. The
+    # cause may be gone, or may be a limit that applies only to that producer, which `doctor` cannot
+    # test.
     if view.source.control is not None and (refused := view.source.control.values["refused_bytes"]):
         text = (
             f"the last put that needed a new segment could not allocate "

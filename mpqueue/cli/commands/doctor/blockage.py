@@ -97,8 +97,8 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
         if free.get("capacity") == min(free.values()):
             left = f"capacity of {count(options['capacity'] - depth, 'item')}"
             # `capacity` is the tightest limit, but the refused put may have been one large item.
-            # Also suggest raising the tighter of `max_bytes` and `max_segments`, if an item of
-            # `max_item` bytes might not fit under it.
+            # Take whichever of `max_bytes` and `max_segments` leaves fewer bytes, and suggest
+            # raising that limit too if an item of `max_item` bytes might not fit under it.
             in_bytes = min(free.keys() - {"capacity"}, key=free.__getitem__)
             if in_bytes not in reached and free[in_bytes] <= options["max_item"]:
                 reached.append(in_bytes)
@@ -166,9 +166,10 @@ def _segments_used(view: Inspection) -> int:
 
 
 def _free_after_recovery(view: Inspection, depth: int, backlog: int) -> dict[str, int]:
-    """Estimate how many bytes each limit will still allow after recovery.
+    """Estimate how many more bytes each of the queue's limits will allow after recovery.
 
-    Free space in the last segment is not counted, because recovery closes that segment.
+    The keys are "max_segments" and, if those options are set, "capacity" and "max_bytes". Free
+    space in the last segment is not counted, because recovery closes that segment.
     """
     options = view.options
     unused = options["max_segments"] - 1 - (_segments_used(view) if depth else 0)
@@ -329,7 +330,7 @@ def permissions(view: Inspection) -> Iterator[str]:
             file = path.stat()
         except FileNotFoundError:
             continue
-        # File permissions do not restrict root.
+        # Skip the paths that root owns, because file permissions do not restrict root.
         if file.st_uid != 0 and file.st_mode & needed != needed:
             remedy = shlex.join(["chmod", "-R", "u+rwX", str(view.path)])
             mode = file.st_mode & 0o777
@@ -438,7 +439,7 @@ def _holders(view: Inspection) -> set[tuple[str, int, int]]:
 
 
 def _state(pid: int, start_time: int) -> str:
-    """Return the state letter of a process from /proc, or "unknown".
+    """Return a process's state from /proc, such as "T" for stopped, or "unknown".
 
     `pid` may come from another PID namespace, and then names an unrelated process here. The result
     is therefore also "unknown" if the process that is found did not start at `start_time`.

@@ -104,12 +104,15 @@ def for_lower_layer(view: Inspection) -> Need:
 
 
 def for_holes(view: Inspection) -> Need:
-    """Return the space that recovery needs to fully allocate sparse files, as `cp` can create."""
+    """Return the space that recovery needs to allocate the missing blocks of sparse files.
+
+    A queue's files can become sparse when they are copied, for example with `cp`.
+    """
     if view.source.control is not None:
         return Need()
     if not (holes := sum(hole_bytes(view, generation) for generation in list_segments(view.path))):
         return Need()
-    # If the segments were copied as sparse files, the other files probably have holes too.
+    # If the segments were copied as sparse files, these three files are probably sparse too.
     for name in "control", "cursor", "keys":
         with suppress(FileNotFoundError):
             file = (view.path / name).stat()
@@ -159,7 +162,7 @@ def for_dead_letter(view: Inspection, frame_bytes: int, backlog_bytes: int) -> N
     need = _for_files(view, path, 0).plus(Need(_OVERHEAD, not path.exists()))
     if not (path / "meta").exists():
         need = need.plus(Need((view.path / "meta").stat().st_size, 1))
-    # Like a put into an empty queue, a dead letter may use the smallest segment.
+    # Assume the smallest segment that fits the dead letter, as for a put into an empty queue.
     segment_size = view.options["segment_size"]
     segment = for_segment(segment_size, frame_bytes, empty=True)
     redrive = max(segment.size, min(layout.SEGMENT_FIRST + backlog_bytes, segment_size))

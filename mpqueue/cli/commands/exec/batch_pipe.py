@@ -53,7 +53,8 @@ class BatchPipe:
             max_unread = linux.pipe_size(writing) // 2
             for number, part in enumerate(parts, 1):
                 # Wait until the whole item fits in the pipe. If this process were killed after
-                # writing part of it, the command would accept that part as a complete last item.
+                # writing part of an item, the command would take that part for a complete item.
+                # Before the last item, wait until the pipe is empty; see the module docstring.
                 limit = 0 if number == len(parts) else max(0, max_unread - len(part))
                 rest = memoryview(part)
                 while rest:

@@ -59,13 +59,15 @@ def expects_argument(command: list[str]) -> bool:
     # find(1) and xargs(1) replace {} themselves.
     if "{}" in re.sub(r"(\s-exec(dir)?|\bxargs)\s[^;|&\n]*", "", line):
         return True
-    # In `sh -c SCRIPT NAME`, NAME sets only $0. Another word after it would set $1.
+    # In `sh -c SCRIPT NAME`, NAME sets only $0, so $1 is still unset and SCRIPT must be searched
+    # for it. With another word after NAME, $1 would be set.
     has_name = len(command) > 3 and re.fullmatch(r"-[a-z]*c", command[-3])
     return _uses_argument(" ".join(command[-2:]) if has_name else command[-1])
 
 
 def _uses_argument(script: str) -> bool:
-    return bool(_ARGUMENT.search(_AWK_PROGRAM.sub("", script)))  # In awk, $1 is a field.
+    # Ignore awk programs within the script, where $1 is an input field and not an argument.
+    return bool(_ARGUMENT.search(_AWK_PROGRAM.sub("", script)))
 
 
 def _read_script(command: list[str]) -> str:

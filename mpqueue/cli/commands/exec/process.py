@@ -39,8 +39,9 @@ _NAMES = frozenset(f"MPQUEUE_{name}".encode() for name in VARIABLES)
 def base_environment(path: str) -> dict[bytes, bytes]:
     """Return the environment variables that every command receives.
 
-    If this process was started by another `mpqueue exec`, the variables that describe the outer
-    process's item are left out.
+    They are this process's variables, with MPQUEUE_SOURCE set to the queue's `path`. If this
+    process was started by another `mpqueue exec`, the variables that describe the outer process's
+    item are left out.
     """
     names = (name for name in os.environb if not name.startswith(PREFIX) and name not in _NAMES)
     return {name: os.environb[name] for name in names} | {b"MPQUEUE_SOURCE": os.fsencode(path)}
@@ -107,7 +108,7 @@ class Command(Child):
         self.ignored_input = False
         """Whether the command is known not to have read its single item. `finish` sets it."""
         self.watches_input = watch_input and bool(data)
-        """Whether `finish` checks for an unread item. An empty item cannot be checked."""
+        """Whether `finish` checks that the command read its item. False if the input is empty."""
         self._input: int | None = None
         self.exited_at = math.inf
         """The monotonic time at which the command exited. Subprocesses may still use its stdout."""

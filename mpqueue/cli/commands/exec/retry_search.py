@@ -16,8 +16,11 @@ import random
 
 from mpqueue._pool.deliveries import Items
 
-_SEARCH_AFTER = 3  # A batch is split after this many refusals if any budget is left.
-_REFILL_AFTER = 20  # The whole budget is restored when one batch has had this many refusals.
+# A "refusal" is a run of the command that exits with status 75. A batch is split after this many
+# refusals, if the budget of splits is not used up.
+_SEARCH_AFTER = 3
+# The budget of splits is fully restored when one batch has had this many refusals.
+_REFILL_AFTER = 20
 
 
 class RetrySearch:
@@ -28,11 +31,11 @@ class RetrySearch:
         # How many times each delayed batch has exited with status 75, by the ID of its first item.
         self._refusals: dict[str, int] = {}
         self.batch: Items = ()
-        """The batch that is being searched, if any."""
+        """The whole batch that is being bisected, or () if no search is running."""
         self.parts: list[Items] = []
         """The parts that have not run yet. The last one is next."""
         self.refused: Items = ()
-        """The items to postpone when the search ends."""
+        """The items of refused parts that cannot be split, to postpone when the search ends."""
 
     def record(self, items: Items, succeeded: bool) -> int:
         """Record that a command on `items` has ended, and return their number of earlier refusals.
@@ -45,11 +48,12 @@ class RetrySearch:
         return max(self._refusals.pop(item.id, 0) for item in items) if self._refusals else 0
 
     def begin(self, items: Items, refusals: int) -> bool:
-        """Start bisecting a refused batch if it qualifies, and return whether a search started.
+        """Start bisecting a batch that exited with status 75, if it qualifies. Return True if so.
 
-        `refusals` is the number of its refusals, including this one. A batch of several items
-        qualifies after _SEARCH_AFTER refusals, if the budget has a split left and no other search
-        is running. If the result is False, the caller must retry the whole batch later.
+        `refusals` is how often the batch has exited with that status, including this time. A batch
+        of several items qualifies after _SEARCH_AFTER refusals, if the budget has a split left and
+        no other search is running. If the result is False, the caller must retry the whole batch
+        later.
         """
         if len(items) > 1 and not self.batch:
             if refusals >= _REFILL_AFTER:
@@ -76,7 +80,7 @@ class RetrySearch:
             self.refused = [*self.refused, *items]
 
     def end(self) -> Items:
-        """End the search, and return the refused and the untried items in their original order."""
+        """End the search. Return the items in `refused` and `parts`, in their original order."""
         remaining = set(self.refused).union(*self.parts)
         items = [item for item in self.batch if item in remaining]
         self.batch, self.parts, self.refused = (), [], ()

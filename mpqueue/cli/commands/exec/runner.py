@@ -61,7 +61,10 @@ _CONTROL = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
 
 
 def _format_of(body: bytes | memoryview) -> str | None:
-    """Return "lines" for text, "raw" for clearly binary data, and otherwise None."""
+    """Return "lines" for UTF-8 text, "raw" for clearly binary data, and otherwise None.
+
+    Text has no character that matches _CONTROL. Binary data is invalid UTF-8 with a NUL byte.
+    """
     try:
         return None if _CONTROL.search(str(body, "utf-8")) else "lines"
     except UnicodeDecodeError:
@@ -112,9 +115,9 @@ class Runner(Supervisor):
         self._relay = monitor.relay
         self._environ = base_environment(queue.path)
         self._locate = framing.locator(queues.meta(queue.path))
-        # The format in which commands receive items on stdin. The format "text" adds a missing
-        # final newline to text, passes clearly binary data unchanged, and dead-letters any other
-        # body.
+        # The format in which commands receive items on stdin. With the format "text", the runner
+        # adds a missing final newline to a body that is text, passes a clearly binary body
+        # unchanged, and dead-letters any other item. See _format_of().
         raw = args.raw or _BINARY_CODEC.search(str(queue.options.codec))
         self._format: str = args.format or ("lines" if args.batch else "raw" if raw else "text")
         self._running: dict[int, Command] = {}
@@ -123,9 +126,9 @@ class Runner(Supervisor):
         self._search = RetrySearch(args.batch or 1)
         # The command that is running one part of the batch that `_search` is bisecting.
         self._probe: Command | None = None
-        # The one command for which the runner prints a warning if it succeeds without reading
-        # stdin. Choosing only one keeps the warning from being repeated. The first command that
-        # starts with a nonempty input is chosen. If that command fails, the next one is chosen.
+        # The runner warns if this command succeeds without reading stdin. Only one command is
+        # watched, so that the warning is not repeated. It is the first that starts with a nonempty
+        # input or, if that one fails, the next such command.
         self._watched: Command | None = None
         # Whether any command has succeeded. Until one has, the command line may be wrong, so the
         # runner checks whether each command reads stdin. Each check uses a file descriptor, so the

@@ -6,7 +6,8 @@
 
 #include <stdatomic.h>
 
-/* How often the program has handled SIGINT or SIGTERM without an exception. */
+/* The number of times that the program has received SIGINT or SIGTERM and its signal handler did
+ * not raise. */
 extern atomic_uint signals_handled;
 
 /* Starts counting the signals that interrupt the main thread (see interrupts.c). This may run

@@ -189,8 +189,8 @@ void retry_read_record(struct item_object *item, bool entering)
         Py_DECREF(read_id);
 }
 
-/* Returns the read_id of the unsettled item whose current or original seq is `seq`, or None if
- * there is no such item. The reference is borrowed. */
+/* Returns item->read_id of the unsettled Item in handle->reads whose current or original seq is
+ * `seq`, or None if there is no such Item. The reference is borrowed. */
 static PyObject *find_read(const struct handle *handle, uint64_t seq)
 {
     const struct read_link *at = handle->reads ? handle->reads[seq % READ_BUCKETS] : NULL;

@@ -27,12 +27,12 @@
 
 struct tasks_object {
     PyObject_HEAD struct consumer_object *consumer; /* NULL while the fast path is disabled */
-    struct state *state; /* NULL until the fast path is first enabled */
+    struct state *state; /* the module state; NULL until the fast path is first enabled */
     /* The fast path serves get() only if it is called by the function whose code object is
      * `caller`, and task_done() only if it is called by the function whose code object is
      * `finisher`. */
     PyObject *caller, *finisher;
-    PyObject *nowait; /* the code object of get_nowait() */
+    PyObject *nowait; /* the code object of Queue.get_nowait() */
     PyObject *item, *value; /* the unfinished item and its value, or NULL */
     unsigned long long puts; /* the value of `puts_started` when get() returned `item` */
     uint64_t thread, process; /* the values of thread_key() and process_key() */
@@ -81,8 +81,8 @@ static bool is_known_caller(const struct state *state, const struct tasks_object
     return known;
 }
 
-/* Returns true if get() has simple, valid arguments. Any others are left to the Python
- * implementation, which raises the error if they are invalid. */
+/* Returns true if the arguments of get() are simple and valid. A call with any other arguments is
+ * left to the Python implementation, which raises if they are invalid. */
 static bool are_plain_arguments(struct state *state, PyObject *const *args, Py_ssize_t nargs,
                                 PyObject *kwnames)
 {

@@ -34,7 +34,8 @@ static int loss_deliver(struct consumer_object *self, const struct mpq_error *er
     if (self->on_loss) {
         result = loss_callback(self->on_loss, exception);
     } else if (keep) {
-        if (self->pending) /* chain another thread's error so that both are reported */
+        /* Another thread has saved an error too. Chain the two, so that both are reported. */
+        if (self->pending)
             PyException_SetContext(exception, self->pending);
         self->pending = Py_NewRef(exception);
     } else {
@@ -70,7 +71,8 @@ int loss_raise(struct consumer_object *self)
     return -1;
 }
 
-/* Passes pending errors to on_loss before a close. Returns -1 if the callback raised. */
+/* Passes the Corrupt errors that have not been reported yet to on_loss, before the consumer closes.
+ * Returns -1 if the callback raised. */
 static int loss_report_pending(struct consumer_object *self)
 {
     struct mpq_error error;

@@ -12,7 +12,8 @@
  * Signal handlers run before the loss is reported. Returns -1 if this function, the callback or a
  * signal handler raised, and otherwise 0. */
 int loss_report(struct consumer_object *self, const struct mpq_error *error, bool keep);
-/* Raises the Corrupt error that an earlier loss_report() saved, if there is one. */
+/* Raises the Corrupt error that an earlier loss_report() saved and returns -1. Returns 0 if there
+ * is none. */
 int loss_raise(struct consumer_object *self);
 
 PyObject *consumer_report_losses(PyObject *object, PyObject *ignored);

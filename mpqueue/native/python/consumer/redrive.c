@@ -59,7 +59,9 @@ PyObject *consumer_redrive_skip(PyObject *object, PyObject *one)
     struct item_object *item = item_check_owner(self, one);
     if (!item)
         return NULL;
-    if (!item->settled) /* ignore errors, because a delivery that has ended needs no action */
+    /* Undo the attempt. An error can be ignored, because a delivery that has ended needs no
+     * action. */
+    if (!item->settled)
         (void)!mpq_refund_attempt(item->role->consumer, item->seq, item->token, NULL);
     item->settled = 1;
     Py_RETURN_NONE;

@@ -117,8 +117,8 @@ static int operation_wait(struct consumer_object *self, enum operation operation
         case MPQ_TOO_LARGE: return 2;
         case MPQ_CORRUPT:
             /* wait() and peek() leave the corrupt data in place. wait() returns true, so that its
-             * caller goes on to reserve, and peek() raises Corrupt. A reserve has already moved
-             * past the data, so it reports the loss. */
+             * caller goes on to reserve, and peek() raises Corrupt. A reserve has already skipped
+             * the corrupt data, so it reports the loss. */
             if (operation == OP_WAIT)
                 return 1;
             if (operation == OP_PEEK)

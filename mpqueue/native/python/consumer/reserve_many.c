@@ -24,9 +24,9 @@
 
 struct collector {
     PyObject *list; /* the Items collected so far, or NULL if there are none */
-    struct reserved_object *batch; /* if not NULL, receives the items instead of `list` */
+    struct reserved_object *batch; /* if not NULL, items go into this batch instead of `list` */
     uint64_t wanted, got;
-    uint64_t prefetched; /* number of items that collector_set_prefetched() has flagged */
+    uint64_t prefetched; /* how many of the collected items are flagged as prefetched */
     uint64_t bytes, bytes_max; /* a bytes_max of 0 means no limit */
 };
 

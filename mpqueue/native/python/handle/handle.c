@@ -13,7 +13,8 @@ void handle_release(struct handle *handle)
 {
     if (!handle || --handle->references)
         return;
-    /* A flush error cannot be raised here, but the core records it for all processes. */
+    /* Closing flushes the queue. If the flush fails, the error cannot be raised here, but the core
+     * records it for all processes. */
     struct mpq_call call = {.deadline_ns = FOREVER};
     PyThreadState *thread = PyEval_SaveThread();
     (void)mpq_close(handle->queue, &call, NULL);
@@ -84,7 +85,8 @@ int handle_join(struct handle *handle)
     struct waiter waiter;
     waiter_begin(&waiter, handle, FOREVER);
     const mpq_status status = mpq_ensure_joined(handle->queue, &waiter.call, NULL);
-    /* Ignore errors other than an interruption. The caller's next core call reports them. */
+    /* Fail only if a signal handler raised. If joining failed for another reason, the caller's next
+     * core call reports the error. */
     return waiter_end(&waiter, status) == MPQ_INTERRUPTED ? -1 : 0;
 }
 

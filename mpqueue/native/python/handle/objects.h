@@ -24,7 +24,9 @@ struct handle {
     struct mpq_stats last;
     struct mpq_options last_options;
     bool closing; /* set before the core starts to close the queue */
-    PyObject *cipher; /* NULL or a FieldCipher, which must not refer back to the queue */
+    /* NULL, or the FieldCipher that encrypts deduplication keys and failure reasons. It must not
+     * refer back to the Queue. */
+    PyObject *cipher;
     bool close_in_progress;
     /* Nonzero if a signal handler called close() during a blocking call. The value is the
      * thread_key() of the interrupted thread, which performs the close in waiter_end(). */
@@ -32,7 +34,7 @@ struct handle {
     size_t waiters; /* the number of blocking calls in progress, in all threads */
     /* A linked list of all Items, for items_refund(). The list owns no references. */
     struct item_object *items;
-    struct reserved_object *batches; /* a similar list of all Reserved objects */
+    struct reserved_object *batches; /* a linked list of all Reserved objects; owns no references */
     struct read_link **reads; /* NULL, or the hash table of Items in checks/put_retry.c */
     struct state *state;
 };
@@ -48,9 +50,9 @@ struct role {
     bool closing;
     size_t users; /* the number of objects and calls that keep the consumer open; see role.c */
     bool auto_closed; /* role_auto_close() has made the acks durable and started the close */
-    bool reported_reentry; /* item_report_reentry() has logged its warning */
+    bool reported_reentry; /* a warning was logged about entering an acked item's `with` block */
     bool reported_closed; /* role_report_closed() has been called since the consumer closed */
-    uint64_t loop_seq; /* the seq in the last warning about repeated releases, or 0 */
+    uint64_t loop_seq; /* the seq in the last warning about a reserve-and-release loop, or 0 */
 };
 
 struct queue_object {
@@ -58,7 +60,7 @@ struct queue_object {
     struct state *state;
     PyObject *encode; /* NULL, or a callable that converts a value to a body */
     PyObject *decode; /* NULL, or the Decoder that converts a body to a value */
-    PyObject *tasks; /* NULL, or the FastTasks object behind get() */
+    PyObject *tasks; /* NULL, or the FastTasks object that holds the fast path state of get() */
 };
 
 struct consumer_object {
@@ -68,10 +70,12 @@ struct consumer_object {
     /* optional callback that receives Corrupt errors, which are then not raised */
     PyObject *on_loss;
     PyTypeObject *items; /* the class of delivered items; derives from TypedItem if `typed` */
-    PyObject *pending; /* NULL or an exception that the next reserve raises */
+    PyObject *pending; /* NULL, or a saved Corrupt error that the next reserve raises */
     /* The size of the last _reserve_buffer() result, used as the next buffer's initial size. */
     size_t batch_bytes;
-    uint64_t stall_check_ns; /* the earliest time of the next call to Queue._reserve_blocked() */
+    /* The earliest time at which a waiting reserve next calls Queue._reserve_blocked() to check
+     * whether it is stuck. */
+    uint64_t stall_check_ns;
     char views;
     char opening; /* __init__ is waiting for the role with the GIL released */
     char typed; /* whether the queue's Decoder converts bodies to values */
@@ -81,10 +85,10 @@ struct consumer_object {
  * has increased, the block caught Ctrl-C and must not ack. See python/checks/block_events.c. */
 struct block_events {
     int cancellations; /* the value of Task.cancelling(), or 0 outside an asyncio task */
-    unsigned interrupts; /* the value of interrupts_count() */
-    unsigned long long puts; /* the value of `puts_started` */
-    unsigned long long block; /* the serial number of the block, or 0 outside an event loop */
-    size_t exception; /* the id() of sys.exception(), or 0 if there is none */
+    unsigned interrupts; /* interrupts_count(): signals such as Ctrl-C so far */
+    unsigned long long puts; /* `puts_started`: operations so far that must precede an ack */
+    unsigned long long block; /* the serial number of the `with` block; 0 outside an event loop */
+    size_t exception; /* the id() of the exception being handled, or 0 if there is none */
 };
 
 struct item_object {
@@ -108,7 +112,7 @@ struct item_object {
      * _core/retries.py uses it to tell whether a thread or task has since moved on to another
      * item. */
     PyObject *read_id;
-    struct read_link *read_links; /* the item's entries in handle->reads; set with read_id */
+    struct read_link *read_links; /* the item's entries in handle->reads; set when read_id is set */
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     uint32_t blocks; /* the number of open `with` blocks; only the outermost one acks */
@@ -118,7 +122,7 @@ struct item_object {
      * - `puts` is the value of `puts_started` when the application first read the item. Until that
      *   read, it is the value when the item was delivered. */
     struct block_events entered;
-    unsigned signals; /* how often SIGINT or SIGTERM had been handled at the delivery */
+    unsigned signals; /* how often SIGINT or SIGTERM had been handled when the item was delivered */
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
     /* Set if a `with` block must not ack the item. The application has called extend_lease(0), or

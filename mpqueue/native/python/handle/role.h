@@ -26,8 +26,8 @@ int role_sync(struct role *role, bool durable);
  * if the consumer is closed, and StaleItem if another consumer delivered it. */
 struct item_object *item_check_owner(struct consumer_object *self, PyObject *object);
 
-/* Decrements the number of objects and calls that keep the consumer open. The caller must hold a
- * reference to the role. */
+/* Decrements role->users, the number of objects and calls that keep the consumer open. The caller
+ * must hold a reference to the role. */
 static inline void role_leave(struct role *role)
 {
     if (UNLIKELY(--role->users == 0))

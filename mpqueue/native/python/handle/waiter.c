@@ -116,7 +116,7 @@ int greenlet_sleeper(struct state *state, uint64_t deadline_ns, PyObject **sleep
     PyObject *monkey = PyImport_GetModule(state->gevent_name);
     PyObject *module = monkey ? PyImport_ImportModule("mpqueue._util.greenlets") : NULL;
     Py_XDECREF(monkey);
-    error_ignore(); /* Both calls can fail while the interpreter exits. */
+    error_ignore(); /* Looking up or importing a module can fail while the interpreter exits. */
     if (LIKELY(!module))
         return 0;
     PyObject *found = PyObject_CallMethod(module, "sleeper", NULL);

@@ -4,7 +4,8 @@
 
 #include "python/handle/objects.h"
 
-/* Raises UnsettledItem for an item whose `ack_refused` is set, and returns -1. */
+/* Raises the UnsettledItem error for an ack that comes while the item's Inbox.once() transaction is
+ * still open (`ack_refused`). Always returns -1. */
 int item_refuse_ack(const struct item_object *item);
 
 PyObject *item_get_ack_refused(PyObject *object, void *closure);

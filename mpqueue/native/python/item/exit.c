@@ -65,7 +65,7 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
         else if (!PyErr_GivenExceptionMatches(kind, PyExc_Exception))
             (void)item_abandon(self, failed ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE);
         else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
-            error_ignore(); /* propagate the block's exception instead */
+            error_ignore(); /* propagate the exception of the `with` block, not that of the nack */
         self->settled = 1;
         /* Dead-letter the item if this was its last attempt. If item_nack() was called above, it
          * has already done so, and has set `rejected`. */

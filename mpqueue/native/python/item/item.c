@@ -256,7 +256,7 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
 
 /* Implements Item._unreserve(), which returns the item to the queue without counting an attempt.
  * Unlike release(), it ignores errors from the core, does not set the `rejected` flag, and does not
- * detect release loops. */
+ * detect an application that keeps reserving and releasing the same item. */
 static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;
@@ -380,8 +380,8 @@ static PyObject *without_id(PyObject *item, PyObject *stored)
     PyObject *id = item_get_id(item, NULL), *result = NULL;
     const char *text = id ? PyUnicode_AsUTF8AndSize(id, &size) : NULL;
     /* The key's prefix is the part before its first NUL byte. If `mpqueue import` generated the
-     * key, the prefix is the item's ID, optionally followed by "@" and further identifying
-     * details. */
+     * key, the prefix is the item's ID, optionally followed by "@" and more text, such as the time
+     * of the put and a checksum of the content. */
     const Py_ssize_t prefix = (Py_ssize_t)strlen(key);
     if (text && (strcspn(key, "@") != (size_t)size || memcmp(text, key, (size_t)size) != 0))
         result = Py_NewRef(stored);
@@ -475,7 +475,7 @@ static PyObject *item_get_extension(PyObject *object, void *Py_UNUSED(closure))
 static PyObject *item_get_settled(PyObject *object, void *Py_UNUSED(closure))
 {
     struct item_object *self = (struct item_object *)object;
-    /* The reservation may have ended through rewind() or a redelivery. */
+    /* Ask the core, because rewind() or a redelivery ends a delivery without setting `settled`. */
     if (!self->settled && role_check(self->role, NULL) == MPQ_OK)
         return PyBool_FromLong(!mpq_is_in_flight(self->role->consumer, self->seq, self->token));
     return PyBool_FromLong(self->settled || self->role->auto_closed);

@@ -13,8 +13,9 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds);
  * returning it to the queue does not use a whole CPU. */
 void pause_busy_loop(void);
 
-/* Calls the function `name` of mpqueue._checks.blame to log a warning about an item. Does nothing
- * if role_check() returns MPQ_CLOSED. This runs Python code, but never raises. */
+/* Logs a warning about item `seq` by calling the function `name` of mpqueue._checks.blame. Does
+ * nothing if the consumer is closed, unless role_auto_close() closed it. This runs Python code, but
+ * never raises. */
 void item_report(struct role *role, const char *name, uint64_t seq);
 /* Call this after a reserve. It can log two warnings, and logs neither if the consumer is closed:
  * - A lease has expired since the previous call.
@@ -24,7 +25,8 @@ void item_report(struct role *role, const char *name, uint64_t seq);
 void redelivery_report(struct role *role);
 
 /* Returns whether the delivery ended because its lease expired, and saves the answer in item->lost.
- * Call this before setting item->settled. Afterward, it only returns the saved answer. */
+ * Call this before setting item->settled. Once that flag is set, the function only returns the
+ * saved answer. */
 bool item_is_lost(struct item_object *item);
 PyObject *item_get_lost(PyObject *object, void *closure);
 /* Handles the error of a call that settles an item. If the delivery had ended because its lease

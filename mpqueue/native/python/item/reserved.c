@@ -144,11 +144,11 @@ size_t reserved_end(struct reserved_object *self)
 enum outcome {
     OUTCOME_ACK = -1,
     OUTCOME_NACK = MPQ_CAUSE_ITEM, /* The application nacked these items. */
-    OUTCOME_ABANDON = MPQ_CAUSE_UNKNOWN, /* The batch failed as a whole. */
+    OUTCOME_ABANDON = MPQ_CAUSE_UNKNOWN, /* The batch failed, but no single item is to blame. */
     OUTCOME_RELEASE = MPQ_CAUSE_NONE
 };
-/* Values of reserved_object.done. DONE means that the item was selected by an ack or nack call, and
- * ACKED means that an ack also succeeded. */
+/* Values of the per-item flags in reserved_object.done. DONE means that an ack or nack call
+ * selected the item, and ACKED means that an ack also succeeded. */
 enum { DONE = 1, ACKED = 3 };
 
 struct settling {
@@ -270,7 +270,8 @@ static bool is_stale(const struct reserved_object *self)
     return true;
 }
 
-/* If the batch is stale, raises StaleItem (ConsumerGone after a close) and returns true. */
+/* If the batch can no longer be settled (see is_stale()), raises StaleItem and returns true. The
+ * exception is ConsumerGone instead if the consumer is closed. */
 static bool refuse_settled(const struct reserved_object *self, const char *action)
 {
     if (!is_stale(self))
@@ -554,7 +555,9 @@ static PyObject *settle_on_exit(PyObject *object, PyObject *args)
 static PyObject *reserved_exit(PyObject *object, PyObject *args)
 {
     struct reserved_object *self = (struct reserved_object *)object;
-    self->blocks -= self->blocks != 0; /* ExitStack.push() exits a block that it has not entered. */
+    /* `blocks` may already be 0, because ExitStack.push() causes a call to __exit__() without a
+     * call to __enter__(). */
+    self->blocks -= self->blocks != 0;
     return block_exit(object, args, self->entered.exception, settle_on_exit);
 }
 
@@ -610,7 +613,7 @@ static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
  * numbers of its items. The result is a read-only memoryview of 64-bit integers. */
 static PyObject *numbers_new(const struct reserved_object *self, bool offsets)
 {
-    const size_t more = offsets ? 1 : 0; /* offsets have an extra leading 0 */
+    const size_t more = offsets ? 1 : 0; /* the offsets are 0 followed by the end of each body */
     PyObject *bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)((self->count + more) * 8));
     if (!bytes)
         return NULL;

@@ -10,12 +10,15 @@ struct reserved_object {
     PyObject_HEAD struct role *role;
     /* Links in the list handle->batches. `link` is the address of the pointer to this batch. */
     struct reserved_object *next, **link;
-    /* The bodies. This is a bytearray for a buffer, and bytes or a View for a run. */
+    /* The bodies of the items: a bytearray if the batch is a buffer, and bytes or a View if it is a
+     * run. */
     PyObject *data;
     struct reserved_entry {
         uint64_t seq, token, end; /* `end` is the offset in `data` just past the body */
-    } *entries; /* NULL for a run */
-    uint8_t *done; /* NULL, or a flag per item that an ack or nack with `positions` sets */
+    } *entries; /* one entry per item; NULL if the batch is a run */
+    /* NULL, or one flag per item, which is set once an ack or nack has selected that item through
+     * its `positions` argument. */
+    uint8_t *done;
     /* Only for a run, which is a series of adjacent items of equal size: the first seq, the first
      * token, and the bytes per frame. */
     uint64_t seq, token, stride;
@@ -23,12 +26,12 @@ struct reserved_object {
     size_t count, capacity; /* number of items, and number of entries allocated */
     size_t used; /* buffer only: the total size of the bodies */
     size_t reached; /* how many items the application has read in order, starting at index 0 */
-    /* The number of items that the last loop had received when `break` or `return` ended it, or 0.
-     * See python/checks/batch_loop.c. */
+    /* The number of items that the application's last loop over the batch had received when `break`
+     * or `return` ended that loop, or 0. See python/checks/batch_loop.c. */
     size_t left_at;
-    struct block_events entered; /* the event counters when the `with` block was entered */
+    struct block_events entered; /* block_events() when the `with` block was entered */
     unsigned blocks; /* the number of `with` blocks that are running for the batch */
-    unsigned signals; /* the value of `signals_handled` at the delivery */
+    unsigned signals; /* the value of `signals_handled` when the batch was reserved */
     char iterated; /* The application has started a loop over the batch. */
     /* Set if the application nacked an empty slice or range. An application that leaves its loop
      * after n items nacks the rest with nack(positions=slice(n, None)). If that slice is empty, it
@@ -45,13 +48,14 @@ extern PyType_Spec reserved_spec;
 struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject *type);
 /* Allocates the batch's buffer with an initial size of `bytes`. */
 int reserved_begin(struct reserved_object *self, size_t bytes);
-/* Returns the unused part of the buffer, for the core to copy items into. */
+/* Returns the unused part of the batch's buffer, for the core to copy items into. */
 struct mpq_buffer reserved_buffer(struct reserved_object *self);
-/* Adds items and releases their segment references. On error, returns -1, and the items that were
- * not added go back to the queue. An attempt is counted only for an item whose copy failed. Omits
- * an item that another thread resolved during the copy. */
+/* Adds the first `taken` of `items` to the batch, and releases their segment references. An item
+ * that another thread resolved during the copy is omitted. On error, returns -1, and the items that
+ * were not added go back to the queue. Of those, only an item whose copy failed uses up an
+ * attempt. */
 int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t taken);
-/* Shrinks the buffer to fit its contents and returns its size. */
+/* Shrinks the batch's buffer to fit the bodies, and returns the new size in bytes. */
 size_t reserved_end(struct reserved_object *self);
 /* Releases the unsettled items to the queue. No attempt is counted and no warning is issued. */
 void reserved_unreserve(struct reserved_object *self);
@@ -60,7 +64,8 @@ void reserved_unreserve(struct reserved_object *self);
  * to have started, so its items are released only if `shutdown` is true. Otherwise, if `failed` is
  * true and a batch has items in flight, the next consumer treats the close as a crash. */
 void reserved_refund(struct handle *handle, bool shutdown, bool failed);
-/* The equivalent of items_inherit_role() for batches. */
+/* Called when a Consumer is deallocated. From then on, each of that Consumer's batches with items
+ * in flight keeps the core consumer open, as items_inherit_role() arranges for Items. */
 void reserved_inherit_role(struct role *role);
 
 #endif

@@ -29,7 +29,8 @@ static int view_buffer(PyObject *object, Py_buffer *buffer, int flags)
     union {
         const uint8_t *shared;
         void *buffer;
-    } memory = {.shared = self->body}; /* exported read-only */
+        /* The union drops `const`, which is safe because the buffer is exported as read-only. */
+    } memory = {.shared = self->body};
     return PyBuffer_FillInfo(buffer, object, memory.buffer, self->length, 1, flags);
 }
 

@@ -6,7 +6,7 @@
 
 /* Applies one delay to every item. Does nothing if delay_ns is 0. */
 void batch_set_delay(struct put_batch *batch, uint64_t delay_ns);
-/* Applies a tuple of delays in seconds, one per item. */
+/* Gives each item of the batch its own delay. `tuple` has one number of seconds per item. */
 int batch_set_delays(struct put_batch *batch, PyObject *tuple);
 /* Appends a due time to *ext, which is NULL or was allocated with PyMem_Malloc. Does nothing if
  * delay_ns is 0. */

@@ -332,8 +332,9 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
             status = one_claim(self, &in, timeout, &seq, &ticket, &error);
         else if (in.length <= GIL_BYTES)
             status = mpq_put_try(self->handle->queue, &in, &seq, &ticket, &error);
-        /* If an imported item has an origin (an ID), `mpqueue import` puts it again under another
-         * key. Any other duplicate is discarded, so check that it is not meant as a retry. */
+        /* If an imported item that has an original ID is a duplicate, `mpqueue import` puts that
+         * item again under another deduplication key. Any other duplicate is discarded, so check
+         * that the put was not meant to retry an item (see checks/put_retry.c). */
         const bool imported = metadata != Py_None;
         const bool discarded =
             duplicate && !(imported && PyObject_Length(PyTuple_GetItem(metadata, 0)) != 0);

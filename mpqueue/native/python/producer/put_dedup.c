@@ -212,7 +212,7 @@ static mpq_status batch_put(struct queue_object *self, const struct mpq_item_in 
     if (initialized)
         status = put_wait(self, NULL, 0, &keyed, deadline, NULL, ticket, error);
     if ((status == MPQ_OK || status == MPQ_FLUSH) && seqs_append(seqs, duplicates, &keyed) < 0)
-        /* This status tells the caller that an exception is already set. */
+        /* MPQ_INTERRUPTED tells the caller that a Python exception is already set. */
         status = MPQ_INTERRUPTED;
     if (initialized)
         mpq_dedup_batch_free(queue, &keyed);

@@ -8,7 +8,7 @@ struct field {
     const char *name;
     size_t offset;
     unsigned size;
-    uint32_t given; /* for an option, its MPQ_GIVEN_* bit */
+    uint32_t given; /* the option's MPQ_GIVEN_* bit, if this field is a queue option */
 };
 
 PyObject *fields_dict(const struct field *fields, size_t count, const void *from);

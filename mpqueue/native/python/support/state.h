@@ -32,7 +32,9 @@ enum fast_method { FAST_GET, FAST_TASK_DONE, FAST_METHODS };
 struct fast_state {
     PyMethodDef definition;
     PyObject *doc; /* owns definition.ml_doc */
-    PyObject *descriptor, *general; /* the Python method as stored in its class, and its function */
+    /* The Python implementation of the method: the descriptor as stored in its class, and the plain
+     * function. */
+    PyObject *descriptor, *general;
 };
 
 struct state {
@@ -40,7 +42,7 @@ struct state {
     PyTypeObject *queue_type, *consumer_type, *item_type, *typed_item_type, *view_type;
     PyTypeObject *reserved_type, *tasks_type, *fast_method_type, *batch_loop_type;
     PyObject *names[SIGNATURES][ARGUMENTS_MAX]; /* interned argument names */
-    PyObject *raise, *drop; /* interned values of on_full */
+    PyObject *raise, *drop; /* the interned strings "raise" and "drop", for on_full */
     PyObject *free_list[FREE_LIST_MAX]; /* deallocated Items, kept for reuse */
     unsigned free_count;
     /* Entering `with item:` normally inspects the calling function for code that would ack too
