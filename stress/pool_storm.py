@@ -65,7 +65,7 @@ class Supervisor:
 
     number: int
     process: subprocess.Popen[bytes]
-    expected_code: int | None = None  # Set when the storm has signalled the process.
+    expected_code: int | None = None  # Set when the storm has signaled the process.
 
 
 def _children(pid: int) -> list[int]:
@@ -179,7 +179,7 @@ class Storm:
     # ---- Fault injection
 
     def _active(self) -> Supervisor | None:
-        """Return the supervisor that holds the consumer role, unless it was already signalled."""
+        """Return the supervisor that holds the consumer role, unless it was already signaled."""
         pid = self.queue.stats().consumer_pid
         running = (each for each in self.supervisors if each.expected_code is None)
         return next((each for each in running if each.process.pid == pid), None)

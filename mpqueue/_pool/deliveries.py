@@ -240,25 +240,25 @@ class Deliveries:
         else:
             self._ack(items)
 
-    def ack_after_output(self, signalled: bool) -> bool:
+    def ack_after_output(self, signaled: bool) -> bool:
         """Ack the items of each job whose output has been delivered to stdout.
 
         Return True if other output is still waiting to be delivered. If the output cannot be
         delivered, release the unsettled items and stop the supervisor instead of raising.
 
-        `signalled` is true if a shutdown was requested. In that case, the program that reads stdout
+        `signaled` is true if a shutdown was requested. In that case, the program that reads stdout
         gets only a limited time to read the rest. If that program has exited, the broken pipe is
         not reported as an error, and no job is charged with a failed attempt.
         """
         try:
-            while self._output.pending and (items := self._output.take(signalled)):
+            while self._output.pending and (items := self._output.take(signaled)):
                 self._ack(items)
         except Exception as error:
-            if isinstance(error, BrokenPipeError) and not signalled:
+            if isinstance(error, BrokenPipeError) and not signaled:
                 self._fail_suspects(self._output.suspects())
             self._release_undelivered([item for item in self._output.abandon() if not item.settled])
             # After a signal, the exit status must report the signal rather than the broken pipe.
-            self._stop(None if signalled and isinstance(error, BrokenPipeError) else error)
+            self._stop(None if signaled and isinstance(error, BrokenPipeError) else error)
         return self._output.pending
 
     def _fail_suspects(self, items: Items) -> None:

@@ -36,7 +36,7 @@ class JobFile:
             os.close(descriptor)
             descriptor = -1
         else:
-            os.environ[retries.JOB_VARIABLE] = f"/proc/{os.getpid()}/fd/{descriptor}"
+            os.environ[retries.JOB_VARIABLE] = linux.shared_descriptor_link(descriptor)
         self._memory = mmap.mmap(descriptor, retries.JOB_FILE_SIZE)
         retries.running_job = lambda: self._memory[:].decode()
 

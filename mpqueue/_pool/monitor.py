@@ -57,10 +57,10 @@ class OutputRelay:
         """Return whether the output of each job must be passed to submit() in a separate call."""
         return False
 
-    def take(self, signalled: bool) -> Sequence[Item[Any]]:
+    def take(self, signaled: bool) -> Sequence[Item[Any]]:
         """Remove and return the items whose output has been delivered, so they can be acked.
 
-        Raise an exception if the output can never be delivered. `signalled` is true if a shutdown
+        Raise an exception if the output can never be delivered. `signaled` is true if a shutdown
         was requested.
         """
         return ()
@@ -118,7 +118,7 @@ class Monitor:
     def started(self) -> None:
         """Handle the start of a run. The supervisor has just become the queue's consumer."""
 
-    def signalled(self) -> None:
+    def signaled(self) -> None:
         """Handle a termination signal. This is called from the signal handler."""
 
     def stopping(self) -> None:

@@ -140,7 +140,7 @@ class Supervisor(ABC):
         With `policy.until_empty`, the loop also ends when the queue is empty. An error that was
         passed to stop() is not raised. The caller must check `self.error`.
         """
-        with self.shutdown.listening(self.monitor.signalled):
+        with self.shutdown.listening(self.monitor.signaled):
             with contextlib.ExitStack() as cleanup:
                 cleanup.callback(self._release_role)
                 try:

@@ -447,6 +447,11 @@ def anonymous_file(name: str) -> int:
         return os.dup(file.fileno())
 
 
+def shared_descriptor_link(descriptor: int) -> str:
+    """Return a path through which another process of this user can open this process's file."""
+    return f"/proc/{os.getpid()}/fd/{descriptor}"
+
+
 def unnamed_file(directory: int) -> int:
     """Create a file without a name in an open directory, and return a descriptor for writing."""
     return os.open(".", os.O_TMPFILE | os.O_WRONLY, 0o600, dir_fd=directory)

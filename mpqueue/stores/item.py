@@ -258,7 +258,7 @@ class StoreItem(Generic[T]):
         """
         self._role._extend(self, seconds)
 
-    def release(self, delay: float = 0, /) -> None:
+    def release(self, delay: float = 0) -> None:
         """Return the item to the queue without counting a delivery attempt.
 
         This undoes the reservation. The item keeps its position, so it is delivered again before

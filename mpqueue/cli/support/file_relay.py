@@ -87,7 +87,7 @@ class FileRelay(OutputRelay):
                 return
         self._unwritten.append(items)
 
-    def take(self, signalled: bool) -> Items:
+    def take(self, signaled: bool) -> Items:
         items, self._written = self._written, []
         if not items and self._write_error is not None:
             raise self._write_error

@@ -112,7 +112,7 @@ class StdoutRelay(OutputRelay):
             self._pending_bytes += output.size
         self._pump()
 
-    def take(self, signalled: bool) -> Items:
+    def take(self, signaled: bool) -> Items:
         # Check first whether the reader has exited. If it has, the steps below are then sure to see
         # everything that it read.
         gone = stdout_pipe.reader_gone()
@@ -132,7 +132,7 @@ class StdoutRelay(OutputRelay):
         if items or not self.pending:
             return items
         now = time.monotonic()
-        if signalled:
+        if signaled:
             self._stop_by = min(self._stop_by, now + STOP_TIMEOUT_S)
         if gone or now >= self._stop_by:
             self._fail(BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE), "stdout"))

@@ -121,7 +121,7 @@ class ServiceMonitor(Monitor):
     def started(self) -> None:
         self._notifier.notify("READY=1")
 
-    def signalled(self) -> None:
+    def signaled(self) -> None:
         watchdog.start()
 
     def stopping(self) -> None:

@@ -372,7 +372,7 @@ MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call 
                                  struct mpq_error *error);
 MPQ_CHECKED mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
                                       struct mpq_error *error);
-/* Sets two flags for this thread's next blocking put, which retries a put that found the queue
+/* Sets two flags for this thread's next put, which retries a put that found the queue
  * full. `repeat` keeps the `full` statistic from counting the put twice. `yields` makes the put
  * leave free space to a larger put that is also waiting (see producer/starvation.c). */
 void mpq_put_set_repeat(bool repeat, bool yields);

@@ -33,7 +33,7 @@ def test_other_items_are_delivered(consume: Any, how: str, batch: int) -> None:
     for _ in range(20):
         for item in consumer.reserve_many(batch) if len(done) < 4 else ():
             if item.seq in (1, 2, 3, 6):
-                item.nack(0) if how == "nack" else item.release(3600)
+                item.nack(0) if how == "nack" else item.release(delay=3600)
             else:
                 item.ack()
                 done.append(item.seq)

@@ -260,9 +260,9 @@ def test_a_release_that_fails_on_a_full_store_does_not_refund_the_attempt() -> N
         queue.put(b"job")
         store.full = True
         with pytest.raises(mpqueue.NoSpace), consumer.reserve(0) as item:
-            item.release(60)
+            item.release(delay=60)
         assert queue.stats().items_nacked == 1
-        assert consumer.reserve(0).attempts == 2
+        assert consumer.take(0).attempts == 2
 
 
 def test_a_move_that_commits_despite_ctrl_c_is_complete(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -229,7 +229,7 @@ static mpq_status unreserve(struct item_object *self, uint64_t delay_ns, uint64_
 
 static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs)
 {
-    static char *names[] = {"", NULL};
+    static char *names[] = {"delay", NULL};
     struct item_object *self = (struct item_object *)object;
     struct mpq_error error;
     PyObject *delay = NULL;
@@ -641,7 +641,7 @@ static PyMethodDef item_methods[] = {
      "Raises:\n"
      "    StaleItem: The item was already settled, or was redelivered after its lease expired."},
     {"release", (PyCFunction)(void (*)(void))item_release_settling, METH_VARARGS | METH_KEYWORDS,
-     "release($self, delay=0, /)\n"
+     "release($self, /, delay=0)\n"
      "--\n\n"
      "Return the item to the queue without counting a delivery attempt.\n\n"
      "This undoes the reservation. The item keeps its position, so it is delivered again before\n"
