@@ -64,7 +64,10 @@ def recovered_end(queue: Queue[Any]) -> int:
 
 
 def untouched_from(queue: Queue[Any]) -> int:
-    """Return a sequence number that is higher than that of every resolved or held item."""
+    """Return a sequence number above that of every resolved item and every held item.
+
+    A held item is an unresolved item that the consumer's ack window has moved past.
+    """
     control = read_control(path := Path(queue.path), read_meta(path)[0])
     if not (control and control.current):
         return queue._counter_stats().next_seq

@@ -134,10 +134,10 @@ class OmissionList:
         return self.is_kept and self._sink._can_fail_back
 
     def predates(self, epoch: int) -> bool:
-        """Return whether the sink has yet to be told of the reboot that began the queue's `epoch`.
+        """Return whether the forwarder last wrote to the sink before the queue's epoch `epoch`.
 
-        That is so if the sink stores such epochs (`records_reboots`), and the forwarder last wrote
-        to it in an earlier epoch. The caller must then call `record_reboot(epoch)`.
+        The caller must then call `record_reboot(epoch)`. The result is always False if the sink
+        does not record reboots (see `records_reboots`).
         """
         return self.records_reboots and self._written < epoch
 

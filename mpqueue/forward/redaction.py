@@ -25,6 +25,7 @@ _OWN_WORDS = (
     "(?i)(database|default|jetstream|mpqueue|nats|password|postgres(ql)?|queue|redis|sentinel"
     "|server|stream|user)"
 )
+_COLON = re.compile("(?i):|%(?:25)*3A")  # A colon, which may be percent-encoded several times.
 
 
 def secrets_in(url: str) -> set[str]:
@@ -44,7 +45,7 @@ def secrets_in(url: str) -> set[str]:
             found.append(user)
     if not re.search("://[^/:]*:[^/]+@|[?&]password=[^&]", url):
         # There is no login password, so a user name may be a percent-encoded USER:PASSWORD.
-        found += [part for user in users for part in re.split("(?i):|%3A", user, maxsplit=1)[1:]]
+        found += [part for user in users for part in _COLON.split(user, maxsplit=1)[1:]]
     found = [each for each in found if unquote(each) not in map(unquote, users)]
     return {form for each in found for form in (each, unquote(each), unquote_plus(each))}
 

@@ -115,8 +115,8 @@ class Baseline(NamedTuple):
     leader: str = ""
     size: int = 0  # The stream's size in bytes.
     size_seq: int = 0  # The stream's last sequence number when `size` was read.
-    # If a check has stopped the forwarder since this baseline was taken, the reason why that check
-    # suspected a loss. Otherwise "".
+    # The reason why a check suspected a loss and stopped the forwarder. It is empty if no check has
+    # done so since this baseline was taken.
     reason: str = ""
     first_seq: int = 0  # The stream's first sequence number.
     # A hash of the leader's server id and of the messages that the leader lists as lost.

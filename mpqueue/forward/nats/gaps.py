@@ -132,9 +132,9 @@ class _Run(NamedTuple):
 
 @dataclass(frozen=True)
 class GapSearch:
-    """The searches of a subject for missing messages during one check of the stream.
+    """Searches a NATS subject for missing messages during one check of the stream.
 
-    The searches read the signs of a loss in `seen`, but never modify them.
+    `seen` holds the evidence of a loss. This class reads that evidence but never modifies it.
     """
 
     messages: Messages

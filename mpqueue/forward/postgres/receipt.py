@@ -131,17 +131,18 @@ def describe_storage(table: bytes, location: bytes) -> str:
     return f"mpq_message has new storage (fingerprint {_native.xxh64(table + files) >> 32:08x})"
 
 
-def is_former_primary(previous: int, receipt: int, same_cluster: bool) -> bool:
+def is_former_primary(previous: int, receipt: int, cluster_timeline: int) -> bool:
     """Return whether the server is an old primary, given the last and the current receipt.
 
     A server is an old primary if it has the same table or cluster as before, but a lower timeline.
-    The timeline is a number that every promotion of a standby increases.
+    The timeline is a number that every promotion of a standby increases. `cluster_timeline` is the
+    timeline that this server's cluster had at the last check, or 0 if that is unknown.
 
     Comparing only the tables would miss some old primaries. Answering a possible loss with --acked
     changes the table's identity on the promoted server, but not on the old primary.
     """
     before, now = Receipt.unpack(previous), Receipt.unpack(receipt)
-    return (same_cluster or now.table == before.table) and 0 < now.timeline < before.timeline
+    return 0 < now.timeline < max(cluster_timeline, before.timeline * (now.table == before.table))
 
 
 def has_new_partition(previous: int, receipt: int) -> bool:

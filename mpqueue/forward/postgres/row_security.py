@@ -29,7 +29,7 @@ MESSAGE_REFUSAL = (
 )
 _EXTRA_ROWS = "(last)", "(omitted)", "(repair)"
 _TRIAL = (
-    "INSERT INTO mpq_source AS old (queue, name, host) VALUES (%s, %s, '') "
+    "INSERT INTO mpq_source AS old (queue, name, host) VALUES (%s, %s, 'test') "
     "ON CONFLICT (queue) DO UPDATE SET host = old.host; ROLLBACK"
 )
 

@@ -257,9 +257,8 @@ class PostgresTables(BaseSink):
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
         self._newest_row: Offset = (0, 0)  # The highest offset in mpq_message at the last check.
         # The JSON object that the forwarder saves for this sink (`Source.notes`). Its key
-        # "postgres" has the system identifier of the cluster that `receipt` describes, because the
-        # receipt has no room for that identifier.
-        self._noted: dict[str, object] = {}
+        # "postgres" has the cluster's system identifier and timeline at the last check.
+        self._noted: dict[str, Any] = {}
 
     @property
     def _notes(self) -> str:
@@ -391,15 +390,16 @@ class PostgresTables(BaseSink):
         checks = self._count_rows, partial(find_incomplete, self._session)
         receipt, changed = renew(self.receipt, identity, listing, last[1], empty, timeline, *checks)
         cluster = self._server.cluster
-        same = bool(cluster) and self._noted.get("postgres") == [cluster]
-        if is_former_primary(self.receipt, receipt, same) and not self._acked(Doubt.FORMER_PRIMARY):
+        noted, known = self._noted.get("postgres", ("", 0))
+        is_former = is_former_primary(self.receipt, receipt, known if noted == cluster != "" else 0)
+        if is_former and not self._acked(Doubt.FORMER_PRIMARY):
             raise SinkUnavailable(
                 f"{self._server.address} is on an earlier timeline than the server that was used "
                 "last, so it may be a former primary whose rows will be discarded. Start the "
                 "promoted server and stop the former primary. To keep using the former primary "
                 "instead, pass --acked resend"
             )
-        self.receipt, self._noted["postgres"] = receipt, [cluster]
+        self.receipt, self._noted["postgres"] = receipt, [cluster, min(timeline, 0xFFFF)]
         return changed
 
     def _rejects_receipt(self, receipt: int) -> bool:

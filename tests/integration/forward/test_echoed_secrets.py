@@ -118,6 +118,7 @@ def postgres_without_role(client: socket.socket) -> None:
     ("url", "echo"),
     [
         ("postgresql://me%3AHunter2@{}/db", postgres_without_role),
+        ("postgresql://me%253AHunter2024@{}/db", postgres_without_role),
         ("postgresql://me%3aHunter2:@{}", postgres_without_role),
         ("postgresql://{}/db?user=me%3AHunter2&sslpassword=other", postgres_without_role),
         ("redis://me%3AHunter2@{}", redis),

@@ -287,6 +287,17 @@ def test_a_partition_that_a_failover_lost_can_be_created_again(
         assert payloads(client) == [b"1", b"2"]
 
 
+def test_the_receipt_of_another_sink_is_not_read_as_a_timeline(postgres: Any) -> None:
+    from mpqueue.forward.postgres.sink import PostgresTables
+
+    source = Source("0" * 32, "spool", "host", None)
+    with closing(PostgresTables(postgres.url, SinkOptions(create=True))) as sink:
+        sink.open(source)
+        sink.last_offset()
+        sink.open(source._replace(receipt=(1 << 96) - 1))
+        assert sink._table_was_replaced((0, 0))
+
+
 def test_the_notes_of_other_sinks_survive_a_run_with_postgres(postgres: Any) -> None:
     pytest.importorskip("nats")
     from mpqueue.forward.nats.consumers import amend, load_baselines

@@ -86,6 +86,18 @@ def test_the_policies_of_a_partition_do_not_apply(
     assert "truncated" in forward_once(url, code=7)
 
 
+def test_the_trial_of_the_policies_satisfies_a_constraint_on_the_host(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    (q, _, client), url = schema, as_tenant(schema)
+    client.execute(
+        f"{ENABLE.format('mpq_source')} CREATE POLICY named ON mpq_source USING (host <> '')"
+    )
+    q.put(b"1")
+    forward_once(url)
+    assert payloads(client) == [b"1"]
+
+
 @pytest.mark.parametrize("name", ["(last)", "(omitted)", "(repair)"])
 def test_a_policy_must_permit_the_extra_rows_of_the_source_table(
     schema: Schema, forward_once: ForwardOnce, capfd: pytest.CaptureFixture[str], name: str

@@ -98,7 +98,7 @@ int options_set(PyObject *dict, struct mpq_options *options, uint32_t *given)
     while (PyDict_Next(dict, &at, &key, &value)) {
         size_t i = 0;
         if (!PyUnicode_Check(key))
-            return FAIL(PyExc_TypeError, "option names must be str");
+            return FAIL(PyExc_TypeError, "an option name must be a str, not %R", key);
         if (PyUnicode_CompareWithASCIIString(key, "backoff_ns") == 0) {
             if (backoff_set(options, value) < 0)
                 return -1;
