@@ -152,5 +152,5 @@ def test_on_loss_must_be_callable(open_queue: OpenQueue, wrong: Any) -> None:
 
 
 def test_option_names_must_be_str(spool: Path) -> None:
-    with mpqueue.Queue(spool) as q, pytest.raises(TypeError, match="option names must be str"):
+    with mpqueue.Queue(spool) as q, pytest.raises(TypeError, match="name must be a str, not"):
         q._set_options({1: 2})  # type: ignore[dict-item]
