@@ -35,7 +35,7 @@ from multiprocessing.connection import Connection, Pipe
 from typing import Any, Literal, NamedTuple
 
 from mpqueue._pool.job import JobTuple
-from mpqueue._util import linux
+from mpqueue._util import linux, readiness
 
 JOB, END, QUIT = b"j", b"e", b"q"
 BATCH_MAX = 256
@@ -187,7 +187,12 @@ class WorkerEnd:
         _exit_if_closed(self.permits.fileno())
         if self.stdout is not None:
             _exit_if_closed(descriptor := self.stdout.fileno())
-            os.write(descriptor, self.delimiter)
+            while True:
+                try:
+                    os.write(descriptor, self.delimiter)
+                    break
+                except BlockingIOError:  # The job has made the pipe non-blocking, and filled it.
+                    readiness.writable(descriptor)
 
     def die_with_supervisor(self) -> None:
         """Call setsid(), and have the kernel kill this process group when the supervisor dies.

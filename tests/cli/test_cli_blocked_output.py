@@ -178,6 +178,18 @@ def test_a_full_socket_truncates_no_output(spool: Path, command: str, job: str) 
     assert (process.returncode, size) == (0, 4_000_000)
 
 
+@pytest.mark.extended
+def test_a_worker_survives_a_job_that_fills_its_nonblocking_stdout(spool: Path) -> None:
+    job = (
+        b"import os; from unittest.mock import DEFAULT, Mock; print('done'); "
+        b"os.write = Mock(wraps=os.write, side_effect=[BlockingIOError] + [DEFAULT] * 9)"
+    )
+    with mpqueue.Queue(spool, max_attempts=1) as queue:
+        queue.put(job)
+    argv = [*MPQUEUE, "work", spool, "builtins:exec", "-j1", "--until-empty"]
+    assert forked.run(argv, capture_output=True, check=True).stdout == b"done\n"
+
+
 @pytest.mark.parametrize("command", ["exec -- cat", "work builtins:print"])
 @pytest.mark.extended
 def test_an_item_is_not_acked_if_its_output_stays_in_a_socket(spool: Path, command: str) -> None:
