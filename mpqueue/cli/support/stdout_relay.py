@@ -47,7 +47,8 @@ _TURN_POLL_S = 0.001
 _PENDING_BYTES = 1 << 20
 _PENDING_OUTPUTS = 1000
 _SOCKET_OUTPUTS = 32
-_FRAME_OVERHEAD = 128  # An upper bound for an item's header, due time and padding, in bytes.
+# The bytes to allow for an item's frame header, due time, padding and `put --header` values.
+_FRAME_OVERHEAD = 1024
 _ORDINARY = "ordinary"
 
 
