@@ -87,13 +87,15 @@ def _is_regular(file: Any) -> bool:
 
 
 def _may_be_nonblocking(file: Any) -> bool:
-    """Return whether `file` is non-blocking or is a socket.
+    """Return whether `file` is non-blocking, is a socket, or is a pipe on stdout.
 
-    Any process that shares a socket can make it non-blocking later.
+    Any process that shares a socket or a pipe can make it non-blocking later, as Node.js does.
     """
-    return _is_plain(file) and (
-        not os.get_blocking(file.fileno()) or stat.S_ISSOCK(os.fstat(file.fileno()).st_mode)
-    )
+    if not _is_plain(file):
+        return False
+    mode = os.fstat(descriptor := file.fileno()).st_mode
+    is_shared = stat.S_ISSOCK(mode) or (descriptor == 1 and stat.S_ISFIFO(mode))
+    return is_shared or not os.get_blocking(descriptor)
 
 
 def _is_output(file: Any) -> bool:

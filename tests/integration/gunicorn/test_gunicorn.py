@@ -105,6 +105,8 @@ class Drain:
         """Start the consumer, first killing the previous one if it is running."""
         self.end()
         with self._out.open("ab") as out:
+            # A kill can leave an incomplete line, after which `get` refuses to append.
+            out.truncate(self._out.read_bytes().rfind(b"\n") + 1)
             self._process = subprocess.Popen(self._arguments, stdout=out)
 
     def end(self) -> None:
