@@ -63,10 +63,12 @@ def watch_resources(frame: FrameType) -> None:
     if (block := blocks.get(line := frame.f_lineno)) is None:
         return
     values = _possible_databases(frame, block) if block.has_databases or block.connections else []
+    # A calling function may have begun a Django transaction, which the block's names do not show.
+    enclosing = late_commit.open_in_django() if block.has_databases else []
     # Compute `has_databases` before the connections that other threads or tasks may be using are
     # removed from `values`. The result is cached for later runs of this block, and by then those
     # threads or tasks may have ended.
-    has_databases = any(map(late_commit.is_database, values))
+    has_databases = any(map(late_commit.is_database, values + enclosing))
     if (files := block.files) is None:
         block.has_databases, block.connections = has_databases, _possible_connections(frame, block)
         files = block.files = _possible_files(frame, block)
@@ -75,6 +77,7 @@ def watch_resources(frame: FrameType) -> None:
     check = None
     if has_databases or block.connections:
         find_at_end = _finder(frame, block.connections)
+        values += enclosing
         check = late_commit.commit_check(values, may_ack=block.may_ack, find_at_end=find_at_end)
     actions = [check] if check else []
     if files:
@@ -230,7 +233,7 @@ def _blocks_in(
     `outer` and `opened` describe the `with` statements around `node`, like the fields of `_Block`.
     """
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-        outer, opened = [], frozenset()
+        outer, opened = late_commit.names_in_decorators(node), frozenset()
     own: list[str] = []
     assigned: set[str] = set()
     if isinstance(node, ast.With | ast.AsyncWith):

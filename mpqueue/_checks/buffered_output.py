@@ -33,11 +33,20 @@ from mpqueue._checks.call_stack import frame_of
 from mpqueue._util import readiness
 
 _METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
-# The standard library's wrappers of a file, as (module, class, attribute with the wrapped object).
+# The calls whose first argument is a file, as in csv.writer(file) and pandas' frame.to_csv(file).
+_FILE_FIRST = frozenset({"writer", "DictWriter", "to_csv", "to_json"})
+# The wrappers of a file, as (module, class, attribute with the wrapped object).
 _WRAPPERS = (
     ("csv", "DictWriter", "writer"),
     ("tempfile", "_TemporaryFileWrapper", "file"),
     ("codecs", "StreamReaderWriter", "stream"),
+)
+_ASYNC_WRAPPERS = (
+    ("aiofiles.threadpool.binary", "AsyncBufferedIOBase", "_file"),
+    ("aiofiles.threadpool.binary", "AsyncBufferedReader", "_file"),
+    ("aiofiles.threadpool.text", "AsyncTextIOWrapper", "_file"),
+    ("anyio", "AsyncFile", "_fp"),
+    ("trio._file_io", "AsyncIOWrapper", "_wrapped"),
 )
 # The name that stands for the destination of a plain print(). No variable can have this name.
 STDOUT = "<stdout>"
@@ -58,7 +67,7 @@ def output_of(call: ast.Call) -> ast.AST | None:
         target = getattr(call.func, "value", None)
     elif name == "dump":  # As in json.dump(value, file).
         target = call.args[1] if len(call.args) > 1 else options.get("fp", options.get("file"))
-    elif name in ("writer", "DictWriter") and call.args:  # As in csv.writer(file).
+    elif name in _FILE_FIRST and call.args:
         target = call.args[0]
     elif name == "print" and isinstance(call.func, ast.Name):
         flushes = getattr(options.get("flush"), "value", None) is True
@@ -96,6 +105,12 @@ def _file_of(value: Any) -> Any:
     for module, kind, attribute in _WRAPPERS:
         if type(value) is getattr(sys.modules.get(module), kind, None):
             return _file_of(vars(value).get(attribute))
+    for module, kind, attribute in _ASYNC_WRAPPERS:
+        if type(value) is getattr(sys.modules.get(module), kind, None):
+            # Ignore an unseekable file, such as a pipe. Flushing it could block the event loop, and
+            # deadlock if the pipe's reader is a task in that loop.
+            file = _file_of(vars(value).get(attribute))
+            return file if file and (file.closed or file.seekable()) else None
     if type(value) is _csv.Writer:
         # A CSV writer has no attribute for its file. It does hold the file's bound write() method,
         # so find the file through that method.

@@ -137,7 +137,7 @@ def _to_thread_is_submitting() -> bool:
     )
 
 
-def discards_result(depth: int) -> bool:
+def runs_canceled_call(depth: int) -> bool:
     """Return whether this thread is running an executor call whose asyncio future was canceled.
 
     For example, after `wait_for(to_thread(q.get), 1)` times out, get() keeps running, but nothing

@@ -7,7 +7,7 @@ transaction is already open, because psycopg then creates only a savepoint.
 
 `block_resources` and `task_resources` find the connections that the work uses. The ack is refused
 if one of them has uncommitted writes when the work ends. SQLite and PostgreSQL are supported,
-directly or through SQLAlchemy or Django.
+directly or through SQLAlchemy, Django or peewee.
 
 If other threads or tasks may share a psycopg connection, its open transaction could be theirs. The
 ack then waits briefly, and is allowed if that transaction is committed in the meantime.
@@ -46,7 +46,8 @@ _POSTGRES = *_PSYCOPG, "psycopg2.extensions.connection"
 _ENGINE_CONNECTION = ("sqlalchemy.engine.Connection",)
 _SESSION = ("sqlalchemy.orm.Session",)
 _CURSORS = "sqlite3.Cursor", "psycopg.Cursor", "psycopg2.extensions.cursor"
-_DATABASES = _SQLITE + _POSTGRES + _ENGINE_CONNECTION + _SESSION
+_PEEWEE = "peewee.Database", "peewee.DatabaseProxy"
+_DATABASES = _SQLITE + _POSTGRES + _ENGINE_CONNECTION + _SESSION + _PEEWEE
 
 
 def connections_in(node: ast.AST) -> list[ast.AST]:
@@ -63,14 +64,30 @@ def names_in(entry: ast.withitem) -> list[str]:
     nodes = [entry.context_expr, entry.optional_vars]
     if isinstance(call := entry.context_expr, ast.Call):
         nodes.append(call.func)
-        if source.called_name(call) in ("begin", "transaction"):
+        if source.called_name(call) in ("atomic", "begin", "transaction"):
             nodes.append(getattr(call.func, "value", None))
     return [name for name in map(source.dotted_name, nodes) if name]
+
+
+def names_in_decorators(node: ast.AST) -> list[str]:
+    """Return the dotted names in a function's `atomic` decorators, in the form of names_in().
+
+    `@transaction.atomic` has the same effect as a `with` statement around the function's body.
+    """
+    names = [names_in(ast.withitem(each)) for each in getattr(node, "decorator_list", ())]
+    return [name for each in names if any(x.endswith("atomic") for x in each) for name in each]
 
 
 def is_database(value: object) -> bool:
     """Return whether `value` is a connection, a session or Django's `atomic` function."""
     return value is _django_atomic() or _is_instance(value, _DATABASES)
+
+
+def open_in_django() -> list[object]:
+    """Return a list with Django's `atomic` if this thread is in an atomic block, or else []."""
+    atomic, settings = _django_atomic(), loaded("django.conf.settings")
+    is_ready = getattr(settings, "configured", False) is True
+    return [atomic] if is_ready and _databases_of(atomic) else []
 
 
 def is_sequential() -> bool:
@@ -87,7 +104,14 @@ def unshared(values: Iterable[object]) -> list[object]:
         return []
     if threading.active_count() == 1:
         return list(values)
-    return [x for x in values if _is_open_sqlite(x) and sqlite_state.is_confined(x)]
+    return list(filter(_is_confined, values))
+
+
+def _is_confined(value: object) -> bool:
+    """Return whether only the calling thread can use the connection that `value` stands for."""
+    if _is_instance(value, _PEEWEE):
+        return bool(getattr(getattr(value, "obj", value), "thread_safe", False))
+    return value is _django_atomic() or (_is_open_sqlite(value) and sqlite_state.is_confined(value))
 
 
 def job_connections(connections: Iterable[object]) -> list[object]:
@@ -216,7 +240,7 @@ def _keeps_writes(
     if _is_instance(database, _PSYCOPG) and id(database) not in exempt:
         if not (transaction := postgres_state.writing_transaction(database)):
             return False
-        for _ in _pauses(run_tasks, may_sleep=True):
+        for _ in pauses(run_tasks, may_sleep=True):
             if (committed := postgres_state.outcome(database, transaction)) is not None:
                 return not committed
         return True
@@ -224,11 +248,11 @@ def _keeps_writes(
         return False
     # SQLite does not reveal whether a transaction ended in a commit or a rollback, so do not wait
     # for other threads. Wait only for the asyncio tasks of a pool's worker, which `run_tasks` runs.
-    pauses = _pauses(run_tasks, may_sleep=False) if _is_instance(database, _SQLITE) else ()
-    return all(_has_writes(database, changes, exempt) for _ in pauses)
+    waits = pauses(run_tasks, may_sleep=False) if _is_instance(database, _SQLITE) else ()
+    return all(_has_writes(database, changes, exempt) for _ in waits)
 
 
-def _pauses(run_tasks: RunTasks | None, may_sleep: bool) -> Iterator[None]:
+def pauses(run_tasks: RunTasks | None, may_sleep: bool) -> Iterator[None]:
     """Yield repeatedly, and pause before each yield so that other code can end its transaction.
 
     A pause runs the other tasks with `run_tasks`. If there are no such tasks and `may_sleep` is
@@ -269,9 +293,12 @@ def _databases_of(value: object) -> list[Any]:
     """Return the connections or sessions that `value` stands for in a `with` statement.
 
     A connection or session stands for itself. Django's `atomic` stands for the Django connections
-    that are in an atomic block. For any other value, the result is empty.
+    that are in an atomic block. A peewee database stands for its connection while a transaction is
+    open. For any other value, the result is empty.
     """
-    if value is _django_atomic():
+    if callable(value) and value is _django_atomic():
+        if loaded("django.VERSION") < (4, 1):  # Older versions lack `initialized_only`.
+            return []
         wrappers = sys.modules["django.db"].connections.all(initialized_only=True)
         # Ignore the atomic blocks of Django's TestCase, which runs each test in a transaction that
         # is never meant to be committed.
@@ -280,6 +307,10 @@ def _databases_of(value: object) -> list[Any]:
             for each in wrappers
             if any(not getattr(block, "_from_testcase", False) for block in each.atomic_blocks)
         ]
+    if _is_instance(value, _PEEWEE):
+        database: Any = getattr(value, "obj", value)  # `obj` is None in an uninitialized proxy.
+        connection = database and database.in_transaction() and database.connection()
+        return [connection] if connection_of(connection) else []
     return [value] if _is_instance(value, _DATABASES) else []
 
 
@@ -353,9 +384,9 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
     if id(database) in exempt:
         return False
     if _is_instance(database, _SESSION):
-        if database.new or database.deleted or any(map(database.is_modified, database.dirty)):
+        if has_unflushed_changes(database):
             return True
-        return any(_has_writes(each, None, exempt) for each in _connections_of_session(database))
+        return any(_has_writes(each, None, exempt) for each in connections_of_session(database))
     if _is_instance(database, _ENGINE_CONNECTION):
         driver = database.in_transaction() and database.connection.dbapi_connection
         return _has_writes(driver, earlier_changes, exempt)
@@ -366,6 +397,11 @@ def _has_writes(database: Any, earlier_changes: int | None, exempt: Container[in
             ):
                 return _writes_to_file(database)
     return is_postgres(database) and _has_postgres_writes(database)
+
+
+def has_unflushed_changes(session: Any) -> bool:
+    """Return whether a SQLAlchemy session has changes that it has not sent to the database yet."""
+    return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))
 
 
 def is_writing(connection: Any) -> bool:
@@ -399,7 +435,7 @@ def _has_postgres_writes(connection: Any) -> bool:
     return postgres_state.has_psycopg2_writes(connection)
 
 
-def _connections_of_session(session: Any) -> set[Any]:
+def connections_of_session(session: Any) -> set[Any]:
     """Return the connections that a SQLAlchemy session is using.
 
     SQLAlchemy has no public list of them. Session.connection() is unsuitable, because it connects

@@ -137,7 +137,8 @@ def _loops_in(node: ast.AST) -> Iterator[ast.AST]:
 def _entered_in(function: ast.AST) -> set[str]:
     blocks = (x for x in ast.walk(function) if isinstance(x, ast.With) and _task_queues(x))
     entries = (entry for block in blocks for entry in block.items)
-    return {name for entry in entries for name in late_commit.names_in(entry)}
+    names = {name for entry in entries for name in late_commit.names_in(entry)}
+    return names.union(late_commit.names_in_decorators(function))
 
 
 def _task_queues(node: ast.AST) -> set[str]:

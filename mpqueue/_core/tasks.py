@@ -156,9 +156,9 @@ class Tasks(FastTasks):
         try:
             self._close_consumer()
             self.warn_unacked()
-        except (AttributeError, TypeError):
-            # After gc.freeze(), an exiting interpreter can set the modules' globals to None before
-            # it frees this object. warn_at_exit() has already reported the unacked items.
+        except (AttributeError, RuntimeError, TypeError):
+            # An exiting interpreter may have cleared the modules' globals or gevent's thread-local
+            # data before it frees this object. warn_at_exit() has already reported unacked items.
             if not is_finalizing():
                 raise
 
@@ -252,7 +252,7 @@ class Tasks(FastTasks):
             item = None if self._count or self.kept.by_seq else self.consumer.reserve(0)
             if item is None:
                 item = self._reserve(queue, timeout)
-                if call_stack.discards_result(2):  # `await to_thread(q.get)` was canceled.
+                if call_stack.runs_canceled_call(2):  # As in a canceled `to_thread(q.get)`.
                     raise Empty(f"{self._path}: the task that called get() was canceled")
             value = item.value
         except BaseException as error:

@@ -62,7 +62,7 @@ Kind = Literal[
     "rejected",
     "undecodable",
     "missing_key",
-    "broken_connection",  # The job needs a new worker, because a database connection is unusable.
+    "broken_connection",  # The job needs a new worker, because a connection or executor is broken.
     "unwritable",  # The pool must stop, because a file that later jobs also use cannot be written.
     # A put that the job has made is waiting for space in the queue. In this report, `position` is
     # not a position in the batch, but a counter that increases whenever an item enters or leaves

@@ -324,6 +324,7 @@ async def _wait_with_tasks(result: object, shared_loop: bool) -> object:
             generators.add(generator)
         hooks.firstiter(generator)
 
+    job.enter_context()
     _job_tasks.set(tasks)
     sys.set_asyncgen_hooks(firstiter=start_generator)
     loop.set_task_factory(create_task)

@@ -2,7 +2,8 @@
 
 A web framework resets its connections after each request, but nothing does so after a job. A
 discarded SQLAlchemy session holds its locks until it is garbage collected. A session or psycopg
-connection that jobs share refuses all work after a disconnect or an aborted transaction.
+connection that jobs share refuses all work after a disconnect or an aborted transaction. So does a
+shared `ProcessPoolExecutor` after one of its processes has been killed.
 
 The worker cannot safely roll back a connection, which may belong to another thread or event loop.
 The pool replaces the worker instead, in two cases:
@@ -21,13 +22,16 @@ import gc
 import sys
 import weakref
 from collections.abc import Callable
+from concurrent.futures import BrokenExecutor
 from contextlib import suppress
 from typing import Any
 
 from mpqueue._checks import late_commit, resources
-from mpqueue._util.loaded import loaded, loaded_classes
+from mpqueue._pool.sqlalchemy_sessions import JobSessions, open_sessions
+from mpqueue._util.loaded import loaded_classes
+from mpqueue.exceptions import UnsettledItem
 
-_ERRORS = "psycopg.Error", "psycopg2.Error", "sqlalchemy.exc.SQLAlchemyError"
+_ERRORS = "psycopg.Error", "psycopg2.Error", "duckdb.Error", "sqlalchemy.exc.SQLAlchemyError"
 # PostgreSQL's error code (SQLSTATE) for a statement in a transaction that has already failed.
 _IN_FAILED_TRANSACTION = "25P02"
 # The error messages for a closed connection. psycopg and psycopg2 have no error code or exception
@@ -38,6 +42,11 @@ _CLOSED = (
     "connection already closed",
     "cursor already closed",
 )
+# DuckDB's error messages for a transaction that an earlier job has not ended.
+_DUCKDB_UNFINISHED = (
+    "TransactionContext Error: Current transaction is aborted",
+    "TransactionContext Error: cannot start a transaction within a transaction",
+)
 
 # The SQLAlchemy sessions that were still in a transaction after gc.collect(), and so are presumably
 # shared by jobs.
@@ -45,12 +54,16 @@ _kept_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def was_unusable(error: BaseException) -> bool:
-    """Return whether a job failed on a database connection or session that was already unusable."""
+    """Return whether a job failed on a connection, session or executor that remains unusable."""
     first = _first_database_error(error, set())
     return (
-        isinstance(first, loaded_classes("sqlalchemy.exc.PendingRollbackError"))
+        # Only submit() raises with this message, when the executor is already broken. A future that
+        # was pending when the executor broke fails with a different message.
+        (issubclass(type(error), BrokenExecutor) and "not usable anymore" in str(error))
+        or isinstance(first, loaded_classes("sqlalchemy.exc.PendingRollbackError"))
         or getattr(first, "sqlstate", getattr(first, "pgcode", None)) == _IN_FAILED_TRANSACTION
         or str(first) in _CLOSED
+        or str(first).startswith(_DUCKDB_UNFINISHED)
     )
 
 
@@ -84,6 +97,7 @@ class HandlerConnections:
         # The id() of each connection that was checked in every successful job, or None before the
         # first one. Only these connections are known to have no uncommitted writes of acked jobs.
         self._always_checked: set[int] | None = None
+        self._sessions = JobSessions()
 
     def begin_job(self) -> Callable[[], None] | None:
         """Return a function to call after the job, which raises if the job left uncommitted writes.
@@ -107,12 +121,22 @@ class HandlerConnections:
         check = late_commit.commit_check(find(), find_at_end=find, run_tasks=self._run_tasks)
         return finish
 
+    def refuse_session_writes(self) -> None:
+        """Raise UnsettledItem if a job has left uncommitted writes in SQLAlchemy."""
+        if not self._sessions.may_ack(self._run_tasks):
+            raise UnsettledItem(
+                "the job ended while a SQLAlchemy session or connection had uncommitted changes, "
+                "so an ack could lose the work; call commit() or rollback() before the job returns"
+            )
+
     def has_open_writes(self) -> bool:
         """Return whether a failed job has left a write transaction that is safe to roll back.
 
         A connection is ignored unless it was checked for uncommitted writes after every successful
         job. Its transaction could otherwise also contain the writes of acked jobs.
         """
+        if self._sessions.must_roll_back():
+            return True
         # Return False if examining a connection raises. The transaction of a broken connection has
         # already been rolled back.
         with suppress(Exception):
@@ -146,15 +170,6 @@ def free_discarded_sessions() -> None:
     The caller must first drop the job's exception, because its traceback can keep a session alive.
     """
     # Garbage collection is slow, so skip it if every open session has survived an earlier one.
-    if any(session not in _kept_sessions for session in _open_sessions()):
+    if any(session not in _kept_sessions for session in open_sessions()):
         gc.collect()
-        _kept_sessions.update(_open_sessions())
-
-
-def _open_sessions() -> list[Any]:
-    """Return the SQLAlchemy sessions that are in a transaction."""
-    # SQLAlchemy has no public list of its sessions. Before version 1.4, it lacks in_transaction().
-    registry = loaded("sqlalchemy.orm.session._sessions")
-    # valuerefs() makes a copy, so other threads can create sessions in the meantime.
-    sessions = [reference() for reference in registry.valuerefs()] if registry else []
-    return [each for each in sessions if hasattr(each, "in_transaction") and each.in_transaction()]
+        _kept_sessions.update(open_sessions())

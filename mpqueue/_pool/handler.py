@@ -196,6 +196,7 @@ def _run_jobs(
                     end.send(Report("undecodable", position, cause, cause))
                 continue
         job.running, report = fields, None
+        job.enter_context()
         if job_file:
             job_file.update()
         job.deadline = time.monotonic() + application.timeout
@@ -221,6 +222,7 @@ def _run_jobs(
                 subprocesses.wait_for_discarded(earlier_processes)
             if stray_errors.errors:
                 raise stray_errors.errors[0]
+            databases.refuse_session_writes()
             uncommitted.refuse_uncommitted(before)
             if files.compressed_path != reported:
                 reported = files.compressed_path

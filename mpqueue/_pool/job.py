@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextvars import ContextVar
 from dataclasses import dataclass
 
 from mpqueue.exceptions import Retry
@@ -15,6 +16,19 @@ JobTuple = tuple[bytes, int, str, int, dict[str, str], float]
 running: JobTuple | None = None
 # The monotonic time at which the running job exceeds the pool's timeout.
 deadline = math.inf
+# The job to which the calling code belongs. A job's asyncio tasks inherit this variable, whereas
+# older tasks, greenlets and other threads do not.
+_owner: ContextVar[JobTuple | None] = ContextVar("job", default=None)
+
+
+def enter_context() -> None:
+    """Mark the calling thread or task, and any tasks it creates, as part of the running job."""
+    _owner.set(running)
+
+
+def is_caller() -> bool:
+    """Return whether the calling code is part of the running job. See enter_context()."""
+    return running is not None and _owner.get() is running
 
 
 class NeedsRestart(Retry):

@@ -303,8 +303,9 @@ class Scheduler(Supervisor):
             self.deliveries.release([item])
             worker.tasks_left = -math.inf
             self.monitor.report(
-                f"replacing worker {worker.pid}, because a failed job left a database connection "
-                "or session unusable; to avoid this, roll back or reconnect when a job fails"
+                f"replacing worker {worker.pid}, because a failed job left a database connection, "
+                "a session or an executor unusable; to avoid this, roll back, reconnect or create "
+                "a new executor when a job fails"
             )
         elif report.kind == "signaled":
             # Release the item although the handler returned. The shutdown signal may have reached a

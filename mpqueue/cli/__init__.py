@@ -56,13 +56,13 @@ def _dispatch(words: list[str]) -> int:
     # the subcommand's.
     parser.subcommands[args.subcommand].check(args, rest)
     secret = "prints_decrypted" in args and args.key_file and not args.allow_plaintext
-    if not (secret and (reader := stdout_pipe.Reader()).is_pipe):
+    if not (secret and (reader := stdout_pipe.Reader()).exists):
         return int(args.run(args))
     pipe_format.announce_decrypted(reader.descriptor)
     # announce_decrypted() took a lock on the pipe. While the lock is held, a `put` or `import` that
     # reads the pipe refuses to store the output unencrypted. Exiting would release the lock, so
     # wait until the output has been read, unless a signal stopped the command (code 128 or more).
-    if (code := int(args.run(args))) < 128:
+    if (code := int(args.run(args))) < 128 and reader.is_pipe:
         sys.stdout.flush()
         reader.wait(
             "this command must keep running to tell the reader that the output is decrypted"

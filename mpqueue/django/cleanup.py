@@ -44,6 +44,19 @@ def require_committed() -> None:
             )
 
 
+def run_commit_callbacks() -> None:
+    """Run the `on_commit()` callbacks of a task that has committed with autocommit turned off.
+
+    Django runs those callbacks only when autocommit is turned on again. Call `require_committed()`
+    first.
+    """
+    for connection in _open_connections():
+        committed = connection.run_commit_hooks_on_set_autocommit_on
+        if committed and connection.run_on_commit and not connection.in_atomic_block:
+            connection.commit()  # A later query may have begun a read-only transaction.
+            connection.set_autocommit(True)
+
+
 def roll_back(*, close: bool) -> None:
     """Roll back every open transaction. If `close` is true, also close the connections.
 

@@ -147,6 +147,7 @@ def _call(result: TaskResult) -> None:
         value = result.task.func(*context, *result.args, **result.kwargs)
         value = completion.finish(value, async_to_sync(_await), shared_loop=False)
         cleanup.require_committed()
+        cleanup.run_commit_callbacks()
     except BaseException as error:
         if isinstance(completion.unwrap_request(error), Retry):
             _finish(sender, result, TaskResultStatus.READY)

@@ -414,7 +414,7 @@ class Reconciler:
         lost, watches = found.review_watches(self.ledger)
         if lost or found.forgotten or found.gaps or found.position != self.ledger.sink:
             # Save the count, because the next connection may never succeed.
-            missing = found.count_missing(self.ledger, self._possibly_sent)
+            missing = found.count_missing(self.ledger, self._possibly_sent) + found.forgotten
             file.save(file.state._replace(missing=missing))
             raise SinkUnavailable(_MOVED)
         # The probe has reconnected, possibly to a server that does not yet store the epoch of the

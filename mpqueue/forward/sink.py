@@ -455,9 +455,8 @@ def open_sink(
     if (plugin := load_plugin(GROUP, scheme)) is not None:
         return plugin(url, options)  # type: ignore[no-any-return]
     known = ", ".join(_MODULES)
-    # Do not show the scheme if the URL looks like USER:PASSWORD@HOST, because the "scheme" is then
-    # the user name.
-    shown = "of this URL" if re.match("[^:]*:(?!//).*@", url, re.DOTALL) else repr(scheme)
+    # Hide the scheme if the URL contains @. In USER:PASSWORD@HOST, the "scheme" is the user name.
+    shown = "of this URL" if "@" in url else repr(scheme)
     raise ValueError(
         f"no sink has the scheme {shown}; use one of {known}, or install a {GROUP} plugin"
     )

@@ -16,7 +16,7 @@ from typing import Any
 
 from mpqueue._util.extras import library
 from mpqueue._util.paths import absolute
-from mpqueue.exceptions import QueueRemoved
+from mpqueue.exceptions import MpqueueError, QueueRemoved
 from mpqueue.stores.base import (
     CorruptionGuard,
     Op,
@@ -40,6 +40,24 @@ _WRITE_BUFFER = 4 << 20
 _WORKING_SPACE = 4 * _WRITE_BUFFER
 _COMPACTION_MAX = 2 << 30  # RocksDB keeps an automatic compaction below about this size.
 _RUNNING_JOBS = ("rocksdb.num-running-compactions", "rocksdb.num-running-flushes")
+
+_threads_owner: int | None = None  # The process in which RocksDB started its background threads.
+
+
+def _claim_threads(path: str) -> None:
+    """Raise MpqueueError if RocksDB's background threads were started before a fork.
+
+    All databases of a process share those threads. A forked child does not inherit them, but
+    RocksDB would wait for them forever.
+    """
+    global _threads_owner
+    if _threads_owner not in (None, os.getpid()):
+        raise MpqueueError(
+            f"{path}: cannot open a RocksdbStore in this process, because it was forked after "
+            "another RocksdbStore had been opened, and RocksDB does not survive a fork; open the "
+            "first store after the fork, use the 'spawn' start method, or use another kind of store"
+        )
+    _threads_owner = os.getpid()
 
 
 def _is_corruption(error: Exception) -> bool:
@@ -76,6 +94,7 @@ class RocksdbStore:
     Raises:
         FormatError: The database is corrupt.
         ImportError: The ``rocksdb`` extra is not installed.
+        MpqueueError: This process was forked after a `RocksdbStore` had been opened.
         NotAQueue: The directory contains other files or another database. Nothing was changed.
         NoSpace: The disk is too full to open the store.
         OSError: A system call failed, for example for lack of permission.
@@ -86,6 +105,7 @@ class RocksdbStore:
         self._rocks: Any = library("rocksdict", "rocksdb", "RocksdbStore")
         # Resolve symbolic links, so that every path to this database uses the same lock file.
         self.path = os.path.realpath(absolute(path))
+        _claim_threads(self.path)
         self._guard = CorruptionGuard(self.path, _is_corruption)
         rocks, directory = self._rocks, self.path
         options = rocks.Options(raw_mode=True)

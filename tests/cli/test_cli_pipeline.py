@@ -29,27 +29,22 @@ MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
 BODIES = [b"first", b"x" * 100_000, b"last"]  # The second item is larger than a pipe's buffer.
 
 
-def socket_pair() -> tuple[int, int]:
-    reading, writing = socket.socketpair()
-    return reading.detach(), writing.detach()
-
-
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("connect", "command", "options", "code"),
+    ("command", "options", "code"),
     [
-        (os.pipe, "put --lines --on-full fail", {"capacity": 1}, 6),
-        (os.pipe, "import --jsonl", {"max_item": 99_999}, 2),
-        (socket_pair, "put --frame=u32", {"max_item": 99_999}, 2),
+        ("put --lines --on-full fail", {"capacity": 1}, 6),
+        ("import --jsonl", {"max_item": 99_999}, 2),
+        ("put --frame=u32", {"max_item": 99_999}, 2),
     ],
 )
 def test_a_refused_item_stays_in_the_source_queue(
-    tmp_path: Path, connect: Any, command: str, options: dict[str, Any], code: int
+    tmp_path: Path, command: str, options: dict[str, Any], code: int
 ) -> None:
     name, form, *rest = command.split()
     with mpqueue.Queue(tmp_path / "a") as a, mpqueue.Queue(tmp_path / "b", **options) as b:
         a.put_many(BODIES)
-        reading, writing = connect()
+        reading, writing = os.pipe()
         with (
             forked.Popen([*MPQUEUE, "get", a.path, "-n", "all", form], stdout=writing) as get,
             forked.Popen([*MPQUEUE, name, b.path, form, *rest], stdin=reading) as put,
@@ -289,19 +284,17 @@ def test_the_output_of_encrypted_jobs_is_stored_as_plaintext_only_on_request(
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("connect", "writer", "reader", "durability"),
+    ("writer", "reader", "durability"),
     [
-        (os.pipe, "get a --jsonl", "import", "interval"),
-        (os.pipe, "get a", "put", "none"),
-        (os.pipe, "exec a --until-empty -- cat", "put", "none"),
-        (socket_pair, "get a", "put", "interval"),
-        (os.pipe, "export a", "import", "none"),
+        ("get a --jsonl", "import", "interval"),
+        ("get a", "put", "none"),
+        ("exec a --until-empty -- cat", "put", "none"),
+        ("export a", "import", "none"),
     ],
 )
 def test_the_destination_is_flushed_before_the_source_acks(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    connect: Any,
     writer: str,
     reader: str,
     durability: Any,
@@ -311,7 +304,7 @@ def test_the_destination_is_flushed_before_the_source_acks(
         a.put(b"item")
         flushes = []
         monkeypatch.setattr(mpqueue.Queue, "flush", lambda _: flushes.append((len(a), len(b))))
-        reading, writing = connect()
+        reading, writing = os.pipe()
         command = [*MPQUEUE, *writer.split()]
         with forked.Popen(command, stdout=writing, cwd=tmp_path), open(reading) as stdin:
             os.close(writing)

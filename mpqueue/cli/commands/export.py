@@ -115,7 +115,7 @@ def run(args: argparse.Namespace) -> int:
         # u32 frames have no field for the codec. If stdout is a pipe, use `pipe_format` to announce
         # the codec's name to a `put` or `import` at the other end.
         name, pipe = without_encryption(codec), stdout_pipe.Reader()
-        if pipe.is_pipe:
+        if pipe.exists:
             pipe_format.announce(pipe.descriptor, pipe_format.EXPORT)
             if args.format == "u32" and name != "bytes":
                 pipe_format.announce_codec(pipe.descriptor, name)

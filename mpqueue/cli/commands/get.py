@@ -215,7 +215,7 @@ class _ItemWriter:
         self._encode = framing.encoder(form, locate, **fields)
         self._reader = stdout_pipe.Reader()
         self._lock = pipe_sharing.WriteLock(self._reader.descriptor, output.report)
-        if self._reader.is_pipe:
+        if self._reader.exists:
             pipe_format.announce(self._reader.descriptor, form)
             pipe_format.announce_source(self._reader.descriptor, consumer.queue.uuid)
             if fields:

@@ -20,6 +20,8 @@ Locks at other offsets carry further announcements:
 - `put` and `import` announce their queue; see announce_destination().
 - `put` and `import` announce that a job's output is invalid; see announce_rejection().
 - `put` and `import` announce that they have only part of an item; see announce_incomplete().
+
+If the two commands are connected by a socket, the reader refuses the input; see `socket_pipeline`.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ import zlib
 from collections.abc import Iterable
 
 from mpqueue._util import linux
+from mpqueue.cli.support import socket_pipeline
 from mpqueue.cli.support.exit_codes import UsageError
 
 AMBIGUOUS = "ambiguous"
@@ -92,6 +95,7 @@ _DESTINATIONS = _SINGLE_JOBS + _JOBS_LENGTH
 
 def announce(descriptor: int, form: str) -> None:
     """Announce that this process writes the format `form` to a pipe, until it exits."""
+    socket_pipeline.announce_writer(descriptor)
     _lock(descriptor, _FIRST + _FORMATS.index(form) * _PIDS + os.getpid())
 
 
@@ -177,6 +181,7 @@ def is_stalled(descriptor: int, uuid: str, progress: int) -> bool:
 
 def announce_decrypted(descriptor: int) -> None:
     """Announce that this process writes items that must not be stored as plaintext."""
+    socket_pipeline.announce_writer(descriptor)
     _lock(descriptor, _DECRYPTED + os.getpid())
 
 

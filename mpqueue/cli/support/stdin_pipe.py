@@ -17,7 +17,7 @@ from typing import Any
 import mpqueue
 from mpqueue._util import linux, progress, readiness
 from mpqueue._util.plural import count
-from mpqueue.cli.support import pipe_format, pipe_sharing
+from mpqueue.cli.support import pipe_format, pipe_sharing, socket_pipeline
 from mpqueue.cli.support.exit_codes import Terminated, UsageError
 from mpqueue.cli.support.output import attribute_errors_to, report
 
@@ -41,8 +41,8 @@ def flush_before_ack(descriptor: int | None, queue: mpqueue.Queue[Any]) -> None:
     In `get A | put B`, the next read makes `get` ack in A the items that were just put into B.
     Unless B is flushed first, a power cut could remove those items from both queues.
 
-    The writer of a Unix socket cannot be identified, so it is assumed to ack. The writer of a
-    network socket does not wait for this process to read, so a flush would not protect its items.
+    The writer of a Unix socket can tell when its data has been read, so it is assumed to ack. The
+    writer of a network socket cannot, so a flush would not protect its items.
     """
     if descriptor is None:
         return
@@ -62,12 +62,14 @@ def codec_options(descriptor: int) -> dict[str, str]:
     """Wait for input on a pipe of u32 frames, and return the writer's codec as a queue option.
 
     The result is `{"codec": name}`, or `{}` if the writer has not named a codec (see `pipe_format`)
-    or the descriptor is not a pipe.
+    or the descriptor is not a pipe. Raise UsageError if the descriptor is a socket to which another
+    mpqueue command writes.
     """
-    if not stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+    if not is_stream(descriptor):
         return {}
     pipe_format.announce_reader(descriptor, "u32")
     readiness.readable(descriptor)
+    socket_pipeline.refuse_writer(descriptor)  # Do not create a queue with the wrong codec.
     return {"codec": name} if (name := pipe_format.announced_codec(descriptor)) else {}
 
 
@@ -83,7 +85,8 @@ def chunks(
 
     Raises:
         UsageError: Another process has read a chunk in the meantime, or `mpqueue get` writes a
-            different format to the pipe, or the output of `get`, `exec` or `work` is truncated.
+            different format to the pipe, or the output of `get`, `exec` or `work` is truncated, or
+            another mpqueue command writes to the socket.
     """
     with attribute_errors_to("stdin"), contextlib.ExitStack() as stack:
         mode = os.fstat(descriptor).st_mode
@@ -141,6 +144,7 @@ def chunks(
             # Record whether `get` wrote the current item. Another program may write to the same
             # pipe after `get` exits.
             from_get = (from_get and incomplete() > 0) or pipe_format.carries_items(descriptor)
+            socket_pipeline.refuse_writer(descriptor)
             pipe_format.check(descriptor, form)
             has_ending = has_ending or bool(ending and ending in data)
             yield data[len(kept) :]

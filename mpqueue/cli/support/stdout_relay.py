@@ -14,7 +14,7 @@ job with output in the pipe then fails. When one of those jobs is retried, its o
 so that a second rejection identifies the job. If the reader exits without reporting invalid input,
 no job fails.
 
-A non-blocking socket is treated like a pipe whose reader is an ordinary program.
+A socket is treated like a pipe whose reader is an ordinary program.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _socket
 import argparse
 import contextlib
 import os
@@ -10,7 +9,7 @@ import os
 from mpqueue._pool.monitor import Monitor, OutputRelay
 from mpqueue._pool.policy import ATTEMPTS
 from mpqueue._pool.summary import Summary
-from mpqueue.cli.support import arguments, output, stdout_pipe
+from mpqueue.cli.support import arguments, output, socket_pipeline, stdout_pipe
 from mpqueue.cli.support.file_relay import FileRelay
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.stdout_relay import StdoutRelay
@@ -90,8 +89,7 @@ def _needs_relay(descriptor: int) -> bool:
         return False
     # Node.js and ksh build pipelines from Unix stream sockets, so treat those like pipes. A network
     # socket cannot show whether its data was read, and relaying would split a datagram.
-    with contextlib.closing(_socket.socket(fileno=os.dup(descriptor))) as stream:
-        return (stream.family, stream.type) == (_socket.AF_UNIX, _socket.SOCK_STREAM)
+    return socket_pipeline.is_unix_stream(descriptor)
 
 
 class ServiceMonitor(Monitor):

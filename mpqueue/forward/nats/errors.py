@@ -23,6 +23,7 @@ _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for 
 _NO_JETSTREAM = (10039, 10076)  # JetStream is disabled for the account or for the server.
 NO_STREAM = 10059
 WRONG_LAST_SEQUENCE = 10071
+INVALID_ROLLUP = 10111
 FORBIDDEN = "permissions violation"
 NO_LEADER = (
     "JetStream has no leader; check that a majority of the cluster's servers are running and have "

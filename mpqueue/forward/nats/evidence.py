@@ -313,7 +313,11 @@ def list_warnings(seen: Evidence, stream: str, has_gaps: bool) -> Iterator[str]:
     verdict, reason = classify(seen)
     resends_all = has_gaps and (seen.drained or not any(seen.confirmed))
     if verdict is Verdict.UNVERIFIED and not resends_all:
+        # A resend resumes after the subject's newest message. It starts over if readers have
+        # removed all messages, because nothing else proves which items the stream has stored.
+        is_resending = seen.receipt < 0 and any(seen.confirmed)
+        outcome = "a resend may repeat them" if is_resending else "they will not be resent"
         yield (
             f"cannot verify that the messages removed from the stream {stream} were processed, "
-            f"because {reason}; they will not be resent"
+            f"because {reason}; {outcome}"
         )

@@ -29,15 +29,14 @@ from itertools import takewhile
 from typing import Any, NamedTuple
 
 from mpqueue.forward.nats.messages import Messages
-from mpqueue.forward.record import Record
 
 VERSION = (2, 15)
 """The oldest NATS version whose fast batches were tested."""
 
-Recall = Callable[[Sequence[Record]], Awaitable[list[int]]]
-"""A function that asks the server for the stream sequence number of each record's message.
+Recall = Callable[[Sequence[str]], Awaitable[list[int]]]
+"""A function that asks the server for the stream sequence number of each message id.
 
-The number is 0 unless the server remembers that it stored the record during this connection.
+The number is 0 unless the server remembers that it stored the message during this connection.
 """
 
 _START, _APPEND, _COMMIT = range(3)
@@ -88,40 +87,40 @@ class Responses:
 
 async def verify(
     messages: Messages,
-    batch: Sequence[Record],
+    ids: Sequence[str],
     last_seq: int,
     before: Totals,
     after: Totals,
     recall: Recall,
 ) -> list[int]:
-    """Return a stream sequence number for each leading record of `batch` that was stored.
+    """Return a stream sequence number for each leading record of a batch that was stored.
 
     If the totals prove that the whole batch was stored, the last record's number is repeated for
     all records. The result may be empty.
 
     Args:
         messages: The queue's subject.
-        batch: The records that were sent.
+        ids: The message ids of the records that were sent.
         last_seq: `Responses.last_seq`.
         before: The stream's totals before the batch was sent.
         after: The stream's totals after the batch ended.
-        recall: Asks the server about the ids of some records.
+        recall: Asks the server about some of the ids.
 
     Raises:
         SinkRefused: A record was stored under another subject.
     """
-    count = len(batch)
+    count = len(ids)
     if before.is_shared or after.is_shared:
         has_grown = after.in_subject == before.in_subject + count
-        complete = last_seq and has_grown and await messages.is_at(batch[-1], last_seq)
+        complete = last_seq and has_grown and await messages.has_id_at(ids[-1], last_seq)
     else:
         complete = last_seq == after.last_seq == before.last_seq + count
     if complete:
         return [last_seq] * count
-    stored = await messages.locate(batch, before.last_seq + 1, after.last_seq)
-    missing = [each for each in batch if each.offset not in stored]
+    stored = await messages.locate(ids, before.last_seq + 1, after.last_seq)
+    missing = [each for each in ids if each not in stored]
     recalled = zip(missing, await recall(missing) if missing else [], strict=True)
-    removed = {x.offset: seq for x, seq in recalled if 0 < seq <= after.last_seq}
+    removed = {each: seq for each, seq in recalled if 0 < seq <= after.last_seq}
     await messages.check_not_diverted(list(removed.values()))
     stored |= removed
-    return [stored[offset] for offset in takewhile(stored.get, (each.offset for each in batch))]
+    return [stored[each] for each in takewhile(stored.get, ids)]

@@ -13,8 +13,7 @@ from __future__ import annotations
 
 import base64
 import json
-import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
@@ -129,7 +128,8 @@ class Messages:
         configuration can divert a message, and the server's response to a publish does not show it.
         Messages that readers have already removed are ignored.
         """
-        absent, size = await self._absent(seqs), _PIPELINE_BYTES_MAX // self.client.max_payload
+        absent = sorted(set(seqs).difference(await self.offsets_at(seqs)))
+        size = _PIPELINE_BYTES_MAX // self.client.max_payload
         while absent:
             group = {seq: b'{"seq":%d}' % seq for seq in absent[: max(1, size)]}
             responses = await self._requests.fetch(group)
@@ -141,28 +141,35 @@ class Messages:
                     )
             absent = [seq for seq in absent if seq not in responses]
 
-    async def _absent(self, seqs: list[int]) -> list[int]:
-        """Return those of the stream sequence numbers `seqs` that the subject does not have."""
-        next_link, following, absent = self.scan(), 0.0, []
+    async def offsets_at(self, seqs: Iterable[int]) -> dict[int, Offset]:
+        """Map each of the stream sequence numbers `seqs` to the offset of the item stored there.
+
+        A number is omitted if the subject has no message with that number. Skipping a range of
+        removed messages takes only one request.
+        """
+        next_link, following, found = self.scan(), 0, {}
         for seq in sorted(seqs):
             # `following` is the stream sequence number of the message that was read last.
             if following < seq:
-                following = link.seq if (link := await next_link(seq)) else math.inf
-            if following != seq:
-                absent.append(seq)
-        return absent
+                if not (link := await next_link(seq)):
+                    break
+                following, offset = link.seq, link.offset
+            if 0 < seq == following:
+                found[seq] = offset
+        return found
 
-    async def locate(self, records: Sequence[Record], first: int, last: int) -> dict[Offset, int]:
-        """Find the records' messages in the subject, between two stream sequence numbers.
+    async def locate(self, ids: Sequence[str], first: int, last: int) -> dict[str, int]:
+        """Find the subject's messages with these ids, between two stream sequence numbers.
 
-        The search includes `first` and `last`. Return a map from the offset of each record that was
-        found to its stream sequence number.
+        The search includes `first` and `last`. Return a map from each id that was found to its
+        message's stream sequence number.
         """
-        missing, found = {self.id_of(record, 0): record.offset for record in records}, {}
+        missing, found = set(ids), {}
         reader, seq = self._reader(self.subject), first
         while missing and seq <= last and (raw := await reader.next(seq)):
-            if offset := missing.pop(_headers(raw).get("Nats-Msg-Id", ""), None):
-                found[offset] = raw["seq"]
+            if (message_id := _headers(raw).get("Nats-Msg-Id", "")) in missing:
+                missing.remove(message_id)
+                found[message_id] = raw["seq"]
             seq = raw["seq"] + 1
         return found
 
@@ -365,9 +372,11 @@ class Messages:
         number = error.get("description", "").rpartition(" ")[2]  # "wrong last sequence: 12"
         return int(number) if number.isdigit() else 0
 
-    async def is_at(self, record: Record, seq: int | None) -> bool:
-        """Return whether the stream stores the record under this sequence number."""
-        return bool(seq) and self.own_offset(await self.get(seq=seq)) == record.offset
+    async def has_id_at(self, message_id: str, seq: int) -> bool:
+        """Return whether the subject stores a message with this id under this sequence number."""
+        message = await self.get(seq=seq)
+        is_own = message and message.subject == self.subject
+        return bool(is_own) and message.headers.get("Nats-Msg-Id") == message_id
 
     async def ends_with_other_item(self, record: Record, seq: int) -> bool:
         """Return whether the stream has a different item under the record's offset.

@@ -6,8 +6,14 @@ does not allow fast batches, records are sent one at a time. A single server, or
 too old for fast batches, receives ordinary messages.
 
 Only the response to an ordinary message says why the message was rejected, or that it was dropped
-as a duplicate. After an incomplete batch or a duplicate, the publisher therefore sends the next
-record as an ordinary message, and doubles the batch size after each success.
+as a duplicate. After an incomplete batch, the publisher therefore sends the next record as an
+ordinary message, and doubles the batch size after each success.
+
+The server drops a message whose id it remembers, even if the original message was removed. That
+record must be resent under another id, but the rest of its batch would already be stored, so the
+record would be out of order. If records may have been sent before, the publisher therefore first
+asks the server which ids it remembers. If the server is too old for that, the records are resent
+one at a time.
 
 The server's other mechanisms cannot replace fast batches, as tests with NATS 2.15.3 show:
 
@@ -29,14 +35,13 @@ import math
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import takewhile
-from operator import not_
 from time import monotonic
 from typing import Any, TypeVar
 
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats import fast_batch
 from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT
-from mpqueue.forward.nats.errors import NO_RESPONDER, count_accepted
+from mpqueue.forward.nats.errors import INVALID_ROLLUP, NO_RESPONDER, count_accepted
 from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, Messages
 from mpqueue.forward.nats.receipt import Receipt, hash_offset
 from mpqueue.forward.nats.timeout import unless_stalled
@@ -50,11 +55,15 @@ _SERIAL_SHARE = 0.1
 # The client writes to its socket only when the event loop runs. Yielding to the loop after this
 # many messages lets the server process them while the rest of the batch is encoded.
 _CHUNK = 128
+# A cluster replicates and flushes each chunk separately, so the chunks of a fast batch are larger.
+_FAST_CHUNK = 256
 # This invalid header lets `_recall()` ask whether the server remembers a message id, without
 # storing a message. The server reports a remembered id as a duplicate, and otherwise rejects the
 # message because of the header. An impossible `Nats-Expected-Last-Sequence` would not work, because
 # a stream with one replica rejects that header before it looks up the id.
 _INVALID = {"Nats-Rollup": "invalid"}
+_RECALL_VERSION = (2, 9)  # The oldest NATS version with which `_recall()` was tested.
+_ID = "Nats-Msg-Id"
 _OVERLOADED = "too many requests"  # The server's error if the stream's input buffer is full.
 _REPLICATION_POLL_S = 0.02
 
@@ -94,6 +103,16 @@ def limit_resend(batch: Sequence[Record], until: Offset, is_first: bool) -> Sequ
     return below[:1] if is_first else below
 
 
+def _remembered(response: Any) -> int | None:
+    """Return the stream sequence number in a response to a message of `Publisher._recall()`.
+
+    Return 0 if the server does not remember the id, and None if the response is inconclusive.
+    """
+    if response.get("duplicate"):
+        return response.get("seq") or None
+    return 0 if response.get("error", {}).get("err_code") == INVALID_ROLLUP else None
+
+
 class Publisher:
     """Publishes a queue's records through one connection.
 
@@ -116,6 +135,9 @@ class Publisher:
         # Whether the cluster may have rejected an earlier attempt to send the next record. The
         # cluster can remember a rejected message's id, and then drop the record as a duplicate.
         self._may_be_rejected = True
+        # Whether the server has reported a duplicate since the last fast batch. More may follow.
+        self._saw_duplicate = False
+        self._can_recall = False  # Whether `_recall()` is safe to use.
         name = re.escape(self._stream.encode())
         # Matching the usual response is several times faster than parsing it as JSON.
         self._stored = re.compile(rb'{"stream":"%b", ?"seq":(\d+)}' % name)
@@ -141,6 +163,11 @@ class Publisher:
         """
         settings, self.totals = info["config"], fast_batch.Totals.of(info, self._subject)
         supported = clustered and version >= fast_batch.VERSION
+        # `_recall()` requires `fast_batch.VERSION` for a cluster, because a NATS 2.10 cluster
+        # remembers the id of a rejected message. It also requires that version for a stream that
+        # allows rollups, because NATS 2.10 then does not respond to the header `_INVALID`.
+        needs_recent = clustered or settings.get("allow_rollup_hdrs")
+        self._can_recall = version >= (fast_batch.VERSION if needs_recent else _RECALL_VERSION)
         self._clustered, self._fast = clustered, supported and bool(settings.get("allow_batched"))
         self._serial = supported and not self._fast
         if not self._serial:
@@ -170,37 +197,80 @@ class Publisher:
         return self._fast and len(batch) > 1
 
     async def send_fast(
-        self, batch: Sequence[Record], after: list[str], timeout_s: float, may_repeat: bool
+        self, batch: Sequence[Record], after: list[str], timeout_s: float, resent: bool, tried: bool
     ) -> list[Any]:
         """Send a fast batch, and return a response for each leading record that was stored.
 
-        `after` has the `Mpq-After` header of each record. `may_repeat` is true if the records may
-        have been sent before. If the result is empty, the caller must send the first record again
-        with `send()`.
+        `after` has the `Mpq-After` header of each record. `resent` is true if the stream has stored
+        the records before, and `tried` is true if an earlier write may have sent them. If the
+        result is empty, the caller must send the first record again with `send()`.
         """
 
-        async def recall(records: Sequence[Record]) -> list[int]:
-            seqs = await self._await(self._recall(records), timeout_s)
-            return [seq if seq > self._first_batch_after else 0 for seq in seqs]
+        async def recall(ids: Sequence[str]) -> list[int]:
+            seqs = await self._await(self._recall(ids), timeout_s)
+            return [seq if seq and seq > self._first_batch_after else 0 for seq in seqs]
 
-        count, before, seqs = len(batch), self.totals, []
+        before = self.totals
         self._first_batch_after = min(self._first_batch_after, before.last_seq)
-        if may_repeat and before.removed:
-            # The server silently skips a record whose id it remembers, even if the original message
-            # was removed. The later records would then be stored before the skipped one could be
-            # resent. To keep the order, end the batch before the first remembered record.
-            remembered = await self._await(self._recall(batch), timeout_s)
-            batch = batch[: len(list(takewhile(not_, remembered)))]
-        if len(batch) > 1:
+        salts, acks = dict.fromkeys(range(len(batch)), 0), dict[int, Any]()
+        if self._saw_duplicate or ((resent or tried) and before.removed):
+            salts, acks = await self._await(self._choose_ids(batch, resent), timeout_s)
+        self._saw_duplicate, grow = False, len(salts) + len(acks) == len(batch)
+        if acks:  # The lower bounds in `after` assume that every record becomes a new message.
+            after = [f"{each.rpartition(':')[0]}:0" for each in after]
+        if len(salts) > 1:
             self._may_be_rejected = False
-            last_seq = await self._await(self._send_fast(batch, after), timeout_s)
+            last_seq, ids = await self._await(self._send_fast(batch, salts, after), timeout_s)
             await self._check()
             if not last_seq:
                 await self._await_replication(timeout_s)
             totals = before, self.totals
-            seqs = await fast_batch.verify(self._messages, batch, last_seq, *totals, recall)
-        self._resize(grow=len(seqs) == count)
-        return [{"seq": seq} for seq in seqs]
+            seqs = await fast_batch.verify(self._messages, ids, last_seq, *totals, recall)
+            acks |= {number: {"seq": seq} for number, seq in zip(salts, seqs, strict=False)}
+            grow &= len(seqs) == len(salts)
+        elif acks:
+            await self._check()  # Raise if the messages were read from another leader or stream.
+        self._resize(grow)
+        return list(takewhile(bool, map(acks.get, range(len(batch)))))
+
+    async def _choose_ids(
+        self, batch: Sequence[Record], resent: bool
+    ) -> tuple[dict[int, int], dict[int, Any]]:
+        """Find out which records are already stored, and choose unused message ids for the rest.
+
+        Return two dicts whose keys are indexes in `batch`. The first contains, in order, the salt
+        of each record to send. The salt selects the record's id; see `Messages.id_of()`. The second
+        contains a response for each record that is already stored.
+
+        Together, the dicts cover a prefix of `batch`. The prefix ends before the first record for
+        which the server's answer is inconclusive, or which this connection has stored and a reader
+        has since removed. `_send_ordinary()` handles those cases.
+
+        If `resent` is true, an unknown id does not prove that the record is absent. An earlier
+        resend may have stored the record under the next salt, and the server may since have
+        forgotten the original id, at a restart or at the end of its `duplicate_window`. This method
+        therefore also asks about the id with the next salt.
+        """
+        salts, acks = dict.fromkeys(range(len(batch)), 0), dict[int, Any]()
+        pending, salt = list(salts), 0
+        while pending:
+            seqs = await self._recall([self._messages.id_of(batch[n], salt) for n in pending])
+            offsets = await self._messages.offsets_at(filter(None, seqs))
+            answers, pending = zip(pending, seqs, strict=True), []
+            for number, seq in answers:
+                if seq and offsets.get(seq) == batch[number].offset:
+                    acks[number] = {"seq": seq, "duplicate": True}
+                    del salts[number]
+                elif seq is None or seq > self._first_batch_after:
+                    salts = {n: each for n, each in salts.items() if n < number}
+                    acks = {n: ack for n, ack in acks.items() if n < number}
+                    break
+                elif seq or (resent and salts[number] == salt):
+                    if seq and salts[number] == salt:
+                        salts[number] += 1
+                    pending.append(number)
+            salt += 1
+        return salts, acks
 
     async def _await_replication(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` until `totals` includes every message accepted by the leader.
@@ -226,16 +296,27 @@ class Publisher:
         """Double the size limit for fast batches if `grow` is true, or else set it to 1 record."""
         self._size = min(2 * self._size, GAP_SEARCH_LIMIT) if grow else 1
 
-    async def send(self, batch: Sequence[Record], after: list[str], timeout_s: float) -> list[Any]:
+    async def send(
+        self, batch: Sequence[Record], after: list[str], timeout_s: float, resent: bool
+    ) -> list[Any]:
         """Send ordinary messages, and return a response for each leading one that was stored.
 
-        `after` has the `Mpq-After` header of each record. The result is never empty. Raise
-        RecordRefused if the first record is too large, and SinkUnavailable for other failures.
+        `after` has the `Mpq-After` header of each record. `resent` is true if the stream has stored
+        the records before. The result is never empty. Raise RecordRefused if the first record is
+        too large, and SinkUnavailable for other failures.
         """
         self._may_be_rejected = False
         self._resize(grow=True)
-        send = self._send_serially if self._serial else self._send_ordinary
-        return await self._await(send(batch, after, timeout_s), timeout_s)
+        salts, acks = dict.fromkeys(range(len(batch)), 0), dict[int, Any]()
+        may_be_remembered = resent and self.totals.removed
+        if may_be_remembered and self._can_recall:
+            salts, acks = await self._await(self._choose_ids(batch, resent), timeout_s)
+            salts = salts if salts or acks else {0: 0}
+        serial = self._serial or (may_be_remembered and not self._can_recall)
+        send = self._send_serially if serial else self._send_ordinary
+        acks |= await self._await(send(batch, after, timeout_s, salts), timeout_s)
+        responses = list(takewhile(bool, map(acks.get, range(len(batch)))))
+        return responses[: count_accepted(responses)]
 
     async def _await(self, work: Awaitable[T], timeout_s: float) -> T:
         """Await `work`, which publishes messages and waits for the expected stream's responses.
@@ -259,86 +340,95 @@ class Publisher:
                 f"no subject mapping in the server's configuration applies to {self._subject}"
             ) from error
 
-    async def _send_fast(self, batch: Sequence[Record], after: list[str]) -> int:
-        responses = self._batch_responses = fast_batch.Responses(len(batch))
-        replies = fast_batch.reply_subjects(self._expect(0), len(batch))
-        for number, (record, reply) in enumerate(zip(batch, replies, strict=True)):
-            fields = self._headers(batch, number, after, 0)
-            await self._client.publish(self._subject, record.body, reply=reply, headers=fields)
-            if number % _CHUNK == _CHUNK - 1:
+    async def _send_fast(
+        self, batch: Sequence[Record], salts: dict[int, int], after: list[str]
+    ) -> tuple[int, list[str]]:
+        """Publish the records that `salts` selects as one fast batch.
+
+        The arguments are as for `_exchange()`. Return `Responses.last_seq` and the message ids.
+        """
+        responses = self._batch_responses = fast_batch.Responses(len(salts))
+        replies, ids = fast_batch.reply_subjects(self._expect(0), len(salts)), []
+        for (number, salt), reply in zip(salts.items(), replies, strict=True):
+            body, fields = batch[number].body, self._headers(batch, number, after, salt)
+            ids.append(fields[_ID])
+            await self._client.publish(self._subject, body, reply=reply, headers=fields)
+            if len(ids) % _FAST_CHUNK == 0:
                 await asyncio.sleep(0)
         await self._answered.wait()
-        return responses.last_seq
+        return responses.last_seq, ids
 
-    async def _recall(self, records: Sequence[Record]) -> list[int]:
-        """Return the stream sequence number that the server remembers for each record's message id.
+    async def _recall(self, ids: Sequence[str]) -> list[int | None]:
+        """Return the stream sequence number that the server remembers for each message id.
 
-        The number is 0 for an unknown id. To ask the server, this method publishes an empty message
-        with each id. The server does not store those messages.
+        The number is 0 for an unknown id, and None if the server cannot tell, as in an election. To
+        ask the server, this method publishes an empty message with each id. The server does not
+        store those messages.
         """
-        inbox = self._expect(len(records))
-        for number, record in enumerate(records):
-            fields, reply = {"Nats-Msg-Id": self._messages.id_of(record, 0)}, f"{inbox}.{number}"
-            await self._client.publish(self._subject, b"", reply=reply, headers=fields | _INVALID)
+        inbox = self._expect(len(ids))
+        for number, each in enumerate(ids):
+            fields, reply = {_ID: each} | _INVALID, f"{inbox}.{number}"
+            await self._client.publish(self._subject, b"", reply=reply, headers=fields)
         await self._answered.wait()
-        acks = (self._acks[number] for number in range(len(records)))
-        return [ack.get("seq", 0) if ack.get("duplicate") else 0 for ack in acks]
+        return [_remembered(self._acks[number]) for number in range(len(ids))]
 
     async def _send_serially(
-        self, batch: Sequence[Record], after: list[str], timeout_s: float
-    ) -> list[Any]:
+        self, batch: Sequence[Record], after: list[str], timeout_s: float, salts: dict[int, int]
+    ) -> dict[int, Any]:
         """Send each record after the previous one is stored, and stop well before the timeout."""
-        acks: list[Any] = []
+        acks: dict[int, Any] = {}
         deadline = monotonic() + _SERIAL_SHARE * timeout_s
-        for number in range(len(batch)):
+        for number, salt in salts.items():
+            ack = (await self._send_ordinary(batch, after, timeout_s, {number: salt}))[number]
             try:
-                acks += await self._send_ordinary(batch[: number + 1], after, timeout_s, number)
+                count_accepted([ack])
             except RecordRefused:
-                if not acks:
+                if not number:
                     raise
                 break  # The next write begins with this record, and raises the error again.
+            acks[number] = ack
             if self._may_be_rejected or monotonic() >= deadline:
                 break
         return acks
 
     async def _send_ordinary(
-        self, batch: Sequence[Record], after: list[str], timeout_s: float, start: int = 0
-    ) -> list[Any]:
+        self, batch: Sequence[Record], after: list[str], timeout_s: float, salts: dict[int, int]
+    ) -> dict[int, Any]:
+        """Publish the records that `salts` selects, and return the responses by index.
+
+        The arguments are as for `_exchange()`. If the server drops a record as a duplicate although
+        the stream no longer has the original, send the record again under a new id.
+        """
         acks: dict[int, Any] = {}
-        pending, salt = list(range(start, len(batch))), 0
-        while pending:
-            acks |= await self._exchange(batch, pending, after, salt)
-            pending = [number for number in pending if acks[number].get("duplicate")]
-            if pending:  # More duplicates may follow, and a fast batch would silently skip them.
-                self._resize(grow=False)
-            for number in pending.copy():
-                if (seq := acks[number].get("seq", 0)) > self._first_batch_after:
-                    acks[number] = {"seq": seq, "from_batch": True}
-                    pending.remove(number)
-            unnumbered = any(not acks[number].get("seq") for number in pending)
-            if unnumbered and self._clustered and not self._may_be_rejected:
+        while salts:
+            acks |= await self._exchange(batch, salts, after)
+            seqs = {n: acks[n].get("seq", 0) for n in salts if acks[n].get("duplicate")}
+            self._saw_duplicate |= bool(seqs)
+            for number, seq in list(seqs.items()):
+                if seq > self._first_batch_after:
+                    acks[number] = {"seq": seqs.pop(number), "from_batch": True}
+            if not all(seqs.values()) and self._clustered and not self._may_be_rejected:
                 # The server reports a duplicate without a sequence number if the original was
                 # rejected or is still being replicated. To tell which, wait for replication by
                 # calling last_accepted(), and then send the record again under the same id.
                 await self._messages.last_accepted(timeout_s)
                 self._may_be_rejected = True
+                salts = {number: salts[number] for number in seqs}
                 continue
-            pending = [
-                n for n in pending if not await self._messages.is_at(batch[n], acks[n].get("seq"))
-            ]
-            salt += 1  # Send these records again under another id.
-        responses = [acks[number] for number in range(start, len(batch))]
-        return responses[: count_accepted(responses)]
+            stored = await self._messages.offsets_at(seqs.values()) if seqs else {}
+            salts = {n: salts[n] + 1 for n in seqs if stored.get(seqs[n]) != batch[n].offset}
+        return acks
 
     async def _exchange(
-        self, batch: Sequence[Record], numbers: Sequence[int], after: list[str], salt: int
+        self, batch: Sequence[Record], salts: dict[int, int], after: list[str]
     ) -> dict[int, Any]:
-        """Publish the records whose indexes in `batch` are `numbers`. Return responses by index.
+        """Publish the records whose indexes in `batch` are the keys of `salts`.
 
-        `after` has the `Mpq-After` header of each record. `salt` is passed to `Messages.id_of()`.
+        `after` has the `Mpq-After` header of each record. The values of `salts` are passed to
+        `Messages.id_of()`. Return the responses by index.
         """
-        inbox = self._expect(len(numbers))
-        for number in numbers:
+        inbox = self._expect(len(salts))
+        for number, salt in salts.items():
             body, fields = batch[number].body, self._headers(batch, number, after, salt)
             reply = f"{inbox}.{number}"
             await self._client.publish(self._subject, body, reply=reply, headers=fields)
@@ -354,7 +444,7 @@ class Publisher:
         self, batch: Sequence[Record], number: int, after: list[str], salt: int
     ) -> dict[str, str]:
         record = batch[number]
-        fields = {"Nats-Msg-Id": self._messages.id_of(record, salt), AFTER: after[number]}
+        fields = {_ID: self._messages.id_of(record, salt), AFTER: after[number]}
         if not number:
             fields[CONTIGUOUS] = "1"
         if record.headers:

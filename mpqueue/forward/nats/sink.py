@@ -781,11 +781,11 @@ class NatsSubject(BaseSink):
         resent = batch[0].offset <= max(self._resend_until, self._repair_until)
         after = predecessors(batch, self._last, self.receipt, self._state.last_seq, resent)
         if not self._publisher.is_fast(batch):
-            acks = await self._publisher.send(batch, after, self.write_timeout)
+            acks = await self._publisher.send(batch, after, self.write_timeout, resent)
             await self._check_nothing_discarded(acks)
         else:
-            may_repeat = resent or batch[0].offset[1] <= self._source.sent_until
-            acks = await self._publisher.send_fast(batch, after, self.write_timeout, may_repeat)
+            tried = batch[0].offset[1] <= self._source.sent_until
+            acks = await self._publisher.send_fast(batch, after, self.write_timeout, resent, tried)
             if not acks:
                 return await self._send(batch[:1])
         fresh = sum(not ack.get("duplicate") for ack in acks)

@@ -55,6 +55,16 @@ def to_sink_error(error: Exception, hidden: str) -> SinkError:
         word = " ".join(re.sub(r"\\(.?)", r"\1", word).split()) or word  # Remove escapes.
         text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
         error.args = (text,)  # Redact `error` too, because a traceback shows it as the cause.
+    if login := getattr(error, "pgconn", None):
+        # Hide the user name, which may be a misplaced password, unless the server has accepted it.
+        # PostgreSQL's errors about the database prove that the login succeeded. PgBouncer's "no
+        # such database" does not, and can show the user name as the default database name. The
+        # server truncates names to 63 bytes.
+        user = " ".join(login.user[:63].decode(errors="replace").split())
+        if not re.search('(FATAL:|permission denied for) database "', text):
+            text = text.replace(f'"{user}"', '"..."')
+            text = re.sub(rf"(?<=no such database: ){re.escape(user)}(?!\S)", "...", text)
+        error.args = (text,)
     if "in statement pooling mode" in text:
         remedy = "to create the tables, connect directly or set pool_mode to transaction"
         return SinkRefused(f"{text}; {remedy}")
@@ -68,6 +78,8 @@ def to_sink_error(error: Exception, hidden: str) -> SinkError:
         kind = SinkRefused if re.search("(FATAL:|no such) database", text) else LoginFailed
         if not remedy:
             remedy = "check the URL's user, password and database"
+            if kind is SinkRefused and login and login.db == login.user:
+                remedy = "name an existing database in the URL; the default is the user name"
             # If an attempt with TLS was also rejected, requiring TLS would not help.
             if "no encryption" in text and "SSL encryption" not in text:
                 remedy += ", and set sslmode=require if pg_hba.conf permits only TLS (hostssl)"

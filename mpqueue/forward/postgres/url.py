@@ -32,9 +32,14 @@ def parse(url: str) -> dict[str, Any]:
             "postgresql://USER@HOST/DATABASE?NAME=VALUE&NAME=VALUE, and percent-encode special "
             "characters in the values, for example = as %3D"
         ) from None
-    # Only the path of a Unix socket can contain @. It begins with / or, if it is abstract, with @.
-    if any(re.match("[^/@][^/]*@", host) for host in str(given.get("host")).split(",")):
-        raise ValueError("the URL's host contains @; in the password of a URL, write @ as %40")
+    # libpq ends the credentials at the first @, so it would parse the rest of a password that
+    # contains @ as the host. A valid host contains @ only if it is a Unix socket, either in the
+    # socket's path or as the first character of its abstract name.
+    if re.match("(?i)[^/]*//[^/@]*@(?!%2F)[^/?]+@", url):
+        raise ValueError(
+            "the URL has more than one @ before its host; in a user name or password, write @ as "
+            "%40"
+        )
     for key, value in given.items():
         numeric = key.startswith(("port", "keepalives", "tcp_user_timeout"))
         if numeric and not re.fullmatch("[0-9,]*", str(value)):

@@ -124,7 +124,7 @@ class Primary:
         listed = servers(url)
         parts = listed[0]
         self._url, place = url, redacted(url)
-        self.name = parts.scheme if is_ambiguous(url) else place
+        self.name = parts.scheme if is_ambiguous(url) else place.rstrip()
         scheme, _, self.topology = parts.scheme.partition("+")
         query, path = parse_qsl(parts.query), parts.path
         selectors = sorted(pair for pair in query if pair[0] in ("db", "host", "port"))

@@ -116,6 +116,15 @@ def save(number):
 
 
 @task
+def commit_manually():
+    transaction.set_autocommit(False)
+    with transaction.atomic():
+        transaction.on_commit(lambda: echo.enqueue("follow-up"))
+    transaction.commit()
+    query("SELECT 1")
+
+
+@task
 def leak(how):
     if how == "thread":
         with ThreadPoolExecutor(1) as threads:

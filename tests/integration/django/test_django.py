@@ -369,6 +369,11 @@ def test_a_task_leaves_no_state_for_the_next_one(
     assert (dead, saved) == ([True] * 6, [0, 1, 2] * 3)
 
 
+def test_callbacks_run_after_a_commit_without_autocommit(site: Site) -> None:
+    site.python("commit_manually.enqueue()")
+    assert site.work() == [[["follow-up"], {}]]
+
+
 @pytest.mark.parametrize("engine", ["sqlite3", "postgresql"])
 def test_the_orm_works_in_an_inbox_block(
     site: Site, request: pytest.FixtureRequest, engine: str
@@ -535,6 +540,41 @@ def test_an_item_is_not_acked_inside_an_atomic_block_that_has_written(site: Site
                     pass
                 print(len(q))
         """) == [0, 1]
+
+
+def test_an_item_is_not_acked_inside_the_atomic_block_of_a_caller(site: Site) -> None:
+    assert site.python("""
+        import mpqueue
+        from django.db import connection, transaction
+        connection.cursor().execute("CREATE TABLE effects (n)")
+        insert = lambda: connection.cursor().execute("INSERT INTO effects VALUES (1)")
+
+        def consume(item):
+            with item:
+                insert()
+
+        with mpqueue.Queue("plain") as q, q.consumer() as consumer:
+            q.put_many([b"1", b"2"])
+            try:
+                transaction.atomic(consume)(consumer.reserve())
+            except mpqueue.UnsettledItem:
+                print(len(q))
+            consume(consumer.reserve())
+            print(len(q))
+        """) == [2, 1]
+
+
+def test_an_item_is_acked_if_django_is_used_without_a_database(site: Site) -> None:
+    (site.directory / "mail.py").write_text("""
+import django.conf, mpqueue
+django.conf.settings.configure()
+with mpqueue.Queue("plain") as q, q.consumer() as consumer:
+    q.put(b"1")
+    with consumer.reserve():
+        pass
+    assert len(q) == 0
+""")
+    site.run("python mail.py", 0)
 
 
 def test_the_transaction_of_a_test_case_does_not_prevent_an_ack(site: Site) -> None:

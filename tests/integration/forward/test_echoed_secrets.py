@@ -134,6 +134,56 @@ def test_a_password_after_an_encoded_colon_is_hidden(
         assert_hidden(url.format(address))
 
 
+def postgres_rejecting_the_user(client: socket.socket) -> None:
+    while len(request := client.recv(1 << 16)) == 8:  # Decline encryption.
+        client.sendall(b"N")
+    user = request.partition(b"user\0")[2].partition(b"\0")[0]
+    fields = b'SFATAL\0C28000\0Mrole "%b" is rejected\0\0' % user[:63]
+    client.sendall(b"E" + (len(fields) + 4).to_bytes(4) + fields)
+
+
+@pytest.mark.parametrize("login", ["Hunter2:me", "me;Hunter2", "Hunter2" + "x" * 63])
+def test_a_password_in_the_place_of_the_user_name_is_hidden(assert_hidden: Any, login: str) -> None:
+    pytest.importorskip("psycopg")
+    with serving(postgres_rejecting_the_user) as address:
+        assert_hidden(f"postgresql://{login}@{address}/db")
+
+
+@pytest.mark.parametrize(
+    ("reply", "shown"),
+    [('database "app2" does not exist', '"app2"'), ("no such database: app2", "database: ...")],
+)
+def test_a_default_database_is_named_only_after_the_login(
+    open_queue: OpenQueue, reply: str, shown: str
+) -> None:
+    def refuse(client: socket.socket) -> None:
+        while len(client.recv(1 << 16)) == 8:  # Decline encryption.
+            client.sendall(b"N")
+        fields = b"SFATAL\0C3D000\0M%b\0\0" % reply.encode()
+        client.sendall(b"E" + (len(fields) + 4).to_bytes(4) + fields)
+
+    pytest.importorskip("psycopg")
+    with serving(refuse) as address, pytest.raises(SinkError) as raised:
+        Forwarder(open_queue(), open_sink(f"postgresql://app2@{address}")).check()
+    assert shown in str(raised.value)
+    assert "the default is the user name" in str(raised.value)
+
+
+def postgres_rejecting_the_database(client: socket.socket) -> None:
+    while len(request := client.recv(1 << 16)) == 8:  # Decline encryption.
+        client.sendall(b"N")
+    name = request.partition(b"database\0")[2].partition(b"\0")[0]
+    fields = b'SFATAL\0C3D000\0Mdatabase "%b" is rejected\0\0' % name[:63]
+    client.sendall(b"E" + (len(fields) + 4).to_bytes(4) + fields)
+
+
+@pytest.mark.parametrize("path", ["db:Hunter2", "db\uff1aHunter2", "d" * 56 + ":Hunter2"])
+def test_a_password_in_the_database_name_is_hidden(assert_hidden: Any, path: str) -> None:
+    pytest.importorskip("psycopg")
+    with serving(postgres_rejecting_the_database) as address:
+        assert_hidden(f"postgresql://me@{address}/{path}")
+
+
 def test_a_user_name_with_a_colon_is_shown_if_the_url_has_a_password() -> None:
     secrets = secrets_in("redis://app%3Aorders:Hunter2@host")
     assert Redactor(secrets).redact("app:orders Hunter2") == "app:orders ..."

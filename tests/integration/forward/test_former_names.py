@@ -300,10 +300,19 @@ def test_an_unsafe_setting_also_distrusts_the_receipts_of_watched_items() -> Non
         assert [source.receipt for source in sources if source.name == "a"] == [99]
 
 
-def test_a_periodic_check_of_all_names_notices_a_server_with_a_forgotten_loss() -> None:
+@pytest.mark.parametrize("reconnects", [True, False])
+def test_a_periodic_check_of_all_names_notices_a_server_with_a_forgotten_loss(
+    reconnects: bool,
+) -> None:
     def fail_over(*_: object) -> None:
         world.broker.text = f"[1, [[{position - 1}, {position}]]]"
 
+    def check_and_stop(self: Reconciler) -> None:
+        with pytest.raises(SinkUnavailable):
+            check(self)
+        raise SinkRefused("the next connection fails")
+
+    check = Reconciler._verify_all_names
     with simulation({}, RollbackWorld) as world:
         world.play(("put", ["now"]), ("run",))
         forwarder = Forwarder(world.queue, world.broker, name="b", acked="skip", on_warning=len)
@@ -312,8 +321,13 @@ def test_a_periodic_check_of_all_names_notices_a_server_with_a_forgotten_loss() 
         forwarder.run(once=True)
         position = position_of(world.broker.stream[0].offset)
         with mock.patch.object(Forwarder, "_pump", fail_over):
+            if not reconnects:
+                stopping = mock.patch.object(Reconciler, "_verify_all_names", check_and_stop)
+                with stopping, pytest.raises(SinkRefused):
+                    forwarder.run(once=True)
+                assert (forwarder.missing, forwarder.lost) == (1, 0)
             forwarder.run(once=True)
-        assert forwarder.lost == 1
+        assert (forwarder.missing, forwarder.lost) == (0, 1)
 
 
 def test_a_check_of_all_names_keeps_the_mark_of_a_new_output_file(

@@ -12,7 +12,7 @@ import json
 import os
 import signal
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
@@ -239,6 +239,150 @@ def test_discarded_messages_whose_ids_the_server_remembers_are_resent_in_order(
     assert (bodies(nats, q), network.before) == (ITEMS, None)
 
 
+def restart_and_remove(nats: Nats, seqs: Iterable[int]) -> None:
+    """Remove messages after a restart, so that they may be lost but their ids are remembered."""
+
+    async def remove(js: Any) -> None:
+        for seq in seqs:
+            await js.delete_msg("mpq", seq)
+
+    nats.kill()
+    nats.start()
+    nats.call(remove)
+
+
+@pytest.fixture(params=["cluster", "single server"])
+def requests(request: pytest.FixtureRequest, nats: Nats) -> Iterator[mock.Mock]:
+    """Provide either kind of deployment, and a mock that counts the round trips for messages."""
+    from mpqueue.forward.nats import messages, publisher
+
+    def counted(client: Any, work: Any, timeout_s: float) -> Any:
+        counter()
+        return original(client, work, timeout_s)
+
+    if request.param == "cluster":
+        request.getfixturevalue("network")
+    counter, original = mock.Mock(), publisher.unless_stalled
+    with (
+        mock.patch.object(publisher, "unless_stalled", counted),
+        mock.patch(f"{messages.Requests.__module__}.unless_stalled", counted),
+    ):
+        yield counter
+
+
+MANY = [b"%d" % number for number in range(500)]
+
+
+@pytest.mark.parametrize(
+    "removed", [range(1, 501), range(2, 500, 2), [2]], ids=["all", "every second", "one"]
+)
+def test_a_resend_of_remembered_ids_needs_no_round_trip_for_each_item(
+    nats: Nats, requests: mock.Mock, open_queue: OpenQueue, forward_once: ForwardOnce, removed: Any
+) -> None:
+    (q := open_queue()).put_many(MANY)
+    forward_once(nats.url, "--create")
+    restart_and_remove(nats, removed)
+    sink = open_sink(nats.url)
+    write, counts = sink.write, []
+
+    def counted_write(batch: Any) -> int:
+        requests.reset_mock()
+        accepted = write(batch)
+        counts.append(requests.call_count)
+        return accepted
+
+    with mock.patch.object(sink, "write", counted_write):
+        Forwarder(q, sink, acked="resend", retry_timeout=0).run(once=True)
+    kept = [body for seq, body in enumerate(MANY, 1) if seq not in removed]
+    assert [each.body for each in nats.stored(q.uuid)] == kept + [MANY[n - 1] for n in removed]
+    assert sum(counts) < len(MANY) / 3
+    assert "0 resent, 0 lost" in forward_once(nats.url)
+
+
+def test_a_resend_to_a_complete_stream_needs_no_write_for_each_item(
+    nats: Nats, network: Network, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    """The operator requests such a resend if other replicas may lack the leader's messages."""
+    from mpqueue.forward.nats.gaps import AT_START
+
+    (q := open_queue()).put_many(MANY)
+    forward_once(nats.url, "--create")
+    sink, gaps = open_sink(nats.url), itertools.chain([[AT_START]], itertools.repeat([]))
+    with (
+        mock.patch.object(sink, "_find_older_gaps", side_effect=gaps),
+        mock.patch.object(sink, "write", wraps=sink.write) as write,
+    ):
+        (forwarder := Forwarder(q, sink, retry_timeout=0)).run(once=True)
+    assert (bodies(nats, q), forwarder.resent, network.sizes) == (MANY, len(MANY), [499])
+    assert write.call_count < 10
+
+
+@pytest.mark.usefixtures("requests")
+@pytest.mark.parametrize("answer", ["given", "failed"])
+def test_a_resend_keeps_the_order_if_the_server_remembers_only_some_ids(
+    nats: Nats, q: mpqueue.Queue, forward_once: ForwardOnce, answer: str
+) -> None:
+    from mpqueue.forward.nats.publisher import Publisher
+
+    async def remember(js: Any) -> None:
+        for seq in 3, 4, 6:
+            await js.publish("mpq.other", b"", headers=messages[seq].headers)
+        await js.purge_stream("mpq")
+
+    def parse(publisher: Any, message: Any) -> Any:
+        """Fail the first question about message 4."""
+        response = original(publisher, message)
+        if response.get("duplicate") and response["seq"] == len(ITEMS) + 2 and failures:
+            return failures.pop()
+        return response
+
+    forward_once(nats.url, "--create")
+    messages = {seq: nats.call(lambda js, seq=seq: js.get_msg("mpq", seq)) for seq in (3, 4, 6)}
+    nats.call(lambda js: js.purge_stream("mpq"))
+    restart_and_remove(nats, [])  # The server forgets the ids of the purged messages.
+    nats.call(remember)
+    original, failures = Publisher._parse, [{"error": {"description": "no leader"}}]
+    with mock.patch.object(Publisher, "_parse", parse if answer == "failed" else original):
+        assert "10 resent, 0 lost" in forward_once(nats.url, "--acked=resend", *NO_RETRY)
+    assert (bodies(nats, q), bool(failures)) == (ITEMS, answer == "given")
+
+
+@pytest.mark.parametrize("dropped", [1, 4, 7])
+def test_an_election_during_a_resend_under_new_ids_causes_no_duplicates(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce, dropped: int
+) -> None:
+    forward_once(nats.url, "--create")
+    restart_and_remove(nats, range(1, 11))
+    network.drop = ITEMS[dropped]
+    assert "10 resent, 0 lost" in forward_once(nats.url, "--acked=resend", *NO_RETRY)
+    assert (bodies(nats, q), network.drop, network.sizes[1]) == (ITEMS, b"", 7)
+
+
+def test_a_message_after_a_stored_duplicate_states_no_bound_for_its_predecessor(
+    nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    from mpqueue.forward.nats.publisher import Publisher
+
+    async def abandon(_: Any) -> None:
+        late.extend(network.batch[2:4])
+        raise TimeoutError
+
+    async def recall(publisher: Any, ids: Any) -> Any:
+        while late:
+            await network.store(publisher._client, *late.pop(0))
+        return await original(publisher, ids)
+
+    create_stream(nats, others=1, allow_batched=True)
+    nats.call(lambda js: js.purge_stream("mpq"))
+    network.before, late, original = abandon, list[Any](), Publisher._recall
+    with mock.patch.object(Publisher, "_recall", recall):
+        forward_once(nats.url)
+    messages = [nats.call(lambda js, seq=seq: js.get_msg("mpq", seq)) for seq in range(2, 12)]
+    assert sorted(each.data for each in messages) == ITEMS
+    (after,) = (each.headers["Mpq-After"] for each in messages if each.data == ITEMS[4])
+    assert after.endswith(":0")
+
+
 class Episode(NamedTuple):
     """What happens to the first batch. Each set has indexes in that batch."""
 
@@ -274,13 +418,13 @@ def test_every_item_of_a_batch_reaches_the_readers(
             await js.delete_msg("mpq", (await js.publish(subject, b"", headers=fields)).seq)
         await publisher._check()
 
-    async def send_fast(publisher: Any, batch: Any, after: Any, timeout_s: float, _: bool) -> Any:
+    async def send_fast(publisher: Any, batch: Any, after: Any, timeout_s: float, *_: bool) -> Any:
         if not prepared:
             prepared.append(await remember(publisher, batch))
-        return await original(publisher, batch, after, timeout_s, is_announced)
+        return await original(publisher, batch, after, timeout_s, False, is_announced)
 
     async def verifying(publisher: Any, *arguments: Any) -> Any:
-        last_seq = await send(publisher, *arguments)
+        result = await send(publisher, *arguments)
         js = publisher._client.jetstream(timeout=60)
         await js.purge_stream("mpq", subject="mpq.other" if episode.purges_others else "mpq.none")
         for seq in await stored_numbers(js) if not consumed else ():
@@ -288,7 +432,7 @@ def test_every_item_of_a_batch_reaches_the_readers(
             if message.subject == subject and int(message.data) in episode.consumed:
                 consumed.append(message.data)
                 await js.delete_msg("mpq", seq)
-        return last_seq
+        return result
 
     from mpqueue.forward.nats.publisher import Publisher
 
@@ -334,8 +478,8 @@ def test_a_first_run_asks_for_remembered_ids_because_its_ledger_may_be_lost(
 def test_consumed_messages_are_not_repeated_if_the_question_about_their_ids_fails(
     nats: Nats, network: Network, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
-    async def fail(_: Any, records: Any) -> list[int]:
-        return [0] * len(records)
+    async def fail(_: Any, ids: Any) -> list[None]:
+        return [None] * len(ids)
 
     network.after = lambda client: client.jsm(timeout=60).purge_stream("mpq")
     with mock.patch("mpqueue.forward.nats.publisher.Publisher._recall", fail):
@@ -447,18 +591,27 @@ def test_a_queue_uses_the_stream_that_another_queue_has_just_created(
     assert bodies(nats, q) == ITEMS
 
 
-def test_a_cluster_without_fast_batches_receives_each_batch_in_one_write(
-    nats: Nats, clustered: None, open_queue: OpenQueue, forward_once: ForwardOnce
+@pytest.mark.parametrize(("version", "chunks"), [((99,), [511]), ((2, 15), [256, 255])])
+def test_a_cluster_receives_a_batch_in_one_write_or_a_fast_batch_in_two(
+    nats: Nats,
+    clustered: None,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    version: tuple[int, ...],
+    chunks: list[int],
 ) -> None:
     from nats.aio.transport import TcpTransport
 
-    open_queue().put_many([b"(item)"] * 300)
-    with mock.patch.object(
-        TcpTransport, "writelines", autospec=True, side_effect=TcpTransport.writelines
-    ) as write:
+    open_queue().put_many([b"(item)"] * 512)
+    with (
+        mock.patch("mpqueue.forward.nats.fast_batch.VERSION", version),
+        mock.patch.object(
+            TcpTransport, "writelines", autospec=True, side_effect=TcpTransport.writelines
+        ) as write,
+    ):
         forward_once(nats.url, "--create")
     sizes = [b"".join(call.args[1]).count(b"(item)") for call in write.call_args_list]
-    assert list(filter(None, sizes)) == [299, 1]  # The last record is always sent separately.
+    assert list(filter(None, sizes)) == [*chunks, 1]  # The last record is always sent separately.
 
 
 def test_a_former_name_causes_no_warning_about_slow_forwarding(

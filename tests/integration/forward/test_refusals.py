@@ -166,7 +166,7 @@ def test_missing_postgres_tables_user_or_database_are_reported(
         client.execute("CREATE SCHEMA unused")
     url = postgres.url + "&options=-csearch_path%3Dunused"
     assert "--create to create the tables" in forward_once(url, code=7)
-    assert "nobody" in forward_once(postgres.url.replace("tester", "nobody"), code=7)
+    assert 'role "..."' in forward_once(postgres.url.replace("tester", "nobody"), code=7)
     assert "nowhere" in forward_once(postgres.url.replace("/postgres?", "/nowhere?"), code=7)
     assert "invalid" in forward_once("postgresql://127.0.0.1/?nonsense=1", code=2)
 

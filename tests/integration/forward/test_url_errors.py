@@ -25,6 +25,16 @@ __all__ = ["forward_once"]  # a fixture
         ("postgresql://me:secret%@h/db", "%25"),
         ("postgresql://me:a@secret@h/db", "%40"),
         ("postgresql://me:a@secret@%2Ftmp/db", "%40"),
+        ("postgresql://me:a@@secret@h/db", "%40"),
+        ("postgresql://me:123456/db", "1 to 65535"),
+        ("nats://secret!h", "use only letters"),
+        ("nats://h;secret", "use only letters"),
+        ("nats://secret\uff20h", "use only letters"),
+        ("nats://h:1#secret", "remove the #"),
+        ("redis://[fe80::1%lo]", "two hexadecimal digits"),
+        ("postgresql://me@secret@h/db", "in a user name or password"),
+        ("postgresql://h/db=secret", "write = as %3D"),
+        ("nats://secret[::1]", "IPv6"),
         ("postgresql://me:a@secret@h,%2Ftmp/db", "%40"),
         ("postgresql://127.0.0.1:1?password=a@secret", "%40"),
         ("postgresql://h?user=me&password=a@secret/b", "%40"),
@@ -107,7 +117,7 @@ def test_a_password_that_looks_like_a_host_and_options_is_not_shown(
 ) -> None:
     open_queue()
     text = forward_once(url, code=74)
-    assert "%3F" in text
+    assert "parts of the URL are hidden" in text
     assert "secret" not in text and "127.0.0.99" not in text
 
 

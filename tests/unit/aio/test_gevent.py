@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import textwrap
 from pathlib import Path
 
@@ -168,3 +170,15 @@ def test_compaction_does_not_outlast_a_reserve(run_python: RunPython, tmp_path: 
             assert 0 < q.stats().items_moved - before <= 2, q.stats().items_moved - before
     """
     run_python(_script(body), tmp_path / "q")
+
+
+@pytest.mark.extended
+def test_an_unclosed_store_queue_prints_nothing_at_exit(tmp_path: Path) -> None:
+    script = """
+from gevent import monkey; monkey.patch_all()
+from mpqueue.stores import SqliteStore, StoreQueue
+queue = StoreQueue(SqliteStore("store"))
+queue.put(b"item"); queue.get(); queue.task_done()
+"""
+    done = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, capture_output=True)
+    assert (done.returncode, done.stderr) == (0, b"")

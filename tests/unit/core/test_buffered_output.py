@@ -447,3 +447,15 @@ def test_a_file_is_still_flushed_after_one_of_its_writers_is_removed(tmp_path: P
     (script := tmp_path / "program.py").write_text(REBOUND)
     subprocess.run([sys.executable, script, tmp_path / "q"], check=True)
     assert (tmp_path / "q.out").read_text() == "111"
+
+
+def test_the_file_of_a_data_frame_is_flushed(tmp_path: Path) -> None:
+    frame = mock.Mock(to_csv=lambda file: file.write("1"))
+    out = open(tmp_path / "out", "w")  # A `with` statement would reveal the file.
+    with mpqueue.Queue(tmp_path / "q") as queue, queue.consumer() as consumer:
+        queue.put(b"item")
+        with consumer.reserve():
+            frame.to_csv(out)
+    written = (tmp_path / "out").read_text()
+    out.close()
+    assert written == "1"

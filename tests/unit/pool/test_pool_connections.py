@@ -5,10 +5,13 @@ import functools
 import gc
 import os
 import sqlite3
+import sys
 import threading
 import warnings
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -323,6 +326,25 @@ def test_a_job_can_return_an_unbound_flask_proxy(rig: Rig) -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.extended
+def test_a_worker_is_replaced_if_its_executor_is_broken(rig: Rig) -> None:
+    executor = functools.cache(lambda: ProcessPoolExecutor(1))
+
+    def handle(number: int) -> None:
+        executor().submit(os._exit if number == 1 else abs, number).result()
+
+    rig.q.put_many(range(5))
+    summary = rig.run(handle, processes=1, start_method="fork", max_attempts=1)
+    assert (summary.done, summary.failed) == (4, 1)
+
+
+def test_an_aborted_duckdb_transaction_is_recognized(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "duckdb", SimpleNamespace(Error=LookupError))
+    aborted = "TransactionContext Error: Current transaction is aborted (please ROLLBACK)"
+    assert was_unusable(LookupError(aborted))
+    assert not was_unusable(LookupError("Constraint Error: CHECK constraint failed"))
+
+
 def test_a_wrapped_error_is_recognized() -> None:
     from psycopg import errors
 

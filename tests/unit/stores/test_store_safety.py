@@ -91,6 +91,27 @@ def test_a_forked_child_leaves_rocksdb_alone(
     )
 
 
+@pytest.mark.extended
+def test_rocksdb_is_refused_in_a_child_that_lacks_its_threads(
+    spool: Path, run_python: RunPython
+) -> None:
+    pytest.importorskip("rocksdict")
+    run_python(
+        f"""
+        import os, mpqueue.stores
+        mpqueue.stores.RocksdbStore({str(spool)!r}).close()
+        if os.fork() == 0:
+            try:
+                store = mpqueue.stores.RocksdbStore({str(spool)!r})
+            except mpqueue.MpqueueError as error:
+                os._exit("fork" not in str(error))
+            os._exit(1)
+        assert os.wait()[1] == 0
+        mpqueue.stores.RocksdbStore({str(spool)!r}).close()
+        """
+    )
+
+
 @pytest.mark.parametrize("item", [{"key": 1}, "text", b"bytes", bytearray(b"bytes")])
 def test_put_many_refuses_a_single_item_in_every_api(open_queue: OpenQueue, item: Any) -> None:
     native = open_queue(codec="json")
