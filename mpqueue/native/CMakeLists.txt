@@ -1,13 +1,22 @@
 # Builds the C core (mpqcore) and the Python extension that wraps it (_native).
 # pip runs this through scikit-build-core. The C tests use the Makefile in tests/native.
-cmake_minimum_required(VERSION 3.26)
+cmake_minimum_required(VERSION 4.4)
 set(CMAKE_C_FLAGS_DEBUG_INIT -O1) # The tests run on debug builds, which keep the assertions.
 project(mpqueue LANGUAGES C)
+
+if(NOT (CMAKE_C_COMPILER_ID STREQUAL "GNU" AND CMAKE_C_COMPILER_VERSION VERSION_GREATER_EQUAL 16)
+   AND NOT (CMAKE_C_COMPILER_ID MATCHES "Clang"
+            AND CMAKE_C_COMPILER_VERSION VERSION_GREATER_EQUAL 22))
+  message(FATAL_ERROR
+    "mpqueue is written in C23 and requires GCC 16, Clang 22 or a later version, but "
+    "${CMAKE_C_COMPILER} is ${CMAKE_C_COMPILER_ID} ${CMAKE_C_COMPILER_VERSION}. Install a newer "
+    "compiler and select it with the CC environment variable, for example CC=gcc-16.")
+endif()
 
 if(NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release)
 endif()
-set(CMAKE_C_STANDARD 11)
+set(CMAKE_C_STANDARD 23)
 set(CMAKE_C_STANDARD_REQUIRED ON)
 set(CMAKE_C_EXTENSIONS OFF)
 set(CMAKE_C_FLAGS_RELEASE "-O3 -DNDEBUG")
@@ -54,10 +63,10 @@ target_link_options(mpqcore PUBLIC -pthread)
 
 # scikit-build-core leaves SKBUILD_SABI_COMPONENT empty if the interpreter has no stable ABI, as is
 # the case for free-threaded Python.
-find_package(Python 3.11 REQUIRED
+find_package(Python 3.14 REQUIRED
   COMPONENTS Interpreter Development.Module ${SKBUILD_SABI_COMPONENT})
 if(SKBUILD_SABI_COMPONENT)
-  set(MPQ_ABI USE_SABI 3.11)
+  set(MPQ_ABI USE_SABI 3.14)
 endif()
 python_add_library(_native MODULE WITH_SOABI ${MPQ_ABI}
   python/support/arguments.c python/support/error.c python/support/free_threading.c

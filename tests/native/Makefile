@@ -6,9 +6,14 @@
 #   make binding          the extension module under AddressSanitizer and UBSan, for PYTHON
 #   make check-musl       the tests with the musl C library
 #   make check-aarch64    the tests for AArch64, under qemu-user
+#
+# Set MUSL_CC or AARCH64_CC to use another compiler for the last two.
 BUILD ?= ../../build/native
 include ../support/core.mk
 PYTHON ?= python3
+# Debian's musl-gcc and AArch64 cross compiler use a version of GCC that does not support C23.
+MUSL_CC ?= REALGCC=gcc musl-gcc
+AARCH64_CC ?= clang-22 --target=aarch64-linux-gnu
 SOURCES := $(wildcard */test_*.c)
 TESTS := $(sort $(patsubst test_%.c,%,$(notdir $(SOURCES))))
 $(if $(TESTS),,$(error no tests found))
@@ -70,14 +75,14 @@ PYTHON_HEADERS = $(shell $(PYTHON) -c 'import sysconfig; print(sysconfig.get_pat
 binding: $(BUILD)/binding/_native.abi3.so
 $(BUILD)/binding/%.o: $(NATIVE)/%.c $(CORE_HEADERS) $(wildcard $(NATIVE)/python/*/*.h)
 	@mkdir -p $(@D)
-	$(CC) $(FLAGS) $(ASAN) -fPIC -DPy_LIMITED_API=0x030b0000 -isystem $(PYTHON_HEADERS) -c $< -o $@
+	$(CC) $(FLAGS) $(ASAN) -fPIC -DPy_LIMITED_API=0x030E0000 -isystem $(PYTHON_HEADERS) -c $< -o $@
 $(BUILD)/binding/_native.abi3.so: $(BINDING) $(asan_core)
 	$(CC) $(ASAN) -shared -pthread $^ -o $@
 
 # These builds are not optimized, because compiling takes longer than running the tests.
 $(eval $(call core,musl,-O0 -fPIC))
 $(eval $(call rules,musl,-O0))
-$(BUILD)/musl/%: override CC := musl-gcc
+$(BUILD)/musl/%: override CC := $(MUSL_CC)
 $(BUILD)/musl/load: load.c
 	@mkdir -p $(@D)
 	$(CC) $(FLAGS) $< -o $@
@@ -87,10 +92,10 @@ check-musl: $(SAMPLED_TESTS:%=$(BUILD)/musl/test_%) | $(BUILD)/musl/load $(BUILD
 	$(BUILD)/musl/load $(BUILD)/musl/core.so
 	@set -e; for test in $^; do echo "== $$test"; $$test; done
 
-EMULATED := -O0 -static emulator.c -Wl,--wrap=madvise,--wrap=munmap
+EMULATED := -O0 -static -fuse-ld=lld emulator.c -Wl,--wrap=madvise,--wrap=munmap
 $(eval $(call core,aarch64,-O0))
 $(eval $(call rules,aarch64,$(EMULATED)))
-$(BUILD)/aarch64/%: override CC := aarch64-linux-gnu-gcc
+$(BUILD)/aarch64/%: override CC := $(AARCH64_CC)
 check-aarch64: $(SAMPLED_TESTS:%=$(BUILD)/aarch64/test_%)
 	@set -e; for test in $^; do echo "== $$test"; qemu-aarch64 $$test; done
 

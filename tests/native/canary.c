@@ -8,8 +8,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-static volatile _Alignas(64) int plain;
-static _Alignas(64) atomic_int written;
+static volatile alignas(64) int plain;
+static alignas(64) atomic_int written;
 
 static void *racy_write(void *unused)
 {
@@ -30,11 +30,11 @@ int main(int argc, char **argv)
     } else if (strcmp(argv[1], "overflow") == 0) {
         plain = INT_MAX;
         plain = plain + 1;
-    } else if (pthread_create(&thread, NULL, racy_write, NULL) == 0) {
+    } else if (pthread_create(&thread, nullptr, racy_write, nullptr) == 0) {
         while (atomic_load_explicit(&written, memory_order_relaxed) == 0)
             sched_yield();
         plain = 2;
-        pthread_join(thread, NULL);
+        pthread_join(thread, nullptr);
     }
     return 0;
 }

@@ -41,7 +41,7 @@
 static inline uint64_t test_seed(int argc, char **argv)
 {
     const char *text = argc > 1 ? argv[1] : getenv("MPQ_SEED");
-    const uint64_t seed = text != NULL ? strtoull(text, NULL, 10) : 1;
+    const uint64_t seed = text != nullptr ? strtoull(text, nullptr, 10) : 1;
     printf("seed %" PRIu64 "\n", seed);
     return seed;
 }

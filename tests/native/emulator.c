@@ -4,7 +4,6 @@
 #include <assert.h>
 #include <pthread.h>
 #include <stdatomic.h>
-#include <stdbool.h>
 #include <string.h>
 #include <sys/mman.h>
 
@@ -20,13 +19,13 @@ static void *_Atomic pages[PAGES];
 static void wipe(void)
 {
     for (int i = 0; i < PAGES; i++)
-        if (pages[i] != NULL)
+        if (pages[i] != nullptr)
             memset(pages[i], 0, MPQ_PAGE);
 }
 
-__attribute__((constructor)) static void register_wipe(void)
+[[gnu::constructor]] static void register_wipe(void)
 {
-    (void)pthread_atfork(NULL, NULL, wipe);
+    (void)pthread_atfork(nullptr, nullptr, wipe);
 }
 
 static bool replace(void *old, void *new)
@@ -44,11 +43,11 @@ int __wrap_madvise(void *address, size_t bytes, int advice)
     if (advice != MADV_WIPEONFORK)
         return __real_madvise(address, bytes, advice);
     assert(bytes == MPQ_PAGE);
-    return replace(NULL, address) ? 0 : -1;
+    return replace(nullptr, address) ? 0 : -1;
 }
 
 int __wrap_munmap(void *address, size_t bytes)
 {
-    (void)replace(address, NULL);
+    (void)replace(address, nullptr);
     return __real_munmap(address, bytes);
 }

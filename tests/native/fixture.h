@@ -20,7 +20,7 @@ struct fixture {
 static inline void fixture_make(struct fixture *fixture)
 {
     strcpy(fixture->directory, "/tmp/mpq-native-XXXXXX");
-    CHECK(mkdtemp(fixture->directory) != NULL);
+    CHECK(mkdtemp(fixture->directory) != nullptr);
     snprintf(fixture->path, sizeof fixture->path, "%s/queue", fixture->directory);
 }
 
@@ -51,7 +51,7 @@ static inline struct mpq_open_args fixture_args(const struct fixture *fixture, u
 static inline struct mpq_queue *open_queue(const struct mpq_open_args *args)
 {
     struct mpq_error error;
-    struct mpq_queue *queue = NULL;
+    struct mpq_queue *queue = nullptr;
     struct mpq_call call = FOREVER;
     CHECK_STATUS(mpq_open(args, &call, &queue, &error), MPQ_OK, error);
     return queue;
@@ -91,7 +91,7 @@ static inline uint64_t put_ok(struct mpq_queue *queue, const void *body, uint32_
 static inline struct mpq_consumer *open_consumer(struct mpq_queue *queue)
 {
     struct mpq_error error;
-    struct mpq_consumer *consumer = NULL;
+    struct mpq_consumer *consumer = nullptr;
     struct mpq_call call = FOREVER;
     CHECK_STATUS(mpq_consumer_open(queue, &call, &consumer, &error), MPQ_OK, error);
     return consumer;

@@ -7,7 +7,7 @@
 
 int main(int argc, char **argv)
 {
-    if (argc == 2 && dlopen(argv[1], RTLD_NOW) != NULL)
+    if (argc == 2 && dlopen(argv[1], RTLD_NOW) != nullptr)
         return 0;
     fprintf(stderr, "%s\n", argc == 2 ? dlerror() : "usage: load LIBRARY");
     return 1;

@@ -30,9 +30,9 @@ static void *shared_map(mpq_io *io, int fd, size_t bytes, bool writable)
         return mpq_io_system.map(&mpq_io_system, fd, bytes, false);
     struct stat status;
     if (fstat(fd, &status) != 0)
-        return NULL;
-    void *address = NULL;
-    struct mapping *unused = NULL;
+        return nullptr;
+    void *address = nullptr;
+    struct mapping *unused = nullptr;
     pthread_mutex_lock(&mappings_mutex);
     for (struct mapping *mapping = mappings; mapping < mappings + MAPPINGS; mapping++) {
         if (mapping->references == 0) {
@@ -44,10 +44,10 @@ static void *shared_map(mpq_io *io, int fd, size_t bytes, bool writable)
             break;
         }
     }
-    if (address == NULL) {
-        CHECK(unused != NULL);
+    if (address == nullptr) {
+        CHECK(unused != nullptr);
         address = mpq_io_system.map(&mpq_io_system, fd, bytes, true);
-        if (address != NULL)
+        if (address != nullptr)
             *unused = (struct mapping){status.st_dev, status.st_ino, bytes, address, 1};
     }
     pthread_mutex_unlock(&mappings_mutex);

@@ -133,11 +133,11 @@ static inline mpq_status try_put(uint32_t id, uint32_t length, uint64_t delay)
 {
     static uint8_t body[4096];
     uint8_t ext[16] = {MPQ_EXT_NOT_BEFORE, 0, 8, 0};
-    const uint64_t due = fake_wall(NULL) + delay;
+    const uint64_t due = fake_wall(nullptr) + delay;
     const struct mpq_call now = {.deadline_ns = 0};
     const struct mpq_item_in in = {.body = body,
                                    .length = length,
-                                   .ext = delay != 0 ? ext : NULL,
+                                   .ext = delay != 0 ? ext : nullptr,
                                    .ext_length = delay != 0 ? sizeof ext : 0,
                                    .delayed = delay != 0};
     uint64_t seq, ticket;
@@ -199,7 +199,7 @@ static inline void crash_with(uint32_t first, uint32_t end)
     attach();
 }
 
-#define CHECK_EMPTY() CHECK_STATUS(try_take(&(struct delivery){0}), MPQ_EMPTY, error)
+#define CHECK_EMPTY() CHECK_STATUS(try_take(&(struct delivery){}), MPQ_EMPTY, error)
 
 static inline void ack(struct delivery delivery)
 {

@@ -8,7 +8,7 @@ WERROR ?= -Werror
 CORE := $(filter-out $(NATIVE)/python/%,$(wildcard $(NATIVE)/*/*.c))
 $(if $(CORE),,$(error no C sources found in $(NATIVE)))
 CORE_HEADERS := $(wildcard $(NATIVE)/*/*.h) $(dir $(lastword $(MAKEFILE_LIST)))core_calls.h
-FLAGS := -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wconversion -Wshadow -Wstrict-prototypes \
+FLAGS := -std=c23 -D_GNU_SOURCE -Wall -Wextra -Wconversion -Wshadow -Wstrict-prototypes \
          -Wcast-qual -Wvla $(WERROR) -I$(NATIVE) -pthread -DMPQ_BODY_PIECE_BYTES=65536u
 # CI sets -g1, which compiles faster and keeps only what a backtrace needs.
 DEBUG_INFO ?= -g

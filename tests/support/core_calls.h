@@ -4,26 +4,26 @@
 
 #include "include/mpq.h"
 
-MPQ_CHECKED static inline mpq_status mpq_put(struct mpq_queue *queue,
-                                             const struct mpq_item_in *item,
-                                             const struct mpq_call *call, uint64_t *seq,
-                                             uint64_t *ticket, struct mpq_error *error)
+[[nodiscard]] static inline mpq_status mpq_put(struct mpq_queue *queue,
+                                               const struct mpq_item_in *item,
+                                               const struct mpq_call *call, uint64_t *seq,
+                                               uint64_t *ticket, struct mpq_error *error)
 {
     return mpq_put_batch(queue, item, 1, call, seq, ticket, error);
 }
 
-MPQ_CHECKED static inline mpq_status mpq_reserve_try(struct mpq_consumer *consumer,
-                                                     struct mpq_item *item, struct mpq_error *error)
+[[nodiscard]] static inline mpq_status
+mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item, struct mpq_error *error)
 {
-    return mpq_reserve_into(consumer, NULL, NULL, item, error);
+    return mpq_reserve_into(consumer, nullptr, nullptr, item, error);
 }
 
-MPQ_CHECKED static inline mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer,
-                                                          struct mpq_item *items, uint32_t count,
-                                                          uint64_t max_bytes, uint32_t *taken,
-                                                          struct mpq_error *error)
+[[nodiscard]] static inline mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer,
+                                                            struct mpq_item *items, uint32_t count,
+                                                            uint64_t max_bytes, uint32_t *taken,
+                                                            struct mpq_error *error)
 {
-    return mpq_reserve_many_into(consumer, NULL, items, count, max_bytes, false, taken, error);
+    return mpq_reserve_many_into(consumer, nullptr, items, count, max_bytes, false, taken, error);
 }
 
 #endif

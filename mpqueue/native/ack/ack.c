@@ -34,7 +34,7 @@
 #include "ack/timer.h"
 #include "ack/window.h"
 
-static MPQ_INLINE void write_record(struct mpq_consumer *consumer)
+MPQ_INLINE void write_record(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
     if (MPQ_UNLIKELY(mpq_progress_undone(queue)))
@@ -58,7 +58,7 @@ void mpq_resolve_commit(struct mpq_consumer *consumer)
     /* Advancing the ack window past an unresolved item can fail, for example if memory runs out.
      * That is harmless here: the window then still starts at that item, and the next commit tries
      * again. */
-    (void)mpq_window_advance(consumer, 0, NULL);
+    (void)mpq_window_advance(consumer, 0, nullptr);
     if (!consumer->record_open && !consumer->record_changed)
         return;
     write_record(consumer);
@@ -111,7 +111,7 @@ static void set_window_bit(struct mpq_consumer *consumer, uint64_t seq)
 /* Sets an item's in-memory state to MPQ_ENTRY_RESOLVED, and removes the item from the indexes and
  * counters that track it. This is needed only for an item that has a mark, is in a tree or heap, or
  * is being moved. The caller updates the queue's totals. */
-static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struct mpq_entry *entry)
+MPQ_NOINLINE static void resolve_entry_slow(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     const enum mpq_entry_state before = entry->state;
     if (before == MPQ_ENTRY_DELAYED) {
@@ -129,7 +129,7 @@ static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struc
         mpq_held_update(consumer, entry, before);
 }
 
-static MPQ_NOINLINE void resolve_mark(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+MPQ_NOINLINE static void resolve_mark(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     /* Resolving a held item overwrites the attempt count in its frame header. The count is
      * therefore backed up first, so that it can be restored if the consumer dies before the commit.
@@ -189,7 +189,7 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
             resolve_entry_slow(consumer, entry);
         entry->state = MPQ_ENTRY_RESOLVED;
     }
-    if (MPQ_UNLIKELY(consumer->failures != NULL))
+    if (MPQ_UNLIKELY(consumer->failures != nullptr))
         mpq_failure_remove(consumer, seq);
 }
 
@@ -243,7 +243,7 @@ static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seq
                               const uint64_t *tokens, uint32_t count)
 {
     struct mpq_consumer_snapshot *record = &consumer->record;
-    if (!consumer->record_open || consumer->failures != NULL)
+    if (!consumer->record_open || consumer->failures != nullptr)
         return 0;
     uint64_t word = record->word_value, bytes = 0;
     uint32_t done = 0;
@@ -266,7 +266,7 @@ static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seq
 
 /* Acks every delivery that is not stale. Counts the stale ones in *bad, and flags them in `stale`
  * unless it is NULL. Returns the seq of the first stale one, or 0 if there is none. */
-static MPQ_NOINLINE uint64_t resolve_many(struct mpq_consumer *consumer, const uint64_t *seqs,
+MPQ_NOINLINE static uint64_t resolve_many(struct mpq_consumer *consumer, const uint64_t *seqs,
                                           const uint64_t *tokens, uint32_t count, uint32_t *bad,
                                           bool *stale)
 {
@@ -275,7 +275,7 @@ static MPQ_NOINLINE uint64_t resolve_many(struct mpq_consumer *consumer, const u
         if (resolve_one(consumer, seqs[i], tokens[i]) != MPQ_OK) {
             if ((*bad)++ == 0)
                 first_bad = seqs[i];
-            if (stale != NULL)
+            if (stale != nullptr)
                 stale[i] = true;
         }
         i += ack_same_word(consumer, seqs + i + 1, tokens + i + 1, count - i - 1);
@@ -297,7 +297,7 @@ mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs, con
                         uint32_t count, bool *stale, struct mpq_error *error)
 {
     uint32_t bad = 0;
-    if (stale != NULL)
+    if (stale != nullptr)
         memset(stale, 0, count * sizeof *stale);
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     const uint64_t first_bad = resolve_many(consumer, seqs, tokens, count, &bad, stale);

@@ -41,8 +41,8 @@ uint16_t mpq_attempts_inherited(const struct mpq_scan_result *out)
     const uint8_t *value = mpq_extension_find(ext, ext_length, MPQ_EXT_ATTEMPTS, &length);
     /* Return 0 for a dead letter, which has an MPQ_EXT_REASON entry. Its stored count describes the
      * original item, and does not count as attempts of the dead letter itself. */
-    if (value == NULL || length != sizeof attempts ||
-        mpq_extension_find(ext, ext_length, MPQ_EXT_REASON, &length) != NULL)
+    if (value == nullptr || length != sizeof attempts ||
+        mpq_extension_find(ext, ext_length, MPQ_EXT_REASON, &length) != nullptr)
         return 0;
     memcpy(&attempts, value, sizeof attempts);
     return (uint16_t)mpq_min64(attempts, UINT16_MAX);
@@ -70,7 +70,7 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (!entry->marked && mpq_held_segment_add(consumer, MPQ_POSITION_GEN(entry->position),
-                                               entry->seq, error) == NULL)
+                                               entry->seq, error) == nullptr)
         return error->status;
     uint64_t due = 0;
     uint16_t attempts = entry->attempts;
@@ -184,7 +184,7 @@ void mpq_attempts_attribute_on_close(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (consumer->in_flight == 0 || consumer->failed)
         return;
-    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != nullptr;
          entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_IN_FLIGHT && !entry->uncounted &&
             !mpq_attempts_exhausted(consumer, entry->attempts)) {

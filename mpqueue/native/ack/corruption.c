@@ -51,7 +51,7 @@ static void format_loss(struct mpq_queue *queue, uint64_t generation, uint64_t o
                  "following item",
                  queue->path, (unsigned long long)generation, (unsigned long long)offset,
                  (unsigned long long)items, noun);
-    if (error != NULL) {
+    if (error != nullptr) {
         error->generation = generation;
         error->offset = offset;
         error->lost_items = items;
@@ -112,12 +112,12 @@ static uint64_t seq_at_end(struct mpq_queue *queue, uint64_t generation, uint64_
         struct mpq_roll roll;
         mpq_guarded_lock(queue);
         struct mpq_segment *segment = mpq_segment_map(queue, next, error);
-        bool found = segment != NULL && mpq_roll_read(queue, segment, &roll);
+        bool found = segment != nullptr && mpq_roll_read(queue, segment, &roll);
         const uint64_t limit = next == MPQ_POSITION_GEN(tail->position)
                                    ? MPQ_POSITION_OFF(tail->position)
                                    : UINT64_MAX;
         struct mpq_frame_info info;
-        if (!found && segment != NULL &&
+        if (!found && segment != nullptr &&
             (mpq_frame_read(queue, segment, MPQ_SEGMENT_FIRST, seq, &info) == MPQ_FRAME_VALID ||
              mpq_frame_search(queue, segment, MPQ_SEGMENT_FIRST, limit, seq, true, &info) != 0)) {
             roll.previous_seq = info.header.seq;
@@ -126,7 +126,7 @@ static uint64_t seq_at_end(struct mpq_queue *queue, uint64_t generation, uint64_
         mpq_guarded_unlock(queue);
         if (found)
             return roll.previous_seq;
-        if (segment == NULL && error->status != MPQ_CORRUPT)
+        if (segment == nullptr && error->status != MPQ_CORRUPT)
             return UINT64_MAX;
     }
     return mpq_issued_seq_end(queue->control, tail->next_seq);
@@ -161,7 +161,7 @@ static uint64_t count_missing_segments(struct mpq_queue *queue, uint64_t generat
     while (missing) {
         count++;
         missing = MPQ_POSITION(generation + count, MPQ_SEGMENT_FIRST) < tail_position &&
-                  mpq_segment_map(queue, generation + count, &error) == NULL &&
+                  mpq_segment_map(queue, generation + count, &error) == nullptr &&
                   error.status == MPQ_CORRUPT;
     }
     mpq_guarded_unlock(queue);
@@ -187,14 +187,14 @@ static struct lost_range find_range(struct mpq_queue *queue, struct mpq_segment 
      * of a segment or after a rebuild of the control file. In that case, start the range after the
      * jump. The skipped numbers were never issued or were already counted as lost. */
     struct mpq_roll roll;
-    if (offset == MPQ_SEGMENT_FIRST && segment != NULL && mpq_roll_read(queue, segment, &roll) &&
+    if (offset == MPQ_SEGMENT_FIRST && segment != nullptr && mpq_roll_read(queue, segment, &roll) &&
         roll.base_seq > seq)
         range.first = roll.base_seq;
     else if (count_unissued(queue, seq, seq + 1) != 0)
         range.first = mpq_load(queue->control->epoch_first_seq);
     struct mpq_frame_info info;
     uint64_t found = 0;
-    if (segment != NULL)
+    if (segment != nullptr)
         found = mpq_frame_search(queue, segment, offset + MPQ_FRAME_ALIGN, limit, seq, true, &info);
     if (found != 0) {
         range.next_seq = info.header.seq;
@@ -205,7 +205,7 @@ static struct lost_range find_range(struct mpq_queue *queue, struct mpq_segment 
         /* Skip consecutive missing files in one step. Skipping them one at a time would take
          * quadratic time, because each call of seq_at_end() tries to open all the others. */
         const uint64_t files =
-            segment != NULL ? 1 : count_missing_segments(queue, generation, tail->position);
+            segment != nullptr ? 1 : count_missing_segments(queue, generation, tail->position);
         range.to = mpq_min64(MPQ_POSITION(generation + files, 0), tail->position);
         range.next_seq = seq_at_end(queue, generation, seq, tail, error);
     }
@@ -254,7 +254,7 @@ static void count_range(struct mpq_consumer *consumer, const struct lost_range *
  * example, a repair has already counted the range's items as lost. */
 static bool has_unresolved(struct mpq_consumer *consumer, const struct lost_range *range)
 {
-    struct backlog found = {0};
+    struct backlog found = {};
     if (range->next_seq <= range->first)
         return false;
     count_range(consumer, range, &found);
@@ -270,13 +270,13 @@ static uint64_t count_segment(struct mpq_consumer *consumer, uint64_t position,
     const uint64_t generation = MPQ_POSITION_GEN(position);
     struct mpq_error error;
     struct mpq_segment *segment = mpq_segment_acquire(queue, generation, &error);
-    found->incomplete |= segment == NULL && error.status != MPQ_CORRUPT;
+    found->incomplete |= segment == nullptr && error.status != MPQ_CORRUPT;
     while (position < tail->position && MPQ_POSITION_GEN(position) == generation) {
         const uint64_t offset = MPQ_POSITION_OFF(position);
         struct mpq_frame_info frame;
         const enum mpq_frame_result result =
-            segment == NULL ? MPQ_FRAME_CORRUPT
-                            : mpq_frame_read(queue, segment, offset, found->seq, &frame);
+            segment == nullptr ? MPQ_FRAME_CORRUPT
+                               : mpq_frame_read(queue, segment, offset, found->seq, &frame);
         if (result == MPQ_FRAME_VALID) {
             position += frame.extent >> 5;
             if (frame.code == MPQ_PAD)
@@ -463,7 +463,8 @@ static mpq_status record_loss(struct mpq_consumer *consumer, const struct lost_r
     /* The sizes of the lost items are unknown, so recompute the totals of resolved items and bytes
      * from the items that remain. */
     mpq_recount(consumer);
-    const uint64_t at = segment == NULL ? MPQ_POSITION(missing_generation(queue, range), 0) : from;
+    const uint64_t at =
+        segment == nullptr ? MPQ_POSITION(missing_generation(queue, range), 0) : from;
     return mpq_report_corruption(consumer, MPQ_POSITION_GEN(at), MPQ_POSITION_OFF(at), lost, extent,
                                  error);
 }
@@ -487,11 +488,11 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
         return error->status;
     if (consumer->peeking && has_unresolved(consumer, &range))
         return mpq_fail_peek_corrupt(queue, error);
-    if (segment != NULL)
+    if (segment != nullptr)
         mpq_quarantine(queue, segment, offset,
                        mpq_min64(offset + ((range.to - from) << 5), segment->bytes));
     status = record_loss(consumer, &range, segment, error);
-    if (status == MPQ_CORRUPT && segment == NULL)
+    if (status == MPQ_CORRUPT && segment == nullptr)
         mpq_counter_add(queue->control->lost_segments,
                         count_missing_segments(queue, generation, tail.position));
     return status;
@@ -552,7 +553,7 @@ void mpq_commit_held_loss(struct mpq_consumer *consumer)
 static mpq_status take_loss_guarded(struct mpq_consumer *consumer, bool *taken,
                                     struct mpq_error *error)
 {
-    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, NULL);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, nullptr);
     *taken = consumer->has_pending_error && consumer->pending_error.status == MPQ_CORRUPT;
     if (*taken) {
         *error = consumer->pending_error;

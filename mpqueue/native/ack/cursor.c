@@ -485,9 +485,9 @@ static bool serve_requests(struct mpq_consumer *consumer)
      * flush is recorded in shared memory, and after a failed write the acks still count as unsaved.
      * The next call that needs the acks on disk therefore fails or writes them again. */
     mpq_flush_if_due(queue);
-    mpq_status status = mpq_cursor_write(consumer, NULL);
+    mpq_status status = mpq_cursor_write(consumer, nullptr);
     if (status == MPQ_OK && reclaim)
-        status = mpq_cursor_write(consumer, NULL);
+        status = mpq_cursor_write(consumer, nullptr);
     if (status == MPQ_OK && reclaim)
         mpq_reclaim(consumer);
     mpq_mutex_lock(&consumer->mutex);
@@ -515,7 +515,7 @@ static void *writer_main(void *argument)
     while (!consumer->writer_stop) {
         if (mpq_next_deadline(consumer) != UINT64_MAX) {
             mpq_mutex_unlock(&consumer->mutex);
-            (void)consumer->poll_deadlines(consumer, NULL);
+            (void)consumer->poll_deadlines(consumer, nullptr);
             mpq_mutex_lock(&consumer->mutex);
             if (consumer->writer_stop)
                 break;
@@ -545,7 +545,7 @@ static void *writer_main(void *argument)
             (void)writer_wait(consumer, RETRY_NS);
     }
     mpq_mutex_unlock(&consumer->mutex);
-    return NULL;
+    return nullptr;
 }
 
 static void run_writer(struct mpq_consumer *consumer)
@@ -593,7 +593,7 @@ bool mpq_cursor_writer_retry(struct mpq_consumer *consumer)
     return due;
 }
 
-static MPQ_INLINE void request_work(struct mpq_consumer *consumer, bool dirty)
+MPQ_INLINE void request_work(struct mpq_consumer *consumer, bool dirty)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_control *control = consumer->queue->control;
@@ -639,5 +639,5 @@ void mpq_cursor_writer_stop(struct mpq_consumer *consumer)
     consumer->writer_started = false;
     mpq_mutex_unlock(&consumer->mutex);
     if (started)
-        pthread_join(consumer->writer_thread, NULL);
+        pthread_join(consumer->writer_thread, nullptr);
 }

@@ -25,19 +25,19 @@ static inline void mpq_deliveries_add(struct mpq_consumer *consumer, uint64_t se
 static inline struct mpq_entry *mpq_delivery_next(struct mpq_consumer *consumer, uint64_t seq)
 {
     if ((consumer->in_flight | consumer->expired_seq) == 0)
-        return NULL;
+        return nullptr;
     /* A delayed item can have an open delivery only if its lease has expired. */
     const bool skip_delayed = consumer->expired_seq == 0;
     const uint64_t end = consumer->open_end;
     for (seq = mpq_max64(seq, consumer->open_first); seq < end;) {
         struct mpq_entry *entry = mpq_entry_next(consumer, seq, skip_delayed);
-        if (entry == NULL || entry->seq >= end)
+        if (entry == nullptr || entry->seq >= end)
             break;
         if (mpq_token_is_valid(entry, entry->seq, entry->token))
             return entry;
         seq = entry->seq + 1;
     }
-    return NULL;
+    return nullptr;
 }
 
 #endif

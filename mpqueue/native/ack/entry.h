@@ -2,7 +2,6 @@
 #ifndef MPQ_ACK_ENTRY_H
 #define MPQ_ACK_ENTRY_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 enum mpq_entry_state {
@@ -52,7 +51,7 @@ struct mpq_entry {
     /* How often the item was released with a delay, up to 2. See fairness.c. */
     uint8_t postponements : 2;
 };
-_Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");
+static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");
 
 /* Returns true if the item is still in the queue, rather than acked, skipped or lost. If `active`
  * is true, returns false for a delayed item too. */

@@ -32,7 +32,7 @@ struct mpq_failures {
 static struct node **find_link(const struct mpq_consumer *consumer, uint64_t seq)
 {
     struct node **at = &consumer->failures->buckets[seq % BUCKETS];
-    while (*at != NULL && (*at)->seq != seq)
+    while (*at != nullptr && (*at)->seq != seq)
         at = &(*at)->next;
     return at;
 }
@@ -53,22 +53,22 @@ void mpq_failure_add(struct mpq_consumer *consumer, uint64_t seq, const char *te
     mpq_io *io = consumer->queue->io;
     if (mpq_attempts_limit(consumer) == 0)
         return;
-    if (consumer->failures == NULL)
+    if (consumer->failures == nullptr)
         consumer->failures = io->alloc(io, sizeof *consumer->failures);
-    if (consumer->failures == NULL)
+    if (consumer->failures == nullptr)
         return;
     /* If the table is full, evict another item's history. The failure being recorded matters most,
      * because item `seq` may be about to become a dead letter. */
-    if (consumer->failures->count == NODES_MAX && *find_link(consumer, seq) == NULL) {
+    if (consumer->failures->count == NODES_MAX && *find_link(consumer, seq) == nullptr) {
         uint64_t bucket = seq;
-        while (consumer->failures->buckets[bucket % BUCKETS] == NULL)
+        while (consumer->failures->buckets[bucket % BUCKETS] == nullptr)
             bucket++;
         mpq_failure_remove(consumer, consumer->failures->buckets[bucket % BUCKETS]->seq);
     }
     struct node **at = find_link(consumer, seq), *node = *at;
     const uint32_t bytes = mpq_utf8_truncate(text, length, MPQ_FAILURE_TEXT_MAX);
-    if (node == NULL) {
-        if ((node = io->alloc(io, sizeof *node)) == NULL)
+    if (node == nullptr) {
+        if ((node = io->alloc(io, sizeof *node)) == nullptr)
             return;
         *at = node;
         consumer->failures->count++;
@@ -86,17 +86,17 @@ bool mpq_failure_find(const struct mpq_consumer *consumer, uint64_t seq,
                       struct mpq_failure *failure)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const struct node *node = consumer->failures == NULL ? NULL : *find_link(consumer, seq);
-    if (node != NULL)
+    const struct node *node = consumer->failures == nullptr ? nullptr : *find_link(consumer, seq);
+    if (node != nullptr)
         *failure = node->failure;
-    return node != NULL;
+    return node != nullptr;
 }
 
 void mpq_failure_remove(struct mpq_consumer *consumer, uint64_t seq)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct node **at = find_link(consumer, seq), *node = *at;
-    if (node == NULL)
+    if (node == nullptr)
         return;
     *at = node->next;
     consumer->failures->count--;
@@ -106,18 +106,19 @@ void mpq_failure_remove(struct mpq_consumer *consumer, uint64_t seq)
 void mpq_failures_free(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
-    for (uint32_t i = 0; consumer->failures != NULL && i < BUCKETS; i++)
-        for (struct node *node = consumer->failures->buckets[i], *next; node != NULL; node = next) {
+    for (uint32_t i = 0; consumer->failures != nullptr && i < BUCKETS; i++)
+        for (struct node *node = consumer->failures->buckets[i], *next; node != nullptr;
+             node = next) {
             next = node->next;
             io->free(io, node);
         }
     io->free(io, consumer->failures);
-    consumer->failures = NULL;
+    consumer->failures = nullptr;
 }
 
 bool mpq_records_failures(struct mpq_consumer *consumer)
 {
-    return mpq_consumer_check(consumer, NULL) == MPQ_OK && mpq_attempts_limit(consumer) != 0;
+    return mpq_consumer_check(consumer, nullptr) == MPQ_OK && mpq_attempts_limit(consumer) != 0;
 }
 
 mpq_status mpq_record_failure(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,

@@ -141,7 +141,7 @@ void mpq_fairness_begin_pass(struct mpq_consumer *consumer)
     fairness->pass_end = MPQ_RANK_RETRY | fairness->retries;
     fairness->pass_turn_seq = fairness->next_pass_turn_seq;
     if (fairness->next_pass_turn_seq == 0 &&
-        mpq_tree_search(&consumer->ready, MPQ_RANK_INHERITED) != NULL)
+        mpq_tree_search(&consumer->ready, MPQ_RANK_INHERITED) != nullptr)
         fairness->next_pass_turn_seq = consumer->read_seq + OTHERS_PER_FAILURE;
 }
 

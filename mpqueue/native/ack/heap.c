@@ -38,12 +38,12 @@ static void sift(struct mpq_heap *heap, uint32_t index, struct mpq_heap_node nod
 
 bool mpq_heap_reserve(mpq_io *io, struct mpq_heap *heap)
 {
-    const uint32_t used = heap->nodes != NULL ? heap->count + 1 : 0;
+    const uint32_t used = heap->nodes != nullptr ? heap->count + 1 : 0;
     struct mpq_heap_node *nodes =
         mpq_array_reserve(io, heap->nodes, sizeof *nodes, used, &heap->capacity);
-    if (nodes != NULL)
+    if (nodes != nullptr)
         heap->nodes = nodes;
-    return nodes != NULL;
+    return nodes != nullptr;
 }
 
 void mpq_heap_set(struct mpq_heap *heap, struct mpq_entry *entry, uint64_t rank)
@@ -64,5 +64,5 @@ void mpq_heap_remove(struct mpq_heap *heap, struct mpq_entry *entry)
 void mpq_heap_free(mpq_io *io, struct mpq_heap *heap)
 {
     io->free(io, heap->nodes);
-    *heap = (struct mpq_heap){0};
+    *heap = (struct mpq_heap){};
 }

@@ -68,7 +68,7 @@ struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_
     const uint32_t index = index_of_generation(held, generation);
     return index < held->count && held->segments[index].generation == generation
                ? &held->segments[index]
-               : NULL;
+               : nullptr;
 }
 
 struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uint64_t generation,
@@ -77,25 +77,25 @@ struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uin
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_held *held = &consumer->held;
     struct mpq_held_segment *segment = mpq_held_segment(consumer, generation);
-    if (segment != NULL)
+    if (segment != nullptr)
         return segment;
     segment = mpq_array_reserve(consumer->queue->io, held->segments, sizeof *segment, held->count,
                                 &held->capacity);
-    if (segment == NULL) {
+    if (segment == nullptr) {
         mpq_fail_memory(consumer, error);
-        return NULL;
+        return nullptr;
     }
     held->segments = segment;
     /* Tolerate a missing segment file. The marks of its items cannot be written then, so the items
      * are tracked only in memory, and count as lost after a restart. */
     struct mpq_segment *mapping = mpq_segment_acquire(consumer->queue, generation, error);
-    if (mapping == NULL && error->status != MPQ_CORRUPT)
-        return NULL;
+    if (mapping == nullptr && error->status != MPQ_CORRUPT)
+        return nullptr;
     /* Cache the segment's epoch, which is part of its items' IDs. Reading it later could race with
      * the cursor writer thread, which rewrites that part of the segment header. If the epoch cannot
      * be read now, mpq_consumer_segment() tries again later. */
-    if (mapping != NULL)
-        (void)mpq_segment_load_epoch(consumer->queue, mapping, NULL);
+    if (mapping != nullptr)
+        (void)mpq_segment_load_epoch(consumer->queue, mapping, nullptr);
     const uint32_t index = index_of_generation(held, generation);
     segment += index;
     memmove(segment + 1, segment, (held->count++ - index) * sizeof *segment);
@@ -119,7 +119,7 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
                          const struct mpq_held_segment *segment)
 {
     const struct mpq_queue *queue = consumer->queue;
-    if (segment->items == 0 || segment->mapping == NULL ||
+    if (segment->items == 0 || segment->mapping == nullptr ||
         segment->generation >= mpq_load(queue->control->oldest_generation))
         return false;
     if (segment->trimmed_bytes != 0 &&
@@ -144,7 +144,7 @@ void mpq_held_count_detached(struct mpq_consumer *consumer)
     held->detached = index_of_generation(held, mpq_load(queue->control->oldest_generation));
     for (uint32_t i = 0; i < held->detached; i++) {
         const struct mpq_held_segment *at = &held->segments[i];
-        const bool untrimmed = at->trimmed_bytes == 0 && at->mapping != NULL;
+        const bool untrimmed = at->trimmed_bytes == 0 && at->mapping != nullptr;
         bytes += mpq_detached_bytes(queue, untrimmed ? at->mapping->bytes : at->trimmed_bytes);
     }
     mpq_detached_publish(queue, bytes);
@@ -182,7 +182,7 @@ struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
         held->reads = 0;
         for (struct mpq_held_segment *at = held->segments; at < held->segments + held->count;
              at++) {
-            if (at->touched && at->mapping != NULL)
+            if (at->touched && at->mapping != nullptr)
                 mpq_release_pages(consumer->queue->io, at->mapping->base, at->mapping->bytes);
             at->touched = false;
         }
@@ -209,7 +209,7 @@ void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t m
     struct mpq_held_segment *segment = mpq_held_segment(consumer, MPQ_POSITION_GEN(position));
     const struct mpq_segment *mapping = mpq_held_mapping(consumer, segment);
     const uint64_t offset = MPQ_POSITION_OFF(position);
-    if (mapping == NULL || offset + MPQ_FRAME_HEADER > mapping->bytes)
+    if (mapping == nullptr || offset + MPQ_FRAME_HEADER > mapping->bytes)
         return;
     mpq_store(*mpq_frame_state((void *)(mapping->base + offset)), mark);
     mpq_held_dirty(consumer, segment, position);
@@ -232,11 +232,11 @@ static struct mpq_segment *take_dirty(struct mpq_consumer *consumer, uint64_t *g
                                       uint64_t *from, uint64_t *to)
 {
     struct mpq_held *held = &consumer->held;
-    struct mpq_segment *mapping = NULL;
+    struct mpq_segment *mapping = nullptr;
     mpq_mutex_lock(&consumer->mutex);
     for (uint32_t i = index_of_generation(held, *generation); i < held->count; i++) {
         struct mpq_held_segment *segment = &held->segments[i];
-        if (segment->dirty_to == 0 || segment->mapping == NULL)
+        if (segment->dirty_to == 0 || segment->mapping == nullptr)
             continue;
         *generation = segment->generation + 1;
         *from = segment->dirty_from & ~(uint64_t)(HOST_PAGE_MAX - 1);
@@ -271,7 +271,7 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
         return status;
     uint64_t generation = 0, from, to;
     struct mpq_segment *mapping;
-    while ((mapping = take_dirty(consumer, &generation, &from, &to)) != NULL) {
+    while ((mapping = take_dirty(consumer, &generation, &from, &to)) != nullptr) {
         const int failed =
             queue->io->msync(queue->io, mapping->base + from, to - from) != 0 ? errno : 0;
         mpq_segment_release(mapping);
@@ -320,11 +320,11 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_held *held = &consumer->held;
     if (held->count == 0)
-        return NULL;
+        return nullptr;
     const struct mpq_held_segment *segment = &held->segments[index_of_seq(held, seq)];
     const uint32_t index = index_in_segment(segment, seq);
     return index < segment->count && segment->entries[index].seq == seq ? &segment->entries[index]
-                                                                        : NULL;
+                                                                        : nullptr;
 }
 
 /* Like mpq_entry_next(), but searches only the held items. */
@@ -332,7 +332,7 @@ static struct mpq_entry *next_held(struct mpq_consumer *consumer, uint64_t seq, 
 {
     const struct mpq_held *held = &consumer->held;
     if ((active ? held->active : consumer->record.held_items - held->missing) == 0)
-        return NULL;
+        return nullptr;
     seq = mpq_max64(seq, active ? held->first_active : consumer->record.first_held);
     for (uint32_t i = index_of_seq(held, seq); i < held->count; i++) {
         const struct mpq_held_segment *segment = &held->segments[i];
@@ -345,30 +345,31 @@ static struct mpq_entry *next_held(struct mpq_consumer *consumer, uint64_t seq, 
                 return &segment->entries[k];
         }
     }
-    return NULL;
+    return nullptr;
 }
 
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t start = consumer->record.window_start;
-    struct mpq_entry *entry = seq < start ? next_held(consumer, seq, active) : NULL;
-    if (entry != NULL)
+    struct mpq_entry *entry = seq < start ? next_held(consumer, seq, active) : nullptr;
+    if (entry != nullptr)
         return entry;
     for (seq = mpq_max64(seq, start); seq < consumer->read_seq; seq++) {
         entry = mpq_window_entry(consumer, seq);
         if (entry->seq == seq && mpq_entry_matches(entry, active))
             return entry;
     }
-    return NULL;
+    return nullptr;
 }
 
 /* ---- entries */
 
 static void set_first_active(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    consumer->held.first_active = entry != NULL ? entry->seq : 0;
-    mpq_store(consumer->queue->control->active_held_position, entry != NULL ? entry->position : 0);
+    consumer->held.first_active = entry != nullptr ? entry->seq : 0;
+    mpq_store(consumer->queue->control->active_held_position,
+              entry != nullptr ? entry->position : 0);
 }
 
 static void count_active(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
@@ -403,15 +404,15 @@ struct mpq_entry *mpq_held_add(struct mpq_consumer *consumer, struct mpq_entry *
     struct mpq_held_segment *segment = mpq_held_segment(consumer, MPQ_POSITION_GEN(from->position));
     uint64_t *bits = mpq_array_reserve(consumer->queue->io, segment->active_bits, sizeof *bits,
                                        segment->count / 64, &segment->words_capacity);
-    if (bits == NULL)
-        return NULL;
+    if (bits == nullptr)
+        return nullptr;
     segment->active_bits = bits;
     const bool grows = segment->count == segment->capacity;
     struct mpq_entry *entries =
         mpq_array_reserve(consumer->queue->io, segment->entries, sizeof *entries, segment->count,
                           &segment->capacity);
-    if (entries == NULL)
-        return NULL;
+    if (entries == nullptr)
+        return nullptr;
     segment->entries = entries;
     for (uint32_t i = 0; grows && i < segment->count; i++)
         update_node(consumer, &entries[i]);
@@ -450,7 +451,7 @@ void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entr
         consumer->held.emptied |= segment->items == 0 || mpq_held_needs_trim(consumer, segment);
     if (resolved && entry->seq == consumer->record.first_held) {
         const struct mpq_entry *next = next_held(consumer, entry->seq, false);
-        consumer->record.first_held = next != NULL ? next->seq : 0;
+        consumer->record.first_held = next != nullptr ? next->seq : 0;
     }
 }
 
@@ -458,7 +459,7 @@ void mpq_held_unmap(struct mpq_consumer *consumer)
 {
     for (uint32_t i = 0; i < consumer->held.count; i++) {
         mpq_segment_release(consumer->held.segments[i].mapping);
-        consumer->held.segments[i].mapping = NULL;
+        consumer->held.segments[i].mapping = nullptr;
     }
 }
 
@@ -471,5 +472,5 @@ void mpq_held_free(struct mpq_consumer *consumer)
         io->free(io, consumer->held.segments[i].active_bits);
     }
     io->free(io, consumer->held.segments);
-    consumer->held = (struct mpq_held){0};
+    consumer->held = (struct mpq_held){};
 }

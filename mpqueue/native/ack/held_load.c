@@ -49,7 +49,7 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
         const uint64_t rank = mpq_fairness_inherit(consumer, item);
         mpq_tree_set(&consumer->ready, &found, rank != 0 ? rank : mpq_ready_rank(consumer, &found));
     }
-    return mpq_held_add(consumer, &found) != NULL ? MPQ_OK : mpq_fail_memory(consumer, error);
+    return mpq_held_add(consumer, &found) != nullptr ? MPQ_OK : mpq_fail_memory(consumer, error);
 }
 
 /* Loads the held items that previous consumers left in this segment. If there are any, sets
@@ -107,7 +107,7 @@ static uint64_t release_unreadable(struct mpq_consumer *consumer, bool all)
     for (uint32_t i = 0; i < consumer->held.count; i++) {
         struct mpq_segment *mapping = consumer->held.segments[i].mapping;
         struct mpq_roll roll;
-        if (mapping == NULL)
+        if (mapping == nullptr)
             continue;
         if (!release && mpq_roll_read(queue, mapping, &roll))
             next = roll.base_seq;
@@ -141,7 +141,7 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
     uint64_t position = 0;
     for (uint32_t i = 0; i < consumer->held.count; i++) {
         struct mpq_segment *mapping = consumer->held.segments[i].mapping;
-        if (mapping == NULL)
+        if (mapping == nullptr)
             continue;
         struct mpq_frame_iter iter = mpq_frames_below(mapping, consumer->record.window_position);
         while (mpq_frame_next(queue, &iter))
@@ -158,7 +158,7 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
      * - If the corrupt data cannot account for all the lost items, a whole file is missing. A lost
      *   file looks the same as a reclaimed one, so release the keys of all items that are no longer
      *   on disk. */
-    if (queue->dedup != NULL && release_unreadable(consumer, false) < items)
+    if (queue->dedup != nullptr && release_unreadable(consumer, false) < items)
         (void)release_unreadable(consumer, true);
     mpq_defer_held_loss(consumer, position, items);
 }
@@ -179,9 +179,9 @@ static mpq_status sync_window_delays(struct mpq_consumer *consumer, struct mpq_e
     uint64_t generation = mpq_max64(MPQ_POSITION_GEN(start), mpq_load(control->oldest_generation));
     for (; start < end && generation <= MPQ_POSITION_GEN(end); generation++) {
         struct mpq_segment *segment = mpq_segment_acquire(queue, generation, error);
-        if (segment == NULL && mpq_error_is_inconclusive(error))
+        if (segment == nullptr && mpq_error_is_inconclusive(error))
             return error->status;
-        if (segment != NULL && queue->io->msync(queue->io, segment->base, segment->bytes) != 0)
+        if (segment != nullptr && queue->io->msync(queue->io, segment->base, segment->bytes) != 0)
             mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
         mpq_segment_release(segment);
     }
@@ -199,7 +199,7 @@ static uint64_t oldest_unread_at(const struct mpq_consumer *consumer)
         struct mpq_error ignored;
         struct mpq_segment *segment =
             mpq_segment_acquire(queue, MPQ_POSITION_GEN(position), &ignored);
-        if (segment != NULL) {
+        if (segment != nullptr) {
             struct mpq_frame_iter iter = mpq_frames_below(segment, tail);
             iter.next = mpq_max64(iter.next, MPQ_POSITION_OFF(position));
             if (mpq_frame_next(queue, &iter))
@@ -237,7 +237,7 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
             continue;
         struct mpq_held_segment *segment =
             mpq_held_segment_add(consumer, generation, next_seq, error);
-        if (segment == NULL) {
+        if (segment == nullptr) {
             status = error->status;
             break;
         }
@@ -247,7 +247,7 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
          * unset so that the segment is trimmed again. */
         if (segment->trimmed_bytes != 0 && mpq_segment_is_sparse(queue, generation))
             segment->holes = MPQ_HOLES_LARGE;
-        if (read_marks && segment->mapping != NULL) {
+        if (read_marks && segment->mapping != nullptr) {
             status = load_segment(consumer, segment, &next_seq, error);
             mpq_release_pages(queue->io, segment->mapping->base, segment->mapping->bytes);
         }

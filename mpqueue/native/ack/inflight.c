@@ -24,7 +24,7 @@ mpq_status mpq_consumer_check(struct mpq_consumer *consumer, struct mpq_error *e
 
 mpq_status mpq_consumer_enter(struct mpq_consumer *consumer, struct mpq_error *error)
 {
-    static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
+    static const struct mpq_call unbounded = {UINT64_MAX, nullptr, nullptr};
     mpq_status status = mpq_consumer_check(consumer, error);
     return status != MPQ_OK ? status : mpq_enter(consumer->queue, &unbounded, error);
 }

@@ -298,8 +298,8 @@ static inline struct mpq_entry *mpq_window_entry(struct mpq_consumer *consumer, 
 static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint64_t seq)
 {
     struct mpq_entry *entry = mpq_window_entry(consumer, seq);
-    struct mpq_entry *held = MPQ_LIKELY(entry->seq == seq) ? NULL : mpq_held_find(consumer, seq);
-    return held != NULL ? held : entry;
+    struct mpq_entry *held = MPQ_LIKELY(entry->seq == seq) ? nullptr : mpq_held_find(consumer, seq);
+    return held != nullptr ? held : entry;
 }
 
 /* Adds `by` to the number of items that are being requeued, copied or dead-lettered. Also updates

@@ -89,7 +89,7 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
          * synced. If a power cut loses both the flag and the cursor, the only harm is that recovery
          * reports a loss that did not happen. */
         mpq_guarded_lock(queue);
-        (void)mpq_roll_set_detached(queue, mpq_segment_map(queue, generation, NULL));
+        (void)mpq_roll_set_detached(queue, mpq_segment_map(queue, generation, nullptr));
         mpq_guarded_unlock(queue);
         atomic_store(&entry->state, MPQ_STATE(0, MPQ_RING_KEPT));
         return true;
@@ -214,7 +214,7 @@ static void start_retention(struct mpq_consumer *consumer, uint64_t end)
          generation++) {
         struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
         const struct mpq_held_segment *held = mpq_held_segment(consumer, generation);
-        const bool resolved = held == NULL || is_durably_resolved(consumer, held);
+        const bool resolved = held == nullptr || is_durably_resolved(consumer, held);
         const uint64_t before = mpq_load(entry->freed_at);
         const uint64_t since = resolved ? period_start(before, now) : 0;
         /* Skip an unchanged value, because even storing the same value would make the kernel write
@@ -244,8 +244,8 @@ static bool is_needed(struct mpq_consumer *consumer, uint64_t generation)
 {
     mpq_mutex_lock(&consumer->mutex);
     struct mpq_held_segment *segment = mpq_held_segment(consumer, generation);
-    const bool needed = segment != NULL && !is_durably_resolved(consumer, segment);
-    if (segment != NULL && !needed)
+    const bool needed = segment != nullptr && !is_durably_resolved(consumer, segment);
+    if (segment != nullptr && !needed)
         mpq_held_segment_remove(consumer, segment);
     mpq_mutex_unlock(&consumer->mutex);
     return needed;
@@ -380,11 +380,11 @@ static void free_detached(struct mpq_consumer *consumer)
  * `end`. The mapping would keep the file's disk blocks allocated after the file is deleted. */
 static void drop_cached_view(struct mpq_consumer *consumer, uint64_t end)
 {
-    struct mpq_segment *view = NULL;
+    struct mpq_segment *view = nullptr;
     mpq_mutex_lock(&consumer->mutex);
-    if (consumer->view != NULL && consumer->view->generation < end) {
+    if (consumer->view != nullptr && consumer->view->generation < end) {
         view = consumer->view;
-        consumer->view = NULL;
+        consumer->view = nullptr;
     }
     mpq_mutex_unlock(&consumer->mutex);
     mpq_segment_release(view);
@@ -426,13 +426,13 @@ void mpq_reclaim(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_UNLOCKED(&consumer->mutex);
     struct mpq_queue *queue = consumer->queue;
-    if (mpq_load(queue->control->poison_errno) != 0 || mpq_check_control(queue, NULL) != MPQ_OK)
+    if (mpq_load(queue->control->poison_errno) != 0 || mpq_check_control(queue, nullptr) != MPQ_OK)
         return;
     pthread_mutex_lock(&consumer->cursor_mutex);
     struct mpq_guard guard;
     mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0) {
-        (void)mpq_guard_recover(&guard, queue, NULL);
+        (void)mpq_guard_recover(&guard, queue, nullptr);
     } else {
         MPQ_GUARD_ARM(&guard);
         reclaim_segments(consumer);

@@ -20,22 +20,22 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
                                          struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (consumer->segment != NULL && consumer->segment->generation == generation &&
+    if (consumer->segment != nullptr && consumer->segment->generation == generation &&
         consumer->segment->epoch != 0)
         return consumer->segment;
     struct mpq_held_segment *held = mpq_held_segment(consumer, generation);
-    struct mpq_segment *segment = held != NULL ? mpq_held_mapping(consumer, held) : NULL;
-    if (segment != NULL)
+    struct mpq_segment *segment = held != nullptr ? mpq_held_mapping(consumer, held) : nullptr;
+    if (segment != nullptr)
         mpq_segment_retain(segment);
     else
         segment = mpq_segment_acquire(consumer->queue, generation, error);
-    if (segment == NULL)
-        return NULL;
+    if (segment == nullptr)
+        return nullptr;
     mpq_segment_release(consumer->segment);
     consumer->segment = segment;
     /* Reading the epoch can raise SIGBUS and abort this function. The segment was therefore stored
      * in consumer->segment first, so that its reference cannot leak. */
-    return mpq_segment_load_epoch(consumer->queue, segment, error) == MPQ_OK ? segment : NULL;
+    return mpq_segment_load_epoch(consumer->queue, segment, error) == MPQ_OK ? segment : nullptr;
 }
 
 /* If the item is a copy, such as a requeued item or a dead letter, gives it the ID of the
@@ -45,7 +45,7 @@ static void read_origin(struct mpq_item *item)
     size_t length;
     const uint8_t *origin =
         mpq_extension_find(item->ext, item->ext_length, MPQ_EXT_ORIGIN, &length);
-    if (origin != NULL && length == 32) {
+    if (origin != nullptr && length == 32) {
         memcpy(&item->epoch, origin + 16, 8);
         memcpy(&item->origin_seq, origin + 24, 8);
     }
@@ -60,9 +60,9 @@ void mpq_item_from_frame(const struct mpq_scan_result *out, struct mpq_buffer *b
     item->length = header->length;
     item->ext_length = header->ext_length;
     item->ext = out->segment->base + out->offset + MPQ_FRAME_HEADER;
-    item->segment = NULL;
+    item->segment = nullptr;
     const size_t bytes = (size_t)header->ext_length + header->length;
-    if (buffer != NULL && bytes <= buffer->bytes) {
+    if (buffer != nullptr && bytes <= buffer->bytes) {
         item->ext = memcpy(buffer->data, item->ext, bytes);
         buffer->data += bytes;
         buffer->bytes -= bytes;
@@ -71,7 +71,7 @@ void mpq_item_from_frame(const struct mpq_scan_result *out, struct mpq_buffer *b
         mpq_segment_retain(out->segment);
         /* In a batch, callers expect all items that were copied to the buffer to precede those that
          * were not. This item was not copied, so treat the buffer as full. */
-        if (buffer != NULL)
+        if (buffer != nullptr)
             buffer->bytes = 0;
     }
     item->body = item->ext + header->ext_length;
@@ -87,13 +87,13 @@ mpq_status mpq_entry_read_frame(struct mpq_consumer *consumer, const struct mpq_
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     out->segment = mpq_consumer_segment(consumer, MPQ_POSITION_GEN(entry->position), error);
-    if (out->segment == NULL && error->status != MPQ_CORRUPT)
+    if (out->segment == nullptr && error->status != MPQ_CORRUPT)
         return error->status;
     out->offset = MPQ_POSITION_OFF(entry->position);
     out->attempts = entry->attempts;
     out->attributed = entry->attributed;
     out->marked = entry->marked;
-    return out->segment != NULL &&
+    return out->segment != nullptr &&
                    mpq_frame_read(consumer->queue, out->segment, out->offset, entry->seq,
                                   &out->frame) == MPQ_FRAME_VALID &&
                    out->frame.header.seq == entry->seq &&
@@ -109,7 +109,7 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
     const uint64_t generation = MPQ_POSITION_GEN(entry->position);
     const uint64_t offset = MPQ_POSITION_OFF(entry->position), extent = entry->extent;
     const struct mpq_segment *segment = mpq_consumer_segment(consumer, generation, error);
-    if (segment != NULL)
+    if (segment != nullptr)
         mpq_quarantine(consumer->queue, segment, offset,
                        mpq_min64(offset + extent, segment->bytes));
     mpq_dedup_release_lost(consumer->queue, mpq_dedup_identify(consumer->queue, segment, offset,
@@ -117,14 +117,14 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
     mpq_resolve(consumer, entry->seq, extent, MPQ_RESOLVE_LOST);
     mpq_resolve_commit(consumer);
     mpq_segment_set_corrupt(consumer->queue, generation);
-    return mpq_report_corruption(consumer, generation, segment != NULL ? offset : 0, 1, extent,
+    return mpq_report_corruption(consumer, generation, segment != nullptr ? offset : 0, 1, extent,
                                  error);
 }
 
 void mpq_entry_discard(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (consumer->queue->dedup != NULL) {
+    if (consumer->queue->dedup != nullptr) {
         /* If the segment cannot be mapped, the deduplication key is looked up by seq alone. */
         struct mpq_error ignored;
         const struct mpq_segment *segment =
@@ -146,7 +146,7 @@ mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *
     if (status != MPQ_OK)
         return status;
     memset(item, 0, sizeof *item);
-    mpq_item_from_frame(&out, NULL, item);
+    mpq_item_from_frame(&out, nullptr, item);
     return MPQ_OK;
 }
 

@@ -33,7 +33,7 @@ static inline struct mpq_entry mpq_entry_from_frame(const struct mpq_scan_result
     size_t length;
     const bool copied = (header->flags & MPQ_FLAG_DELAYED) != 0 &&
                         mpq_extension_find(frame->segment->base + frame->offset + MPQ_FRAME_HEADER,
-                                           header->ext_length, MPQ_EXT_ORIGIN, &length) != NULL;
+                                           header->ext_length, MPQ_EXT_ORIGIN, &length) != nullptr;
     return (struct mpq_entry){.seq = header->seq,
                               .position = position,
                               .extent = (uint32_t)mpq_min64(frame->frame.extent, UINT32_MAX),

@@ -72,7 +72,7 @@ static uint64_t due_stored_at(const struct mpq_consumer *consumer,
         return consumer->retries_stored_at;
     const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
     size_t length;
-    return mpq_extension_find(ext, header->ext_length, MPQ_EXT_ATTEMPTS, &length) == NULL
+    return mpq_extension_find(ext, header->ext_length, MPQ_EXT_ATTEMPTS, &length) == nullptr
                ? header->enqueued_at
                : 0;
 }
@@ -98,13 +98,13 @@ static const struct mpq_segment *read_header(struct mpq_consumer *consumer,
                                              struct mpq_frame_info *info)
 {
     if (!entry->marked)
-        return NULL;
+        return nullptr;
     const struct mpq_segment *segment =
         mpq_held_mapping(consumer, mpq_held_segment(consumer, MPQ_POSITION_GEN(entry->position)));
-    if (segment == NULL ||
+    if (segment == nullptr ||
         mpq_frame_read(consumer->queue, segment, MPQ_POSITION_OFF(entry->position), entry->seq,
                        info) != MPQ_FRAME_VALID)
-        return NULL;
+        return nullptr;
     return segment;
 }
 
@@ -112,12 +112,12 @@ static const struct mpq_segment *read_header(struct mpq_consumer *consumer,
  * was set forward. A deadline is changed only if it becomes earlier. */
 static void recompute_deadlines(struct mpq_consumer *consumer)
 {
-    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, false); entry != NULL;
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, false); entry != nullptr;
          entry = mpq_entry_next(consumer, entry->seq + 1, false)) {
         struct mpq_frame_info info;
         const struct mpq_segment *segment =
-            entry->state == MPQ_ENTRY_DELAYED ? read_header(consumer, entry, &info) : NULL;
-        if (segment == NULL)
+            entry->state == MPQ_ENTRY_DELAYED ? read_header(consumer, entry, &info) : nullptr;
+        if (segment == nullptr)
             continue;
         const uint64_t due =
             mpq_frame_due(segment, MPQ_POSITION_OFF(entry->position), &info.header);
@@ -147,7 +147,7 @@ uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segm
     /* The code below uses wall_offset and delays_checked_ns. A reserve updates them only while some
      * item is delayed, so if none is, update them here by calling mpq_delays_expire(). */
     if (consumer->delays.count == 0)
-        (void)mpq_delays_expire(consumer, NULL);
+        (void)mpq_delays_expire(consumer, nullptr);
     const uint64_t deadline =
         deadline_of(consumer, due, due_stored_at(consumer, segment, offset, header));
     return deadline > consumer->delays_checked_ns ? deadline : 0;
@@ -192,7 +192,7 @@ uint64_t mpq_entry_original_seq(struct mpq_consumer *consumer, const struct mpq_
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_frame_info info;
     const struct mpq_segment *segment = read_header(consumer, entry, &info);
-    if (segment == NULL)
+    if (segment == nullptr)
         return entry->seq;
     const uint8_t *ext = segment->base + MPQ_POSITION_OFF(entry->position) + MPQ_FRAME_HEADER;
     return mpq_original_seq(consumer->queue, ext, info.header.ext_length, entry->seq);
@@ -228,7 +228,7 @@ mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *er
 
 static void restore_order(struct mpq_consumer *consumer)
 {
-    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != nullptr;
          entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_READY)
             mpq_tree_set(&consumer->ready, entry, mpq_ready_rank(consumer, entry));
@@ -236,10 +236,10 @@ static void restore_order(struct mpq_consumer *consumer)
 
 static void end_retry_delays(struct mpq_consumer *consumer)
 {
-    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, false); entry != NULL;
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, false); entry != nullptr;
          entry = mpq_entry_next(consumer, entry->seq + 1, false)) {
         struct mpq_frame_info info;
-        if (entry->state == MPQ_ENTRY_DELAYED && read_header(consumer, entry, &info) != NULL &&
+        if (entry->state == MPQ_ENTRY_DELAYED && read_header(consumer, entry, &info) != nullptr &&
             (info.header.flags & MPQ_FLAG_DELAYED) == 0)
             mpq_heap_set(&consumer->delays, entry, 0);
     }

@@ -87,12 +87,12 @@ static uint32_t search(const struct mpq_tree *tree, uint64_t rank)
 
 bool mpq_tree_reserve(mpq_io *io, struct mpq_tree *tree)
 {
-    const uint32_t used = tree->nodes != NULL ? tree->count + 1 : 0;
+    const uint32_t used = tree->nodes != nullptr ? tree->count + 1 : 0;
     struct mpq_tree_node *nodes =
         mpq_array_reserve(io, tree->nodes, sizeof *nodes, used, &tree->capacity);
-    if (nodes != NULL)
+    if (nodes != nullptr)
         tree->nodes = nodes;
-    return nodes != NULL;
+    return nodes != nullptr;
 }
 
 void mpq_tree_set(struct mpq_tree *tree, struct mpq_entry *entry, uint64_t rank)
@@ -129,11 +129,11 @@ void mpq_tree_remove(struct mpq_tree *tree, struct mpq_entry *entry)
 void mpq_tree_free(mpq_io *io, struct mpq_tree *tree)
 {
     io->free(io, tree->nodes);
-    *tree = (struct mpq_tree){0};
+    *tree = (struct mpq_tree){};
 }
 
 struct mpq_entry *mpq_tree_search(const struct mpq_tree *tree, uint64_t rank)
 {
     const uint32_t index = search(tree, rank);
-    return index != 0 ? tree->nodes[index].entry : NULL;
+    return index != 0 ? tree->nodes[index].entry : nullptr;
 }

@@ -97,7 +97,7 @@ static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segm
 {
     struct mpq_queue *queue = trim->queue;
     struct mpq_frame_iter iter = {.segment = trim->mapping, .limit = UINT64_MAX};
-    struct mpq_held_segment found = {0};
+    struct mpq_held_segment found = {};
     for (; next_held(trim, &iter); found.items++)
         found.bytes += iter.frame.extent;
     const bool intact = iter.corrupt_to == 0 && found.items >= segment->items;
@@ -145,7 +145,7 @@ void mpq_trim(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_PTHREAD_LOCKED(&consumer->cursor_mutex);
     struct mpq_queue *queue = consumer->queue;
-    struct mpq_held_segment segment = {0};
+    struct mpq_held_segment segment = {};
     struct mpq_error error;
     uint64_t min_hole;
     while (mpq_load(queue->control->poison_errno) == 0 &&

@@ -41,38 +41,38 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
     if (queue->weak_lock)
-        return NULL;
-    struct mpq_segment *view = NULL;
+        return nullptr;
+    struct mpq_segment *view = nullptr;
     bool local = mpq_consumer_lock_if_local(consumer);
-    if (local && consumer->view != NULL &&
+    if (local && consumer->view != nullptr &&
         consumer->view->generation == item->segment->generation) {
         view = consumer->view;
         mpq_segment_retain(view);
     } else if (local && space_is_short(consumer, item->segment->generation)) {
         struct mpq_segment *cached = consumer->view;
-        consumer->view = NULL;
+        consumer->view = nullptr;
         mpq_consumer_unlock_if_local(consumer, local);
         mpq_segment_release(cached);
-        return NULL;
+        return nullptr;
     }
     mpq_consumer_unlock_if_local(consumer, local);
-    if (view == NULL) {
+    if (view == nullptr) {
         char name[MPQ_NAME_MAX];
         mpq_segment_name(item->segment->generation, name);
         view = io->alloc(io, sizeof *view);
         int fd = io->open(io, mpq_dir_fd(queue), name, O_RDONLY, 0);
-        if (view == NULL || fd < 0 || io->lock(io, fd, F_RDLCK, MPQ_BYTE_VIEWS, 1) != 0 ||
-            (view->base = io->map(io, fd, item->segment->bytes, false)) == NULL) {
+        if (view == nullptr || fd < 0 || io->lock(io, fd, F_RDLCK, MPQ_BYTE_VIEWS, 1) != 0 ||
+            (view->base = io->map(io, fd, item->segment->bytes, false)) == nullptr) {
             if (fd >= 0)
                 io->close(io, fd);
             io->free(io, view);
-            return NULL;
+            return nullptr;
         }
         io->close(io, fd);
         view->io = io;
         view->generation = item->segment->generation;
         view->bytes = item->segment->bytes;
-        struct mpq_segment *previous = NULL;
+        struct mpq_segment *previous = nullptr;
         local = mpq_consumer_lock_if_local(consumer);
         /* The caller gets one reference to the mapping, and the consumer caches a second one. The
          * consumer caches none if `local` is false, which means that this process is a forked child
@@ -105,7 +105,7 @@ bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item,
     bool intact = true;
     for (uint32_t i = 0; i < count && intact; i++) {
         const struct mpq_entry *entry = mpq_held_find(consumer, item->seq + i);
-        intact = entry != NULL && entry->state != MPQ_ENTRY_RESOLVED;
+        intact = entry != nullptr && entry->state != MPQ_ENTRY_RESOLVED;
     }
     mpq_consumer_unlock_if_local(consumer, local);
     return intact;

@@ -47,13 +47,14 @@ static bool pins_segments(const struct mpq_consumer *consumer, const struct mpq_
            (segments >= 2 || !mpq_ring_has_space(consumer->queue, generation + 1));
 }
 
-static MPQ_NOINLINE mpq_status hold(struct mpq_consumer *consumer, struct mpq_entry *entry,
+MPQ_NOINLINE static mpq_status hold(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                     struct mpq_error *error)
 {
     struct mpq_error ignored;
     const mpq_status status =
-        entry->marked ? MPQ_OK : mpq_entry_mark(consumer, entry, error != NULL ? error : &ignored);
-    return status == MPQ_OK && mpq_held_add(consumer, entry) == NULL
+        entry->marked ? MPQ_OK
+                      : mpq_entry_mark(consumer, entry, error != nullptr ? error : &ignored);
+    return status == MPQ_OK && mpq_held_add(consumer, entry) == nullptr
                ? mpq_fail_memory(consumer, error)
                : status;
 }

@@ -14,9 +14,9 @@ void *mpq_array_reserve(mpq_io *io, void *array, size_t size, uint32_t count, ui
     if (count < *capacity)
         return array;
     const uint32_t new_capacity = *capacity == 0 ? INITIAL_CAPACITY : *capacity * 2;
-    void *grown = new_capacity > count ? io->alloc(io, new_capacity * size) : NULL;
-    if (grown == NULL)
-        return NULL;
+    void *grown = new_capacity > count ? io->alloc(io, new_capacity * size) : nullptr;
+    if (grown == nullptr)
+        return nullptr;
     if (count != 0)
         memcpy(grown, array, count * size);
     io->free(io, array);

@@ -8,7 +8,7 @@
 
 uint64_t mpq_xxh64(const void *data, size_t bytes, uint64_t seed)
 {
-    return xxh64_of(false, NULL, data, bytes, seed);
+    return xxh64_of(false, nullptr, data, bytes, seed);
 }
 
 uint64_t mpq_xxh64_copy(void *to, const void *from, size_t bytes, uint64_t seed)

@@ -3,7 +3,6 @@
 #ifndef MPQ_BASE_CHECKSUM_H
 #define MPQ_BASE_CHECKSUM_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include <string.h>
 
@@ -13,7 +12,7 @@
 #define XXH64_P4 0x85EBCA77C2B2AE63ULL
 #define XXH64_P5 0x27D4EB2F165667C5ULL
 
-#define XXH64_INLINE static inline __attribute__((always_inline))
+#define XXH64_INLINE [[gnu::always_inline]] static inline
 
 XXH64_INLINE uint64_t xxh64_rotate(uint64_t value, unsigned bits)
 {

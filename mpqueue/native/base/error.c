@@ -91,7 +91,7 @@ static void fill(struct mpq_error *error, mpq_status status, int os_errno, const
 
 mpq_status mpq_fail(struct mpq_error *error, mpq_status status, const char *format, ...)
 {
-    if (error != NULL) {
+    if (error != nullptr) {
         va_list arguments;
         va_start(arguments, format);
         fill(error, status, 0, "", format, arguments);
@@ -133,7 +133,7 @@ mpq_status mpq_fail_errno(struct mpq_error *error, const char *format, ...)
         status = MPQ_NO_SPACE;
     else if (saved == ENOMEM)
         status = MPQ_MEMORY;
-    if (error != NULL) {
+    if (error != nullptr) {
         va_list arguments;
         va_start(arguments, format);
         fill(error, status, saved, remedy_for(saved), format, arguments);

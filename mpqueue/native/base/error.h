@@ -5,14 +5,14 @@
 #include "include/mpq.h"
 
 /* Fills in *error, unless it is NULL, and returns `status`. */
-mpq_status mpq_fail(struct mpq_error *error, mpq_status status, const char *format, ...)
-    __attribute__((format(printf, 3, 4)));
+[[gnu::format(printf, 3, 4)]]
+mpq_status mpq_fail(struct mpq_error *error, mpq_status status, const char *format, ...);
 
 /* Like mpq_fail, but derives the status from errno: MPQ_NO_SPACE for ENOSPC and EDQUOT,
  * MPQ_MEMORY for ENOMEM, and otherwise MPQ_SYSTEM. Appends a remedy for common errors. Preserves
  * errno. */
-mpq_status mpq_fail_errno(struct mpq_error *error, const char *format, ...)
-    __attribute__((format(printf, 2, 3)));
+[[gnu::format(printf, 2, 3)]]
+mpq_status mpq_fail_errno(struct mpq_error *error, const char *format, ...);
 
 /* Like mpq_fail_errno, for a failure to open the existing file `name` for writing. */
 mpq_status mpq_fail_open(struct mpq_error *error, const char *path, const char *name);

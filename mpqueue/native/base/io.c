@@ -105,7 +105,7 @@ static int stat_without_times(int fd, const char *name, int flags, struct stat *
 /* Opens a file, but refuses symbolic links and special files inside the queue directory. Otherwise
  * a user with write access could redirect a privileged process to another file, or block that
  * process on a FIFO. */
-static int sys_open(MPQ_UNUSED mpq_io *io, int dirfd, const char *name, int flags, mode_t mode)
+static int sys_open(mpq_io *, int dirfd, const char *name, int flags, mode_t mode)
 {
     const bool inside = dirfd != AT_FDCWD;
     struct stat now;
@@ -127,36 +127,36 @@ static int sys_open(MPQ_UNUSED mpq_io *io, int dirfd, const char *name, int flag
     return fd;
 }
 
-static int sys_close(MPQ_UNUSED mpq_io *io, int fd)
+static int sys_close(mpq_io *, int fd)
 {
     return close(fd);
 }
 
 /* Sets or reads the tag that identifies an open file description. The tag is stored as the I/O
  * signal number (F_SETSIG), which has no other effect without O_ASYNC. */
-static int sys_tag(MPQ_UNUSED mpq_io *io, int fd, int value)
+static int sys_tag(mpq_io *, int fd, int value)
 {
     if (value > 0)
         (void)fcntl(fd, F_SETSIG, value);
     return fcntl(fd, F_GETSIG);
 }
 
-static int sys_rmdir(MPQ_UNUSED mpq_io *io, int dirfd, const char *name)
+static int sys_rmdir(mpq_io *, int dirfd, const char *name)
 {
     return unlinkat(dirfd, name, AT_REMOVEDIR);
 }
 
-static int sys_rename(MPQ_UNUSED mpq_io *io, int dirfd, const char *from, const char *to)
+static int sys_rename(mpq_io *, int dirfd, const char *from, const char *to)
 {
     return renameat(dirfd, from, dirfd, to);
 }
 
-static int sys_link(MPQ_UNUSED mpq_io *io, int dirfd, const char *from, const char *to)
+static int sys_link(mpq_io *, int dirfd, const char *from, const char *to)
 {
     return linkat(dirfd, from, dirfd, to, 0);
 }
 
-static int sys_unlink(MPQ_UNUSED mpq_io *io, int dirfd, const char *name)
+static int sys_unlink(mpq_io *, int dirfd, const char *name)
 {
     const int rc = unlinkat(dirfd, name, 0);
     if (rc != 0 && errno == EISDIR && mpq_name_kind(name) == MPQ_NAME_NEW_META)
@@ -171,7 +171,7 @@ static int sys_list(mpq_io *io, int dirfd, int (*each)(void *arg, const char *na
     if (fd < 0)
         return -1;
     DIR *dir = fdopendir(fd);
-    if (dir == NULL) {
+    if (dir == nullptr) {
         close(fd);
         return -1;
     }
@@ -179,7 +179,7 @@ static int sys_list(mpq_io *io, int dirfd, int (*each)(void *arg, const char *na
     for (;;) {
         errno = 0;
         struct dirent *entry = readdir(dir);
-        if (entry == NULL) {
+        if (entry == nullptr) {
             rc = errno ? -1 : 0;
             break;
         }
@@ -195,7 +195,7 @@ static int sys_list(mpq_io *io, int dirfd, int (*each)(void *arg, const char *na
     return rc;
 }
 
-static int stop_at_first(MPQ_UNUSED void *arg, MPQ_UNUSED const char *name)
+static int stop_at_first([[maybe_unused]] void *arg, [[maybe_unused]] const char *name)
 {
     return 1;
 }
@@ -212,7 +212,7 @@ static int set_directory_access(mpq_io *io, int dirfd, const char *name, mode_t 
      * the parent directory could have swapped in another directory under this name. Without the
      * check, a process that runs as root would give that user access to the other directory's
      * files. */
-    if (parent >= 0 && sys_list(io, fd, stop_at_first, NULL) == 0 && fstat(fd, &now) == 0) {
+    if (parent >= 0 && sys_list(io, fd, stop_at_first, nullptr) == 0 && fstat(fd, &now) == 0) {
         inherit_owner(fd, parent, dirfd != AT_FDCWD);
         rc = dirfd == AT_FDCWD ? 0 : fchmod(fd, mode | (now.st_mode & S_ISGID));
     }
@@ -252,19 +252,19 @@ static int sys_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
     return rc;
 }
 
-static int sys_stat(MPQ_UNUSED mpq_io *io, int dirfd, const char *name, struct stat *out)
+static int sys_stat(mpq_io *, int dirfd, const char *name, struct stat *out)
 {
     return stat_without_times(dirfd, name, AT_SYMLINK_NOFOLLOW, out);
 }
 
-static int sys_fstat(MPQ_UNUSED mpq_io *io, int fd, struct stat *out)
+static int sys_fstat(mpq_io *, int fd, struct stat *out)
 {
     return stat_without_times(fd, "", AT_EMPTY_PATH, out);
 }
 
 /* Returns the file's ctime, or 0 on failure. Use this only on files that are rarely written,
  * because reading timestamps slows down the next flush (see stat_without_times()). */
-static uint64_t sys_ctime_ns(MPQ_UNUSED mpq_io *io, int fd)
+static uint64_t sys_ctime_ns(mpq_io *, int fd)
 {
     struct stat now;
     if (fstat(fd, &now) != 0)
@@ -272,17 +272,17 @@ static uint64_t sys_ctime_ns(MPQ_UNUSED mpq_io *io, int fd)
     return (uint64_t)now.st_ctim.tv_sec * NS + (uint64_t)now.st_ctim.tv_nsec;
 }
 
-static int sys_statfs(MPQ_UNUSED mpq_io *io, int fd, struct statfs *out)
+static int sys_statfs(mpq_io *, int fd, struct statfs *out)
 {
     return fstatfs(fd, out);
 }
 
-static int sys_chmod(MPQ_UNUSED mpq_io *io, int fd, mode_t mode)
+static int sys_chmod(mpq_io *, int fd, mode_t mode)
 {
     return fchmod(fd, mode);
 }
 
-static int sys_no_cow(MPQ_UNUSED mpq_io *io, int fd)
+static int sys_no_cow(mpq_io *, int fd)
 {
     int flags = 0;
     /* Use syscall(), because the type of ioctl()'s request differs between C libraries. */
@@ -294,7 +294,7 @@ static int sys_no_cow(MPQ_UNUSED mpq_io *io, int fd)
     return (int)syscall(SYS_ioctl, fd, MPQ_FS_IOC_SETFLAGS, &flags);
 }
 
-static int sys_allocate(MPQ_UNUSED mpq_io *io, int fd, uint64_t bytes)
+static int sys_allocate(mpq_io *, int fd, uint64_t bytes)
 {
     int rc;
     do {
@@ -307,12 +307,12 @@ static int sys_allocate(MPQ_UNUSED mpq_io *io, int fd, uint64_t bytes)
     return 0;
 }
 
-static ssize_t sys_pread(MPQ_UNUSED mpq_io *io, int fd, void *data, size_t bytes, uint64_t offset)
+static ssize_t sys_pread(mpq_io *, int fd, void *data, size_t bytes, uint64_t offset)
 {
     return pread(fd, data, bytes, (off_t)offset);
 }
 
-static uint64_t sys_data_end(MPQ_UNUSED mpq_io *io, int fd, uint64_t from)
+static uint64_t sys_data_end(mpq_io *, int fd, uint64_t from)
 {
     for (off_t end = (off_t)from;;) {
         const off_t data = lseek(fd, end, SEEK_DATA);
@@ -324,49 +324,49 @@ static uint64_t sys_data_end(MPQ_UNUSED mpq_io *io, int fd, uint64_t from)
     }
 }
 
-static ssize_t sys_pwrite(MPQ_UNUSED mpq_io *io, int fd, const void *data, size_t bytes,
-                          uint64_t offset)
+static ssize_t sys_pwrite(mpq_io *, int fd, const void *data, size_t bytes, uint64_t offset)
 {
     return pwrite(fd, data, bytes, (off_t)offset);
 }
 
-static void sys_start_writeback(MPQ_UNUSED mpq_io *io, int fd, uint64_t offset, uint64_t bytes)
+static void sys_start_writeback(mpq_io *, int fd, uint64_t offset, uint64_t bytes)
 {
     (void)sync_file_range(fd, (off_t)offset, (off_t)bytes, SYNC_FILE_RANGE_WRITE);
 }
 
-static void sys_advise_file(MPQ_UNUSED mpq_io *io, int fd, int advice)
+static void sys_advise_file(mpq_io *, int fd, int advice)
 {
     (void)posix_fadvise(fd, 0, 0, advice);
 }
 
-static int sys_datasync(MPQ_UNUSED mpq_io *io, int fd)
+static int sys_datasync(mpq_io *, int fd)
 {
     return fdatasync(fd);
 }
 
-static int sys_sync(MPQ_UNUSED mpq_io *io, int fd)
+static int sys_sync(mpq_io *, int fd)
 {
     return fsync(fd);
 }
 
-static void *sys_map(MPQ_UNUSED mpq_io *io, int fd, size_t bytes, bool writable)
+static void *sys_map(mpq_io *, int fd, size_t bytes, bool writable)
 {
-    void *address = mmap(NULL, bytes, PROT_READ | (writable ? PROT_WRITE : 0), MAP_SHARED, fd, 0);
-    return address == MAP_FAILED ? NULL : address;
+    void *address =
+        mmap(nullptr, bytes, PROT_READ | (writable ? PROT_WRITE : 0), MAP_SHARED, fd, 0);
+    return address == MAP_FAILED ? nullptr : address;
 }
 
-static int sys_unmap(MPQ_UNUSED mpq_io *io, void *address, size_t bytes)
+static int sys_unmap(mpq_io *, void *address, size_t bytes)
 {
     return munmap(address, bytes);
 }
 
-static int sys_advise(MPQ_UNUSED mpq_io *io, void *address, size_t bytes, int advice)
+static int sys_advise(mpq_io *, void *address, size_t bytes, int advice)
 {
     return madvise(address, bytes, advice);
 }
 
-static int sys_msync(MPQ_UNUSED mpq_io *io, void *address, size_t bytes)
+static int sys_msync(mpq_io *, void *address, size_t bytes)
 {
     return msync(address, bytes, MS_SYNC);
 }
@@ -377,13 +377,13 @@ static struct flock byte_range(short type, uint64_t offset, uint64_t bytes)
         .l_type = type, .l_whence = SEEK_SET, .l_start = (off_t)offset, .l_len = (off_t)bytes};
 }
 
-static int sys_lock(MPQ_UNUSED mpq_io *io, int fd, short type, uint64_t offset, uint64_t bytes)
+static int sys_lock(mpq_io *, int fd, short type, uint64_t offset, uint64_t bytes)
 {
     struct flock range = byte_range(type, offset, bytes);
     return fcntl(fd, F_OFD_SETLK, &range);
 }
 
-static int sys_locked(MPQ_UNUSED mpq_io *io, int fd, uint64_t offset)
+static int sys_locked(mpq_io *, int fd, uint64_t offset)
 {
     struct flock range = byte_range(F_WRLCK, offset, 1);
     if (fcntl(fd, F_OFD_GETLK, &range) != 0)
@@ -391,44 +391,43 @@ static int sys_locked(MPQ_UNUSED mpq_io *io, int fd, uint64_t offset)
     return range.l_type == F_UNLCK ? 0 : 1;
 }
 
-static int sys_futex_wait(MPQ_UNUSED mpq_io *io, _Atomic uint32_t *word, uint32_t value,
-                          uint64_t timeout_ns)
+static int sys_futex_wait(mpq_io *, _Atomic uint32_t *word, uint32_t value, uint64_t timeout_ns)
 {
     struct timespec timeout = {(time_t)(timeout_ns / NS), (long)(timeout_ns % NS)};
-    return (int)syscall(SYS_futex, word, MPQ_FUTEX_WAIT, value, &timeout, NULL, 0);
+    return (int)syscall(SYS_futex, word, MPQ_FUTEX_WAIT, value, &timeout, nullptr, 0);
 }
 
-static int sys_futex_wake(MPQ_UNUSED mpq_io *io, _Atomic uint32_t *word, int count)
+static int sys_futex_wake(mpq_io *, _Atomic uint32_t *word, int count)
 {
-    return (int)syscall(SYS_futex, word, MPQ_FUTEX_WAKE, count, NULL, NULL, 0);
+    return (int)syscall(SYS_futex, word, MPQ_FUTEX_WAKE, count, nullptr, nullptr, 0);
 }
 
-static void *sys_sem_open(MPQ_UNUSED mpq_io *io, const char *name)
+static void *sys_sem_open(mpq_io *, const char *name)
 {
     sem_t *sem = sem_open(name, 0);
-    return sem == SEM_FAILED ? NULL : sem;
+    return sem == SEM_FAILED ? nullptr : sem;
 }
 
-static int sys_sem_close(MPQ_UNUSED mpq_io *io, void *sem)
+static int sys_sem_close(mpq_io *, void *sem)
 {
     return sem_close(sem);
 }
 
-static uint64_t sys_monotonic_ns(MPQ_UNUSED mpq_io *io)
+static uint64_t sys_monotonic_ns(mpq_io *)
 {
     struct timespec now;
     clock_gettime(CLOCK_MONOTONIC, &now);
     return (uint64_t)now.tv_sec * NS + (uint64_t)now.tv_nsec;
 }
 
-static uint64_t sys_coarse_ns(MPQ_UNUSED mpq_io *io)
+static uint64_t sys_coarse_ns(mpq_io *)
 {
     struct timespec now;
     clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
     return (uint64_t)now.tv_sec * NS + (uint64_t)now.tv_nsec;
 }
 
-static uint64_t sys_wall_ns(MPQ_UNUSED mpq_io *io)
+static uint64_t sys_wall_ns(mpq_io *)
 {
     struct timespec now;
     clock_gettime(CLOCK_REALTIME, &now);
@@ -437,7 +436,7 @@ static uint64_t sys_wall_ns(MPQ_UNUSED mpq_io *io)
 
 /* sem_clockwait() is missing from musl and from glibc before 2.30. It is declared as a weak symbol,
  * so that a wheel built for an older C library still uses the function where it exists. */
-extern int sem_clockwait(sem_t *, clockid_t, const struct timespec *) __attribute__((weak));
+[[gnu::weak]] extern int sem_clockwait(sem_t *, clockid_t, const struct timespec *);
 
 static int sys_sem_wait(mpq_io *io, void *sem, uint64_t timeout_ns)
 {
@@ -450,7 +449,7 @@ static int sys_sem_wait(mpq_io *io, void *sem, uint64_t timeout_ns)
                          : sem_timedwait(sem, &deadline);
 }
 
-static int sys_sem_post(MPQ_UNUSED mpq_io *io, void *sem)
+static int sys_sem_post(mpq_io *, void *sem)
 {
     int value = 0;
     /* Do not post if the semaphore is already positive, so that unused wake-ups do not
@@ -460,25 +459,25 @@ static int sys_sem_post(MPQ_UNUSED mpq_io *io, void *sem)
     return sem_post(sem);
 }
 
-static void sys_pause(MPQ_UNUSED mpq_io *io, uint64_t ns)
+static void sys_pause(mpq_io *, uint64_t ns)
 {
     struct timespec time = {(time_t)(ns / NS), (long)(ns % NS)};
-    (void)clock_nanosleep(CLOCK_MONOTONIC, 0, &time, NULL);
+    (void)clock_nanosleep(CLOCK_MONOTONIC, 0, &time, nullptr);
 }
 
-static int sys_event_create(MPQ_UNUSED mpq_io *io)
+static int sys_event_create(mpq_io *)
 {
     if (reserve_standard_streams() != 0)
         return -1;
     return eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
 }
 
-static int sys_event_set(MPQ_UNUSED mpq_io *io, int fd)
+static int sys_event_set(mpq_io *, int fd)
 {
     return eventfd_write(fd, 1);
 }
 
-static int sys_event_clear(MPQ_UNUSED mpq_io *io, int fd)
+static int sys_event_clear(mpq_io *, int fd)
 {
     eventfd_t count;
     return eventfd_read(fd, &count);
@@ -488,7 +487,7 @@ static int sys_boot_id(mpq_io *io, char out[40])
 {
     memset(out, 0, 40);
     const char *override = getenv("MPQ_BOOT_ID");
-    if (override != NULL && override[0] != '\0') {
+    if (override != nullptr && override[0] != '\0') {
         snprintf(out, 40, "%s", override);
         return 0;
     }
@@ -504,17 +503,17 @@ static int sys_boot_id(mpq_io *io, char out[40])
     return 0;
 }
 
-static int sys_random(MPQ_UNUSED mpq_io *io, void *data, size_t bytes)
+static int sys_random(mpq_io *, void *data, size_t bytes)
 {
     return getrandom(data, bytes, 0) == (ssize_t)bytes ? 0 : -1;
 }
 
-static void *sys_alloc(MPQ_UNUSED mpq_io *io, size_t bytes)
+static void *sys_alloc(mpq_io *, size_t bytes)
 {
     return calloc(1, bytes);
 }
 
-static void sys_free(MPQ_UNUSED mpq_io *io, void *memory)
+static void sys_free(mpq_io *, void *memory)
 {
     free(memory);
 }
@@ -523,7 +522,7 @@ static void sys_free(MPQ_UNUSED mpq_io *io, void *memory)
 
 /* Starts a thread with asynchronous signals blocked, so that those signals are delivered to the
  * application's threads. */
-static int sys_spawn(MPQ_UNUSED mpq_io *io, pthread_t *thread, void *(*run)(void *), void *arg)
+static int sys_spawn(mpq_io *, pthread_t *thread, void *(*run)(void *), void *arg)
 {
     pthread_attr_t attributes;
     size_t stack_bytes = 0;
@@ -539,7 +538,7 @@ static int sys_spawn(MPQ_UNUSED mpq_io *io, pthread_t *thread, void *(*run)(void
     sigdelset(&all, SIGSEGV);
     pthread_sigmask(SIG_SETMASK, &all, &before);
     rc = pthread_create(thread, &attributes, run, arg);
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    pthread_sigmask(SIG_SETMASK, &before, nullptr);
     (void)pthread_attr_destroy(&attributes);
     return rc;
 }

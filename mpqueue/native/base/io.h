@@ -7,7 +7,6 @@
 #define MPQ_BASE_IO_H
 
 #include <pthread.h>
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/stat.h>

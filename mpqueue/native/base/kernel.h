@@ -35,6 +35,6 @@ struct mpq_statx {
     uint32_t stx_rdev_major, stx_rdev_minor, stx_dev_major, stx_dev_minor;
     uint64_t unused[14];
 };
-_Static_assert(sizeof(struct mpq_statx) == 256, "the kernel writes 256 bytes");
+static_assert(sizeof(struct mpq_statx) == 256, "the kernel writes 256 bytes");
 
 #endif

@@ -39,17 +39,17 @@ uint64_t mpq_process_start_time(mpq_io *io, uint64_t pid, char *state)
         return 0;
     text[got] = '\0';
     char *at = strrchr(text, ')');
-    if (at == NULL || at[1] == '\0')
+    if (at == nullptr || at[1] == '\0')
         return 0;
     at += 2;
     *state = *at;
     for (int field = 3; field < 22; field++) {
         at = strchr(at, ' ');
-        if (at == NULL)
+        if (at == nullptr)
             return 0;
         at++;
     }
-    return strtoull(at, NULL, 10);
+    return strtoull(at, nullptr, 10);
 }
 
 uint64_t mpq_process_pid_namespace(mpq_io *io)
@@ -84,13 +84,13 @@ static uint64_t marker_offset(uint64_t id)
 
 void *mpq_marker_map(int fd, uint64_t id)
 {
-    void *marker = mmap(NULL, MPQ_PAGE, PROT_NONE, MAP_PRIVATE, fd, (off_t)marker_offset(id));
-    return marker == MAP_FAILED ? NULL : marker;
+    void *marker = mmap(nullptr, MPQ_PAGE, PROT_NONE, MAP_PRIVATE, fd, (off_t)marker_offset(id));
+    return marker == MAP_FAILED ? nullptr : marker;
 }
 
 void mpq_marker_unmap(void *marker)
 {
-    if (marker != NULL)
+    if (marker != nullptr)
         munmap(marker, MPQ_PAGE);
 }
 
@@ -143,7 +143,7 @@ static const struct filesystem refused_types[] = {
 int mpq_filesystem_unsupported(mpq_io *io, int fd, const char **name)
 {
     struct statfs fs;
-    *name = NULL;
+    *name = nullptr;
     if (io->statfs(io, fd, &fs) != 0)
         return -1;
     for (size_t i = 0; i < sizeof refused_types / sizeof *refused_types; i++)
@@ -181,19 +181,20 @@ int mpq_filesystem_disable_cow(mpq_io *io, int dirfd)
 
 void *mpq_fork_page_alloc(void)
 {
-    void *page = mmap(NULL, MPQ_PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    void *page =
+        mmap(nullptr, MPQ_PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     if (page == MAP_FAILED)
-        return NULL;
+        return nullptr;
     if (madvise(page, MPQ_PAGE, MADV_WIPEONFORK) != 0) {
         munmap(page, MPQ_PAGE);
-        return NULL;
+        return nullptr;
     }
     return page;
 }
 
 void mpq_fork_page_free(void *page)
 {
-    if (page != NULL)
+    if (page != nullptr)
         munmap(page, MPQ_PAGE);
 }
 
@@ -223,8 +224,8 @@ void mpq_release_mapped_blocks(mpq_io *io, uint8_t *base, uint64_t from, uint64_
 
 void mpq_release_blocks(mpq_io *io, int fd, uint64_t from, uint64_t file_bytes)
 {
-    uint8_t *base = from < file_bytes ? io->map(io, fd, file_bytes, true) : NULL;
-    if (base == NULL)
+    uint8_t *base = from < file_bytes ? io->map(io, fd, file_bytes, true) : nullptr;
+    if (base == nullptr)
         return;
     mpq_release_mapped_blocks(io, base, from, file_bytes);
     io->unmap(io, base, file_bytes);

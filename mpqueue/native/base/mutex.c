@@ -40,6 +40,6 @@ void mpq_mutex_wait(struct mpq_mutex *mutex)
     for (long pause_ns = PAUSE_NS; !try_lock(mutex);
          pause_ns = pause_ns < PAUSE_MAX_NS ? 2 * pause_ns : pause_ns) {
         const struct timespec pause = {0, pause_ns};
-        (void)nanosleep(&pause, NULL);
+        (void)nanosleep(&pause, nullptr);
     }
 }

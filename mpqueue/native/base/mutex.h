@@ -10,7 +10,6 @@
 #include <assert.h>
 #include <pthread.h>
 #include <stdatomic.h>
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
@@ -45,7 +44,7 @@ void mpq_mutex_wait(struct mpq_mutex *mutex);
 static inline void mpq_mutex_init(struct mpq_mutex *mutex)
 {
     atomic_init(&mutex->held, 0);
-    MPQ_MUTEX_SET_OWNER(mutex, NULL);
+    MPQ_MUTEX_SET_OWNER(mutex, nullptr);
 }
 
 static inline void mpq_mutex_lock(struct mpq_mutex *mutex)
@@ -64,7 +63,7 @@ static inline void mpq_mutex_lock(struct mpq_mutex *mutex)
 static inline void mpq_mutex_unlock(struct mpq_mutex *mutex)
 {
     MPQ_ASSERT_LOCKED(mutex);
-    MPQ_MUTEX_SET_OWNER(mutex, NULL);
+    MPQ_MUTEX_SET_OWNER(mutex, nullptr);
     /* Memory ordering (mutex): this release pairs with the acquire in mpq_mutex_lock. */
     atomic_store_explicit(&mutex->held, 0, memory_order_release);
 }

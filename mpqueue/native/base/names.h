@@ -5,8 +5,6 @@
 #ifndef MPQ_BASE_NAMES_H
 #define MPQ_BASE_NAMES_H
 
-#include <stdbool.h>
-
 enum mpq_name_kind {
     MPQ_NAME_FOREIGN,
     MPQ_NAME_META,

@@ -7,25 +7,23 @@
 #define MPQ_LIKELY(x) __builtin_expect(!!(x), 1)
 #define MPQ_UNLIKELY(x) __builtin_expect(!!(x), 0)
 
-/* Forces inlining, so that the function is specialized for each caller's constant arguments. */
-#define MPQ_INLINE inline __attribute__((always_inline))
+/* Declares a static function that is always inlined, so that it is specialized for each caller's
+ * constant arguments. */
+#define MPQ_INLINE [[gnu::always_inline]] static inline
 
 /* Prevents inlining. Use this on hot functions whose caller uses sigsetjmp, because the compiler
  * keeps fewer variables in registers in a function that calls sigsetjmp. */
-#define MPQ_NOINLINE __attribute__((noinline))
+#define MPQ_NOINLINE [[gnu::noinline]]
 
 /* Declares a thread-local variable that a signal handler may use. In a library that is loaded with
  * dlopen(), glibc may call malloc() on the first access unless the variable uses the initial-exec
  * TLS model. The attribute is omitted for musl, which never allocates on access and cannot load a
- * library that uses initial-exec. */
+ * library that uses initial-exec. The GNU syntax lets the macro follow `static` or `extern`. */
 #ifdef __GLIBC__
-#define MPQ_THREAD_LOCAL _Thread_local __attribute__((tls_model("initial-exec")))
+#define MPQ_THREAD_LOCAL thread_local __attribute__((tls_model("initial-exec")))
 #else
-#define MPQ_THREAD_LOCAL _Thread_local
+#define MPQ_THREAD_LOCAL thread_local
 #endif
-
-/* Annotates a parameter that a callback must accept but does not need. */
-#define MPQ_UNUSED __attribute__((unused))
 
 /* Excludes a function from GCC's ThreadSanitizer. Use it on functions that make a page dirty by
  * ORing zero into one of its words. The operation changes no data, but the sanitizer reports a race
@@ -34,7 +32,7 @@
  * A suppression file cannot reliably hide that report. Suppressions are matched against stack
  * traces, and the sanitizer does not keep the stack traces of old accesses. */
 #ifdef __SANITIZE_THREAD__
-#define MPQ_ONLY_TOUCHES __attribute__((no_sanitize_thread, noinline))
+#define MPQ_ONLY_TOUCHES [[gnu::no_sanitize_thread, gnu::noinline]]
 #else
 #define MPQ_ONLY_TOUCHES
 #endif

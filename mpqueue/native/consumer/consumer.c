@@ -33,7 +33,7 @@ static void release_segments(struct mpq_consumer *consumer)
 {
     mpq_segment_release(consumer->segment);
     mpq_segment_release(consumer->view);
-    consumer->segment = consumer->view = NULL;
+    consumer->segment = consumer->view = nullptr;
     mpq_held_unmap(consumer);
 }
 
@@ -51,8 +51,8 @@ static void free_resources(struct mpq_consumer *consumer)
     mpq_failures_free(consumer);
     mpq_dead_letter_free(consumer);
     io->free(io, consumer->cursor_buffer);
-    consumer->entries = NULL;
-    consumer->cursor_buffer = NULL;
+    consumer->entries = nullptr;
+    consumer->cursor_buffer = nullptr;
 }
 
 static mpq_status fail_busy(struct mpq_queue *queue, struct mpq_error *error)
@@ -78,7 +78,7 @@ static mpq_status fail_busy(struct mpq_queue *queue, struct mpq_error *error)
                  "stop that one or wait for it (consumer(wait=seconds), `--wait`). To use several "
                  "processes, run mpqueue.WorkerPool or `mpqueue work -j N`",
                  queue->path, owner.text);
-    if (error != NULL)
+    if (error != nullptr)
         error->pid = pid;
     return MPQ_CONSUMER_BUSY;
 }
@@ -98,7 +98,7 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
     uint64_t table = 64;
     while (table < queue->initial_options.window_items)
         table *= 2;
-    if (consumer != NULL) {
+    if (consumer != nullptr) {
         consumer->queue = queue;
         atomic_store(&consumer->references, 1);
         consumer->cursor_file.number = consumer->notify_file.number = -1;
@@ -109,11 +109,11 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         consumer->cursor_buffer =
             io->alloc(io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items));
     }
-    if (consumer == NULL || consumer->entries == NULL || consumer->cursor_buffer == NULL) {
+    if (consumer == nullptr || consumer->entries == nullptr || consumer->cursor_buffer == nullptr) {
         status = mpq_fail_alloc(error, queue->path);
     } else {
         mpq_mutex_init(&consumer->mutex);
-        pthread_mutex_init(&consumer->cursor_mutex, NULL);
+        pthread_mutex_init(&consumer->cursor_mutex, nullptr);
         consumer->role_lock = lock;
         consumer->incarnation = queue->incarnation;
         /* Lock the mutex although the consumer is new, because mpq_resume_unacked() can start the
@@ -136,10 +136,10 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
     }
     if (status != MPQ_OK) {
         /* mpq_resume_unacked() may have started the cursor writer thread before the open failed. */
-        if (consumer != NULL && consumer->writer_started)
+        if (consumer != nullptr && consumer->writer_started)
             mpq_cursor_writer_stop(consumer);
         mpq_file_lock_release(queue, &lock);
-        if (consumer != NULL) {
+        if (consumer != nullptr) {
             free_resources(consumer);
             io->free(io, consumer);
         }
@@ -157,7 +157,7 @@ static mpq_status wait_for_local_consumer(struct mpq_queue *queue, const struct 
 {
     for (;;) {
         mpq_mutex_lock(&queue->mutex);
-        const bool exists = queue->consumer != NULL;
+        const bool exists = queue->consumer != nullptr;
         mpq_mutex_unlock(&queue->mutex);
         if (!exists)
             return MPQ_OK;
@@ -175,7 +175,7 @@ mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *cal
                              struct mpq_consumer **consumer, struct mpq_error *error)
 {
     struct mpq_error local;
-    error = error != NULL ? error : &local;
+    error = error != nullptr ? error : &local;
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;
@@ -188,7 +188,7 @@ mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *cal
 
 static mpq_status commit_on_close(struct mpq_consumer *consumer)
 {
-    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, NULL);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, nullptr);
     mpq_attempts_attribute_on_close(consumer);
     mpq_fairness_close(consumer);
     mpq_commit_held_loss(consumer);
@@ -229,7 +229,7 @@ static mpq_status release_role(struct mpq_consumer *consumer, struct mpq_error *
         mpq_store(queue->member->role, MPQ_ROLE_PRODUCER);
     mpq_mutex_lock(&queue->mutex);
     if (queue->consumer == consumer)
-        queue->consumer = NULL;
+        queue->consumer = nullptr;
     mpq_mutex_unlock(&queue->mutex);
     mpq_file_lock_release(queue, &consumer->role_lock);
     return status;
@@ -238,7 +238,7 @@ static mpq_status release_role(struct mpq_consumer *consumer, struct mpq_error *
 mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
-    static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
+    static const struct mpq_call unbounded = {UINT64_MAX, nullptr, nullptr};
     if (mpq_forked(queue) || queue->incarnation != consumer->incarnation) {
         /* This is a forked child. The consumer's file lock belongs to the parent, so do not release
          * it. */
@@ -253,7 +253,7 @@ mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *e
     }
     while (atomic_load(&consumer->active_moves) != 0)
         queue->io->pause(queue->io, MPQ_MS);
-    mpq_status status = mpq_enter_for_close(queue, &unbounded, NULL);
+    mpq_status status = mpq_enter_for_close(queue, &unbounded, nullptr);
     if (status == MPQ_OK) {
         status = release_role(consumer, error);
         mpq_exit(queue);
@@ -271,7 +271,7 @@ struct mpq_consumer *mpq_consumer_retain(struct mpq_queue *queue)
     /* queue->consumer cannot point to freed memory, because it is cleared under queue->mutex before
      * the consumer is freed. */
     struct mpq_consumer *consumer = queue->consumer;
-    if (consumer != NULL)
+    if (consumer != nullptr)
         atomic_fetch_add(&consumer->references, 1);
     mpq_mutex_unlock(&queue->mutex);
     return consumer;

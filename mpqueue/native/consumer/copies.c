@@ -68,8 +68,8 @@ static void add(struct mpq_consumer *consumer, struct delayed_copies *copies,
 {
     struct delayed_copy *list = mpq_array_reserve(consumer->queue->io, copies->list, sizeof copy,
                                                   copies->count, &copies->capacity);
-    copies->incomplete |= list == NULL;
-    if (list == NULL)
+    copies->incomplete |= list == nullptr;
+    if (list == nullptr)
         return;
     copies->list = list;
     list[copies->count++] = copy;
@@ -110,9 +110,9 @@ static mpq_status find_unread(struct mpq_consumer *consumer, struct delayed_copi
          at = MPQ_POSITION(MPQ_POSITION_GEN(at) + 1, 0)) {
         struct mpq_segment *segment =
             mpq_segment_acquire(consumer->queue, MPQ_POSITION_GEN(at), error);
-        if (segment == NULL && mpq_error_is_inconclusive(error))
+        if (segment == nullptr && mpq_error_is_inconclusive(error))
             return error->status;
-        if (segment == NULL)
+        if (segment == nullptr)
             continue;
         struct mpq_frame_iter iter = mpq_frames_below(segment, end);
         iter.next = MPQ_POSITION_OFF(at);
@@ -144,13 +144,13 @@ static int compare(const void *left, const void *right)
 static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies *copies)
 {
     qsort(copies->list, copies->count, sizeof *copies->list, compare);
-    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != nullptr;
          entry = mpq_entry_next(consumer, entry->seq + 1, true)) {
         const struct delayed_copy wanted = {.original_seq =
                                                 mpq_entry_original_seq(consumer, entry)};
         const struct delayed_copy *copy =
             bsearch(&wanted, copies->list, copies->count, sizeof wanted, compare);
-        if (copy == NULL)
+        if (copy == nullptr)
             continue;
         if (!mpq_heap_reserve(consumer->queue->io, &consumer->delays))
             return false;
@@ -173,7 +173,7 @@ mpq_status mpq_copies_load(struct mpq_consumer *consumer, struct mpq_error *erro
      * held_items is not 0. */
     if (mpq_load(consumer->queue->control->moved_items) == 0 && consumer->record.held_items == 0)
         return MPQ_OK;
-    struct delayed_copies copies = {0};
+    struct delayed_copies copies = {};
     mpq_status status = find_unread(consumer, &copies, error);
     if (consumer->ready.count != 0)
         find_held(consumer, &copies);

@@ -39,7 +39,7 @@ static bool should_signal(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     return mpq_reserve_has_work(consumer, true) ||
            (mpq_load(consumer->queue->events) & MPQ_EVENT_STALLED_PUT) != 0 ||
-           mpq_check_control(consumer->queue, NULL) != MPQ_OK;
+           mpq_check_control(consumer->queue, nullptr) != MPQ_OK;
 }
 
 static void signal_fd(struct mpq_consumer *consumer)
@@ -66,7 +66,7 @@ void mpq_notify_arm(struct mpq_consumer *consumer)
 static void wait_for_items(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
+    static const struct mpq_call unbounded = {UINT64_MAX, nullptr, nullptr};
     struct mpq_error error;
     mpq_mutex_unlock(&consumer->mutex);
     const mpq_status status = mpq_reserve_wait(consumer, &unbounded, &error);
@@ -95,7 +95,7 @@ static void *notify_main(void *argument)
         mpq_mutex_lock(&consumer->mutex);
     }
     mpq_mutex_unlock(&consumer->mutex);
-    return NULL;
+    return nullptr;
 }
 
 /* Creates the eventfd, and starts the thread if it is not running. */
@@ -160,5 +160,5 @@ void mpq_notify_stop(struct mpq_consumer *consumer)
     /* Memory ordering (wait): the notification thread sets items_waiting before it checks
      * `closing`, so it either sees `closing` or receives this wakeup. */
     mpq_wake(queue, &queue->control->items_event, &queue->control->items_waiting);
-    pthread_join(consumer->notify_thread, NULL);
+    pthread_join(consumer->notify_thread, nullptr);
 }

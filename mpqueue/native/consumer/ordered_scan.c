@@ -66,7 +66,7 @@ static enum step resolve_gap(struct mpq_consumer *consumer, struct mpq_scan_resu
     bool already_resolved = mpq_is_acked(consumer->queue, seq);
     (void)mpq_window_append(consumer, out, MPQ_ENTRY_RESOLVED);
     if (!already_resolved) {
-        if (consumer->queue->dedup != NULL)
+        if (consumer->queue->dedup != nullptr)
             mpq_dedup_invalidate(consumer->queue, seq);
         mpq_resolve(consumer, seq, out->frame.extent, MPQ_RESOLVE_GAP);
     }
@@ -83,7 +83,7 @@ static enum step step_due(struct mpq_consumer *consumer, struct mpq_scan_result 
     if (rank == 0)
         return STEP_ITEM;
     struct mpq_entry *entry = mpq_ready_entry(consumer, out);
-    if (entry == NULL)
+    if (entry == nullptr)
         return stop(out, mpq_fail_memory(consumer, error));
     mpq_tree_set(&consumer->ready, entry, rank);
     return STEP_CONTINUE;
@@ -117,7 +117,7 @@ static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_resu
     const uint64_t position = consumer->read_position;
     struct mpq_held_segment *segment =
         mpq_held_segment_add(consumer, MPQ_POSITION_GEN(position), out->frame.header.seq, error);
-    if (segment == NULL)
+    if (segment == nullptr)
         return error->status;
     mpq_held_dirty(consumer, segment, position);
     if (acked)
@@ -224,8 +224,8 @@ void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, 
         return;
     /* Also read ahead in the next segment, so that the disk is not idle while the scan finishes
      * this one. Ignore a failure to map that segment, which the scan reports when it gets there. */
-    struct mpq_segment *next = mpq_segment_acquire(consumer->queue, generation, NULL);
-    if (next != NULL && next->read_ahead == 0) {
+    struct mpq_segment *next = mpq_segment_acquire(consumer->queue, generation, nullptr);
+    if (next != nullptr && next->read_ahead == 0) {
         (void)request_pages(consumer, next, MPQ_SEGMENT_FIRST);
         /* This makes the scan call mpq_read_ahead() when it enters the next segment. */
         next->read_ahead = 0;
@@ -256,10 +256,10 @@ static enum step step(struct mpq_consumer *consumer, struct mpq_scan_result *out
         return STEP_CONTINUE;
     }
     out->segment = mpq_consumer_segment(consumer, generation, error);
-    if (out->segment == NULL) {
+    if (out->segment == nullptr) {
         if (error->status != MPQ_CORRUPT)
             return stop(out, error->status);
-        mpq_status status = mpq_skip_corruption(consumer, NULL, error);
+        mpq_status status = mpq_skip_corruption(consumer, nullptr, error);
         return status == MPQ_OK ? STEP_CONTINUE : stop(out, status);
     }
     out->offset = MPQ_POSITION_OFF(consumer->read_position);
@@ -317,7 +317,7 @@ struct mpq_entry *mpq_ready_entry(struct mpq_consumer *consumer, const struct mp
     if (seq < consumer->read_seq)
         return mpq_entry_of(consumer, seq);
     if (!mpq_tree_reserve(consumer->queue->io, &consumer->ready))
-        return NULL;
+        return nullptr;
     struct mpq_entry *entry = mpq_window_append(consumer, out, MPQ_ENTRY_READY);
     mpq_tree_set(&consumer->ready, entry, seq);
     /* An item that compaction copied must be ranked by the seq of its original. Reading that seq
@@ -334,7 +334,7 @@ mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_scan_result out;
     const mpq_status status = mpq_scan_next(consumer, &out, error);
-    return status == MPQ_OK && mpq_ready_entry(consumer, &out) == NULL
+    return status == MPQ_OK && mpq_ready_entry(consumer, &out) == nullptr
                ? mpq_fail_memory(consumer, error)
                : status;
 }

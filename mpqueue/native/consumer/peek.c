@@ -33,7 +33,7 @@
  * is NULL. */
 static struct mpq_entry *ready_after(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    const uint64_t rank = entry != NULL ? mpq_tree_rank(&consumer->ready, entry) + 1 : 0;
+    const uint64_t rank = entry != nullptr ? mpq_tree_rank(&consumer->ready, entry) + 1 : 0;
     return mpq_tree_search(&consumer->ready, rank);
 }
 
@@ -47,7 +47,7 @@ static bool awaits_dead_letter(const struct mpq_consumer *consumer, const struct
 static uint64_t first_retry_rank(struct mpq_consumer *consumer)
 {
     const struct mpq_entry *retry = mpq_tree_search(&consumer->ready, MPQ_RANK_INHERITED);
-    return retry != NULL ? mpq_tree_rank(&consumer->ready, retry) : UINT64_MAX;
+    return retry != nullptr ? mpq_tree_rank(&consumer->ready, retry) : UINT64_MAX;
 }
 
 /* Advances the scan until the next `count` items to be delivered are in the ready tree. Returns
@@ -58,8 +58,8 @@ static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count
 {
     mpq_status status = mpq_copies_due(consumer) ? mpq_copies_scan(consumer, error) : MPQ_OK;
     uint32_t known = 0;
-    for (const struct mpq_entry *entry = ready_after(consumer, NULL);
-         entry != NULL && known < count &&
+    for (const struct mpq_entry *entry = ready_after(consumer, nullptr);
+         entry != nullptr && known < count &&
          !mpq_scan_goes_first(consumer, mpq_tree_rank(&consumer->ready, entry));
          entry = ready_after(consumer, entry))
         known += !awaits_dead_letter(consumer, entry);
@@ -75,8 +75,8 @@ static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count
 static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_item *items, uint32_t count,
                              uint32_t *found, struct mpq_error *error)
 {
-    for (struct mpq_entry *entry = ready_after(consumer, NULL), *next;
-         entry != NULL && *found < count; entry = next) {
+    for (struct mpq_entry *entry = ready_after(consumer, nullptr), *next;
+         entry != nullptr && *found < count; entry = next) {
         next = ready_after(consumer, entry);
         if (!awaits_dead_letter(consumer, entry))
             *found += mpq_entry_read_item(consumer, entry, &items[*found], error) == MPQ_OK;
@@ -112,9 +112,9 @@ static mpq_status read_unscanned(struct mpq_consumer *consumer, struct mpq_item 
     for (uint64_t at = start; at < end && *found < count;
          at = MPQ_POSITION(MPQ_POSITION_GEN(at) + 1, 0)) {
         struct mpq_segment *segment = mpq_consumer_segment(consumer, MPQ_POSITION_GEN(at), error);
-        if (segment == NULL && error->status != MPQ_CORRUPT)
+        if (segment == nullptr && error->status != MPQ_CORRUPT)
             return error->status;
-        if (segment == NULL)
+        if (segment == nullptr)
             continue;
         struct mpq_frame_iter iter = mpq_frames_below(segment, end);
         iter.next = MPQ_POSITION_OFF(at);
@@ -124,8 +124,8 @@ static mpq_status read_unscanned(struct mpq_consumer *consumer, struct mpq_item 
             if (iter.frame.code == MPQ_CLAIMED)
                 return MPQ_OK;
             if (iter.frame.code == MPQ_READY && is_deliverable(consumer, &out)) {
-                items[*found] = (struct mpq_item){0};
-                mpq_item_from_frame(&out, NULL, &items[(*found)++]);
+                items[*found] = (struct mpq_item){};
+                mpq_item_from_frame(&out, nullptr, &items[(*found)++]);
             }
         }
     }
@@ -169,7 +169,8 @@ static uint64_t discard_scanned(struct mpq_consumer *consumer, uint64_t first, u
 {
     uint64_t dropped = mpq_dead_letter_discard(consumer, end);
     for (const struct mpq_entry *entry = mpq_entry_next(consumer, first, false);
-         entry != NULL && entry->seq < end; entry = mpq_entry_next(consumer, entry->seq + 1, false))
+         entry != nullptr && entry->seq < end;
+         entry = mpq_entry_next(consumer, entry->seq + 1, false))
         if (entry->state == MPQ_ENTRY_READY || entry->state == MPQ_ENTRY_DELAYED) {
             mpq_entry_discard(consumer, entry);
             dropped++;

@@ -103,10 +103,10 @@ static struct mpq_entry *first_retry_in_pass(struct mpq_consumer *consumer)
     struct mpq_entry *entry;
     do
         entry = mpq_tree_search(&consumer->ready, MPQ_RANK_INHERITED);
-    while (entry != NULL && mpq_separate(consumer, entry));
+    while (entry != nullptr && mpq_separate(consumer, entry));
     mpq_fairness_restart_wait(consumer);
-    if (entry == NULL || mpq_tree_rank(&consumer->ready, entry) >= consumer->fairness.pass_end)
-        return NULL;
+    if (entry == nullptr || mpq_tree_rank(&consumer->ready, entry) >= consumer->fairness.pass_end)
+        return nullptr;
     return entry;
 }
 
@@ -123,14 +123,14 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
     if (range->first == 0)
         mpq_fairness_begin_pass(consumer);
     struct mpq_entry *entry = mpq_tree_search(&consumer->ready, range->first);
-    if (entry != NULL && mpq_tree_rank(&consumer->ready, entry) < range->end) {
+    if (entry != nullptr && mpq_tree_rank(&consumer->ready, entry) < range->end) {
         range->next = mpq_tree_rank(&consumer->ready, entry) + 1;
         return read_ready(consumer, entry, out, error);
     }
     status = mpq_scan_next(consumer, out, error);
     if (status == MPQ_OK && out->frame.header.seq < range->end) {
         const uint64_t seq = out->frame.header.seq, turn = consumer->fairness.pass_turn_seq;
-        if (turn != 0 && seq >= turn && (entry = first_retry_in_pass(consumer)) != NULL) {
+        if (turn != 0 && seq >= turn && (entry = first_retry_in_pass(consumer)) != nullptr) {
             range->next = seq;
             return read_ready(consumer, entry, out, error);
         }
@@ -142,9 +142,9 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
         return status;
     if (is_incomplete(consumer, range))
         return MPQ_EMPTY;
-    if ((entry = first_retry_in_pass(consumer)) == NULL)
+    if ((entry = first_retry_in_pass(consumer)) == nullptr)
         entry = mpq_tree_search(&consumer->ready, MPQ_RANK_DEFERRED);
-    if (entry == NULL || mpq_isolation_withholds(consumer, entry))
+    if (entry == nullptr || mpq_isolation_withholds(consumer, entry))
         return MPQ_EMPTY;
     range->next = range->end;
     return read_ready(consumer, entry, out, error);
@@ -181,7 +181,7 @@ static inline mpq_status next_known(struct mpq_consumer *consumer, struct mpq_sc
 static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mpq_range *range,
                                         struct mpq_scan_result *out, struct mpq_error *error)
 {
-    if (range != NULL)
+    if (range != nullptr)
         return next_in_range(consumer, range, out, error);
     mpq_status status = next_known(consumer, out, error);
     if (status != MPQ_OK || !mpq_copies_unread(consumer) || !mpq_copies_may_tie(consumer, out))
@@ -220,7 +220,7 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct 
               mpq_isolation_excludes(consumer, out)))
             return status;
         struct mpq_entry *entry = mpq_ready_entry(consumer, out);
-        if (entry == NULL)
+        if (entry == nullptr)
             return mpq_fail_memory(consumer, error);
         if (!entry->attributed) {
             status = mpq_isolate(consumer, entry, error);
@@ -357,7 +357,7 @@ static mpq_status empty_or_sealed(struct mpq_consumer *consumer, const struct mp
          * already delivered items, because raising an error there could lose them. For example,
          * list(drain(ack="on_read")) would discard its partial list, whose items are already
          * acked. */
-        if (status == MPQ_OK && (range == NULL || range->first == 0))
+        if (status == MPQ_OK && (range == nullptr || range->first == 0))
             status = poll_path(consumer, error);
         if (status != MPQ_OK)
             return status;
@@ -381,24 +381,24 @@ static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_rang
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     bool slow = false;
-    if (MPQ_UNLIKELY(range != NULL)) {
+    if (MPQ_UNLIKELY(range != nullptr)) {
         slow = range->first == 0 || consumer->read_seq >= range->end || mpq_copies_unread(consumer);
         range->next = consumer->read_seq + 1;
     }
     if (MPQ_UNLIKELY(slow || !mpq_reserve_fast_one(consumer, buffer, item)))
-        status =
-            buffer != NULL && buffer->needed_bytes != 0 && buffer->needed_bytes <= buffer->max_bytes
-                ? MPQ_TOO_LARGE
-                : reserve_one(consumer, range, 1, false, item, UINT64_MAX, buffer, error);
-    if (status == MPQ_OK && MPQ_UNLIKELY(range != NULL)) {
+        status = buffer != nullptr && buffer->needed_bytes != 0 &&
+                         buffer->needed_bytes <= buffer->max_bytes
+                     ? MPQ_TOO_LARGE
+                     : reserve_one(consumer, range, 1, false, item, UINT64_MAX, buffer, error);
+    if (status == MPQ_OK && MPQ_UNLIKELY(range != nullptr)) {
         consumer->fairness.pass_seq = item->seq;
         consumer->fairness.pass_failed = false;
     }
-    if (status == MPQ_EMPTY && range != NULL) {
+    if (status == MPQ_EMPTY && range != nullptr) {
         range->incomplete = is_incomplete(consumer, range);
         range->isolating = consumer->isolation.blocking
                                ? consumer->ready.count != 0 || consumer->read_seq < range->end
-                               : mpq_tree_search(&consumer->ready, MPQ_RANK_DEFERRED) != NULL;
+                               : mpq_tree_search(&consumer->ready, MPQ_RANK_DEFERRED) != nullptr;
     }
     if (status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, range, error);
@@ -411,7 +411,7 @@ mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *ran
                             struct mpq_error *error)
 {
     struct mpq_error local;
-    return reserve_guarded(consumer, range, buffer, item, error != NULL ? error : &local);
+    return reserve_guarded(consumer, range, buffer, item, error != nullptr ? error : &local);
 }
 
 static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq_buffer *buffer,
@@ -439,7 +439,7 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
         uint32_t more =
             compact ? 0 : mpq_reserve_fast_many(consumer, buffer, next, count - *taken, left);
         if (more == 0) {
-            status = reserve_one(consumer, NULL, *taken == 0 ? count : 0, joining, next, maximum,
+            status = reserve_one(consumer, nullptr, *taken == 0 ? count : 0, joining, next, maximum,
                                  buffer, error);
             if (status != MPQ_OK)
                 break;
@@ -456,7 +456,7 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
     if (*taken != 0 && status == MPQ_CORRUPT)
         mpq_defer_error_locked(consumer, error);
     if (*taken == 0 && status == MPQ_EMPTY)
-        status = empty_or_sealed(consumer, NULL, error);
+        status = empty_or_sealed(consumer, nullptr, error);
     /* The next item does not fit in this batch. Its put may have woken only this thread, so wake
      * another thread to take it. */
     if (*taken == 0 && status == MPQ_TOO_LARGE)
@@ -472,7 +472,7 @@ mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer, struct mpq_buffe
     struct mpq_error local;
     const mpq_status status =
         reserve_many_guarded(consumer, buffer, items, count, max_bytes, continued, taken,
-                             error != NULL ? error : &local);
+                             error != nullptr ? error : &local);
     return *taken != 0 ? MPQ_OK : status; /* Return the reserved items even after a SIGBUS. */
 }
 
@@ -485,7 +485,8 @@ static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
     struct mpq_scan_result out;
     if (check_pending(consumer, error))
         return error->status;
-    mpq_status status = next_ready(consumer, NULL, run->count == 0 ? run->wanted : 0, &out, error);
+    mpq_status status =
+        next_ready(consumer, nullptr, run->count == 0 ? run->wanted : 0, &out, error);
     if (MPQ_UNLIKELY(status != MPQ_OK))
         return status;
     const struct mpq_frame *header = &out.frame.header;
@@ -522,7 +523,7 @@ static mpq_status run_guarded(struct mpq_consumer *consumer, struct mpq_run *run
                               struct mpq_error *error)
 {
     run->count = 0;
-    run->segment = NULL;
+    run->segment = nullptr;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     while (status == MPQ_OK && run->count < run->wanted)
         status = extend_run(consumer, run, error);
@@ -531,7 +532,7 @@ static mpq_status run_guarded(struct mpq_consumer *consumer, struct mpq_run *run
     if (run->count != 0 && status == MPQ_CORRUPT)
         mpq_defer_error_locked(consumer, error);
     if (run->count == 0 && status == MPQ_EMPTY)
-        status = empty_or_sealed(consumer, NULL, error);
+        status = empty_or_sealed(consumer, nullptr, error);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
@@ -540,7 +541,7 @@ mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                            struct mpq_error *error)
 {
     struct mpq_error local;
-    const mpq_status status = run_guarded(consumer, run, error != NULL ? error : &local);
+    const mpq_status status = run_guarded(consumer, run, error != nullptr ? error : &local);
     return run->count != 0 ? MPQ_OK : status; /* Return the reserved items even after a SIGBUS. */
 }
 
@@ -580,15 +581,15 @@ static mpq_status peek_guarded(struct mpq_consumer *consumer, struct mpq_item *i
     if (check_pending(consumer, error))
         status = error->status;
     else
-        status = next_ready(consumer, NULL, 1, &out, error);
+        status = next_ready(consumer, nullptr, 1, &out, error);
     consumer->peeking = false;
     if (status != MPQ_EMPTY)
         mpq_reserve_wake_another(consumer);
     if (status == MPQ_OK) {
         memset(item, 0, sizeof *item);
-        mpq_item_from_frame(&out, NULL, item);
+        mpq_item_from_frame(&out, nullptr, item);
     } else if (status == MPQ_EMPTY) {
-        status = empty_or_sealed(consumer, NULL, error);
+        status = empty_or_sealed(consumer, nullptr, error);
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
@@ -598,5 +599,5 @@ mpq_status mpq_consumer_peek(struct mpq_consumer *consumer, struct mpq_item *ite
                              struct mpq_error *error)
 {
     struct mpq_error local;
-    return peek_guarded(consumer, item, error != NULL ? error : &local);
+    return peek_guarded(consumer, item, error != nullptr ? error : &local);
 }

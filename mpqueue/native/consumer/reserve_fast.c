@@ -45,7 +45,7 @@ struct wanted {
  *   The fast path omits the bookkeeping that ack/attempts.c needs for a last attempt.
  * - The last scan did not stop at an unpublished frame, and the consumer has not been waiting for
  *   unread frames to become readable (consumer->idle_waits). */
-static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
+MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;
     return (consumer->ready.count | consumer->idle_waits | consumer->sole_seq) == 0 &&
@@ -59,12 +59,12 @@ static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 
 /* Returns the offset in the current segment up to which the consumer may read. Returns 0 if the
  * read position is in another segment or has already reached that offset. */
-static MPQ_INLINE uint64_t visible_end(struct mpq_consumer *consumer)
+MPQ_INLINE uint64_t visible_end(struct mpq_consumer *consumer)
 {
     const struct mpq_segment *segment = consumer->segment;
     /* If the segment's epoch (part of each item ID) is not loaded yet, leave the item to the
      * general path, which loads it. */
-    if (segment == NULL || segment->epoch == 0)
+    if (segment == nullptr || segment->epoch == 0)
         return 0;
     if (consumer->read_position >= consumer->limit)
         consumer->limit = mpq_visible_limit(consumer->queue);
@@ -85,13 +85,13 @@ static uint32_t in_window(const struct mpq_consumer *consumer, uint32_t count)
 }
 
 /* Returns true if the item is unresolved and shared memory records no delivery attempt for it. */
-static MPQ_INLINE bool is_first_delivery(const struct mpq_queue *queue, uint64_t seq)
+MPQ_INLINE bool is_first_delivery(const struct mpq_queue *queue, uint64_t seq)
 {
     return !mpq_is_acked(queue, seq) && (uint16_t)mpq_attempts_word(queue, seq) == 0;
 }
 
-static MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struct wanted *wanted,
-                                      struct mpq_item *items)
+MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struct wanted *wanted,
+                               struct mpq_item *items)
 {
     /* Limit the count so that next_token, which numbers the deliveries, cannot wrap around. Only
      * the general path in reserve.c handles a wraparound. */
@@ -112,7 +112,7 @@ static MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struc
             header.length >= left ||
             (wanted->length != ANY_LENGTH && header.length != wanted->length))
             break;
-        if (buffer != NULL && header.length > buffer->bytes) {
+        if (buffer != nullptr && header.length > buffer->bytes) {
             buffer->needed_bytes = header.length;
             break;
         }
@@ -123,12 +123,12 @@ static MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struc
         const uint64_t seed =
             mpq_body_seed(mpq_header_seed(queue->hash_seed, segment->generation, offset),
                           header.seq);
-        const uint64_t hash = buffer != NULL
+        const uint64_t hash = buffer != nullptr
                                   ? xxh64_of(true, buffer->data, body, header.length, seed)
-                                  : xxh64_of(false, NULL, body, header.length, seed);
+                                  : xxh64_of(false, nullptr, body, header.length, seed);
         if (hash != header.body_hash)
             break;
-        if (buffer != NULL) {
+        if (buffer != nullptr) {
             body = buffer->data;
             buffer->data += header.length;
             buffer->bytes -= header.length;
@@ -141,15 +141,15 @@ static MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struc
         item->length = header.length;
         item->body = item->ext = body;
         item->ext_length = 0;
-        item->segment = buffer != NULL ? NULL : segment;
+        item->segment = buffer != nullptr ? nullptr : segment;
         left -= header.length;
         offset += MPQ_FRAME_EXTENT(0, header.length);
     }
     return found;
 }
 
-static MPQ_INLINE void record_deliveries(struct mpq_consumer *consumer, struct mpq_item *items,
-                                         uint32_t count)
+MPQ_INLINE void record_deliveries(struct mpq_consumer *consumer, struct mpq_item *items,
+                                  uint32_t count)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
@@ -184,14 +184,14 @@ static MPQ_INLINE void record_deliveries(struct mpq_consumer *consumer, struct m
     mpq_store(control->read_position, position);
 }
 
-static MPQ_INLINE uint32_t reserve_fast(struct mpq_consumer *consumer, struct wanted wanted,
-                                        struct mpq_item *items)
+MPQ_INLINE uint32_t reserve_fast(struct mpq_consumer *consumer, struct wanted wanted,
+                                 struct mpq_item *items)
 {
     const uint32_t count = fast_path_allowed(consumer) ? read_items(consumer, &wanted, items) : 0;
     if (count == 0)
         return 0;
     record_deliveries(consumer, items, count);
-    if (wanted.buffer == NULL && wanted.length == ANY_LENGTH)
+    if (wanted.buffer == nullptr && wanted.length == ANY_LENGTH)
         atomic_fetch_add_explicit(&consumer->segment->references, count, memory_order_relaxed);
     return count;
 }
@@ -223,6 +223,6 @@ MPQ_NOINLINE void mpq_reserve_fast_run(struct mpq_consumer *consumer, struct mpq
     for (uint32_t taken = RUN_CHUNK; taken == RUN_CHUNK; run->count += taken) {
         const uint32_t count = (uint32_t)mpq_min64(RUN_CHUNK, run->wanted - run->count);
         taken =
-            reserve_fast(consumer, (struct wanted){count, run->length, UINT64_MAX, NULL}, items);
+            reserve_fast(consumer, (struct wanted){count, run->length, UINT64_MAX, nullptr}, items);
     }
 }

@@ -123,10 +123,10 @@ static enum head read_head(struct mpq_consumer *consumer, bool map, struct mpq_s
         return HEAD_UNREADABLE;
     *offset = mpq_max64(MPQ_POSITION_OFF(position), MPQ_SEGMENT_FIRST);
     *segment = consumer->segment;
-    if (*segment == NULL || (*segment)->generation != generation)
-        *segment = map ? mpq_consumer_segment(consumer, generation, &error) : NULL;
-    return *segment != NULL && mpq_frame_read(queue, *segment, *offset, consumer->read_seq, info) ==
-                                   MPQ_FRAME_VALID
+    if (*segment == nullptr || (*segment)->generation != generation)
+        *segment = map ? mpq_consumer_segment(consumer, generation, &error) : nullptr;
+    return *segment != nullptr && mpq_frame_read(queue, *segment, *offset, consumer->read_seq,
+                                                 info) == MPQ_FRAME_VALID
                ? HEAD_VALID
                : HEAD_UNREADABLE;
 }
@@ -205,7 +205,7 @@ static mpq_status check_claim(struct mpq_consumer *consumer, bool *finished,
     /* Memory ordering (wait): the caller set items_waiting before this load of the frame's state.
      * Either the load sees the compare-and-swap in mpq_claim_publish(), or the producer sees the
      * flag and wakes this thread. */
-    *finished = consumer->blocked_on_claim && segment != NULL &&
+    *finished = consumer->blocked_on_claim && segment != nullptr &&
                 segment->generation == MPQ_POSITION_GEN(consumer->read_position) &&
                 mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset)))) !=
                     MPQ_CLAIMED;
@@ -334,12 +334,12 @@ static mpq_status wait_with_others(struct mpq_consumer *consumer, const struct m
     return status;
 }
 
-static _Thread_local const struct mpq_consumer *overdue_consumer;
+static thread_local const struct mpq_consumer *overdue_consumer;
 
 bool mpq_reserve_take_overdue(const struct mpq_consumer *consumer)
 {
     const bool overdue = overdue_consumer == consumer;
-    overdue_consumer = NULL;
+    overdue_consumer = nullptr;
     return overdue;
 }
 

@@ -116,8 +116,8 @@ struct mpq_frame {
     uint64_t header_hash; /* checksum of bytes 8..31 */
     uint64_t body_hash; /* checksum of the stored extension and body */
 };
-_Static_assert(sizeof(struct mpq_frame) == MPQ_FRAME_HEADER, "frame header is 48 bytes");
-_Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 8..31");
+static_assert(sizeof(struct mpq_frame) == MPQ_FRAME_HEADER, "frame header is 48 bytes");
+static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 8..31");
 
 #define MPQ_FRAME_EXTENT(ext, length)                                                              \
     (((uint64_t)MPQ_FRAME_HEADER + (uint64_t)(ext) + (uint64_t)(length) + MPQ_FRAME_ALIGN - 1) &   \
@@ -191,7 +191,7 @@ struct mpq_segment_header {
     uint64_t reserved[9];
     uint64_t hash; /* checksum of the preceding bytes, seeded with the queue's hash seed */
 };
-_Static_assert(sizeof(struct mpq_segment_header) == 128, "segment header is 128 bytes");
+static_assert(sizeof(struct mpq_segment_header) == 128, "segment header is 128 bytes");
 
 /* The roll record describes the queue at the moment when the tail moved into this segment. The
  * producer that moves the tail writes the record under the header lock. */
@@ -218,7 +218,7 @@ struct mpq_roll {
     /* Checksum of the preceding bytes. The seed is hash_seed + generation * MPQ_SEED_GENERATION. */
     uint64_t hash;
 };
-_Static_assert(sizeof(struct mpq_roll) == 128, "roll record is 128 bytes");
+static_assert(sizeof(struct mpq_roll) == 128, "roll record is 128 bytes");
 
 /* A watermark record, which says how far the log has been flushed. It is written after a flush,
  * into the segment that contains `position`. A segment may have no such record. */
@@ -229,7 +229,7 @@ struct mpq_watermark {
     uint64_t epoch;
     uint64_t hash; /* checksum of the preceding bytes, seeded with the queue's hash seed */
 };
-_Static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes");
+static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes");
 
 /* ---- meta ------------------------------------------------------------------------------------ */
 
@@ -271,7 +271,7 @@ struct mpq_options { /* a value of 0 disables an optional setting */
     uint32_t reserved0;
     uint64_t reserved[15];
 };
-_Static_assert(sizeof(struct mpq_options) == 400, "options are 400 bytes");
+static_assert(sizeof(struct mpq_options) == 400, "options are 400 bytes");
 
 #define MPQ_MAX_ENCRYPTION_KEYS 16u
 
@@ -281,7 +281,7 @@ struct mpq_encryption_key { /* Identifies an encryption key. The key itself is n
     uint64_t since; /* when the encryption key was added, in ns since 1970 */
     uint8_t check[16]; /* derived from the key and the queue's UUID to detect a wrong key */
 };
-_Static_assert(sizeof(struct mpq_encryption_key) == 32, "a key's entry is 32 bytes");
+static_assert(sizeof(struct mpq_encryption_key) == 32, "a key's entry is 32 bytes");
 
 #define MPQ_MAX_PREVIOUS_UUIDS 32u
 
@@ -345,16 +345,16 @@ struct mpq_meta_slot {
     uint8_t reserved2[1488];
     uint64_t hash; /* checksum of the preceding bytes, with seed 0 */
 };
-_Static_assert(sizeof(struct mpq_meta_slot) == MPQ_PAGE, "a meta slot is a page");
-_Static_assert(offsetof(struct mpq_meta_slot, encryption_key_count) == 2048,
-               "encryption keys start at 2048");
+static_assert(sizeof(struct mpq_meta_slot) == MPQ_PAGE, "a meta slot is a page");
+static_assert(offsetof(struct mpq_meta_slot, encryption_key_count) == 2048,
+              "encryption keys start at 2048");
 
 /* Each static segment header is followed by a snapshot (a copy) of the meta slot up to reserved2,
  * and by its XXH64 with seed 0. Only repair reads the snapshot, to restore a lost meta file. */
 #define MPQ_META_SNAPSHOT_OFFSET 512u /* from the start of the header */
 #define MPQ_META_SNAPSHOT_BYTES 2600u
-_Static_assert(offsetof(struct mpq_meta_slot, reserved2) == MPQ_META_SNAPSHOT_BYTES,
-               "the snapshot covers every field in use");
+static_assert(offsetof(struct mpq_meta_slot, reserved2) == MPQ_META_SNAPSHOT_BYTES,
+              "the snapshot covers every field in use");
 
 #define MPQ_STAGE_SEGMENT 1u
 #define MPQ_STAGE_CURSOR 2u
@@ -391,7 +391,7 @@ struct mpq_totals { /* Lifetime counters. The cursor preserves them across syste
     uint64_t skipped_items; /* items discarded by purge() */
     uint64_t torn_items; /* incomplete writes that recovery found above the durable watermark */
 };
-_Static_assert(sizeof(struct mpq_totals) == 64, "totals are 8 words");
+static_assert(sizeof(struct mpq_totals) == 64, "totals are 8 words");
 
 struct mpq_cursor_slot {
     uint64_t magic;
@@ -436,7 +436,7 @@ struct mpq_cursor_slot {
     uint64_t reserved[27];
     uint64_t hash; /* checksum of the slot with this field zeroed, seeded with the hash seed */
 };
-_Static_assert(sizeof(struct mpq_cursor_slot) == MPQ_CURSOR_HEADER, "cursor header is 512 bytes");
+static_assert(sizeof(struct mpq_cursor_slot) == MPQ_CURSOR_HEADER, "cursor header is 512 bytes");
 
 /* ---- deduplication keys ---------------------------------------------------------------------- */
 
@@ -456,7 +456,7 @@ struct mpq_dedup_record {
     /* Checksum of the preceding bytes. The seed is hash_seed + slot * MPQ_SEED_OFFSET. */
     uint64_t check;
 };
-_Static_assert(sizeof(struct mpq_dedup_record) == 32, "a record never spans two sectors");
+static_assert(sizeof(struct mpq_dedup_record) == 32, "a record never spans two sectors");
 #define MPQ_DEDUP_SEQ_RELEASED (1ULL << 63) /* set in the `seq` of a released key */
 
 /* A deduplication key in the control file. Keys are numbered from 1, in the order of their
@@ -486,7 +486,7 @@ struct mpq_dedup_ring {
     _Atomic uint64_t lost_saved;
     _Atomic uint64_t reserved[11];
 };
-_Static_assert(sizeof(struct mpq_dedup_ring) == 128, "the dedup header fills one cache line");
+static_assert(sizeof(struct mpq_dedup_ring) == 128, "the dedup header fills one cache line");
 
 /* ---- control --------------------------------------------------------------------------------- */
 
@@ -534,7 +534,7 @@ struct mpq_consumer_record { /* written by the consumer process under the consum
     _Atomic uint64_t totals[8]; /* the fields of struct mpq_totals, in order */
     _Atomic uint64_t check; /* checksum of the preceding words */
 };
-_Static_assert(sizeof(struct mpq_consumer_record) == MPQ_LINE, "the record fills one cache line");
+static_assert(sizeof(struct mpq_consumer_record) == MPQ_LINE, "the record fills one cache line");
 
 /* Records which of 32 consecutive items are resolved. The lower half of `value` has one bit per
  * item. The upper half is seq / 32, which identifies the items. `complement` is the bitwise
@@ -590,7 +590,7 @@ struct mpq_member {
     _Atomic uint64_t duplicate_items; /* items skipped because their deduplication key was known */
     _Atomic uint64_t reserved[9];
 };
-_Static_assert(sizeof(struct mpq_member) == 384, "a member entry fills three cache lines");
+static_assert(sizeof(struct mpq_member) == 384, "a member entry fills three cache lines");
 
 struct mpq_control {
     /* Identity. The fields up to identity_hash are read-only once the file has its final name. */
@@ -622,11 +622,11 @@ struct mpq_control {
      * there may be waiters, and the other bits are the holder's incarnation. `owner` and the tail
      * share one 128-byte block, so that a claim transfers as few cache lines between cores as
      * possible. */
-    _Alignas(MPQ_LINE) _Atomic uint64_t owner;
+    alignas(MPQ_LINE) _Atomic uint64_t owner;
     _Atomic uint64_t tail_select;
     struct mpq_tail tail[2];
     /* Fields that rarely change. Producers check them when they claim frames. */
-    _Alignas(MPQ_LINE) _Atomic uint32_t poison_errno;
+    alignas(MPQ_LINE) _Atomic uint32_t poison_errno;
     _Atomic uint32_t poison_stage;
     _Atomic uint32_t sealed;
     _Atomic uint32_t fault; /* set when an invariant is violated; all further claims fail */
@@ -663,7 +663,7 @@ struct mpq_control {
     _Atomic uint64_t missing_generation;
     /* Options that can change while the queue is open. During a change, a reader may see a mixture
      * of old and new values. */
-    _Alignas(MPQ_LINE) _Atomic uint64_t capacity;
+    alignas(MPQ_LINE) _Atomic uint64_t capacity;
     _Atomic uint64_t max_bytes;
     _Atomic uint64_t max_item;
     _Atomic uint64_t interval_ns;
@@ -680,7 +680,7 @@ struct mpq_control {
     _Atomic uint64_t backoff_ns[MPQ_BACKOFF_MAX];
     _Atomic uint32_t backoff_jitter;
     /* The consumer's state and counters. A "gauge" is a current value, not a running total. */
-    _Alignas(MPQ_LINE) _Atomic uint64_t consumer_select;
+    alignas(MPQ_LINE) _Atomic uint64_t consumer_select;
     _Atomic uint64_t consumer; /* incarnation of the latest consumer; 0 after a clean close */
     _Atomic uint64_t consumer_opens; /* number of times that the consumer role was acquired */
     _Atomic uint64_t expired_leases; /* written only by the consumer */
@@ -696,8 +696,8 @@ struct mpq_control {
      * the number, because choosing a new one at each restart could keep the item waiting forever.
      * If the field is 0, the next consumer chooses the number. */
     _Atomic uint64_t retry_turn_seq;
-    _Alignas(MPQ_LINE) struct mpq_consumer_record consumer_record[2];
-    _Alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* written only by the consumer */
+    alignas(MPQ_LINE) struct mpq_consumer_record consumer_record[2];
+    alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* written only by the consumer */
     _Atomic uint64_t redelivered_items;
     _Atomic uint64_t nacked_items;
     _Atomic uint64_t loss_events;
@@ -719,7 +719,7 @@ struct mpq_control {
     _Atomic uint64_t delayed_items;
     /* State shared by the members that flush. */
     /* Incarnation of the member that is flushing on behalf of all waiters, or 0. */
-    _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner;
+    alignas(MPQ_LINE) _Atomic uint64_t flush_owner;
     /* The incarnations of two members that recently waited for a flush. */
     _Atomic uint64_t flush_last_waiters[2];
     /* Nonzero if more than two members have recently waited for flushes. Puts then share one flush
@@ -740,9 +740,9 @@ struct mpq_control {
     _Atomic uint64_t recoveries;
     /* Each *_event field is a futex word. Waiters set the matching *_waiting flag before they sleep
      * on it. */
-    _Alignas(MPQ_LINE) _Atomic uint32_t items_event;
+    alignas(MPQ_LINE) _Atomic uint32_t items_event;
     _Atomic uint32_t items_waiting;
-    _Alignas(MPQ_LINE) _Atomic uint32_t space_event;
+    alignas(MPQ_LINE) _Atomic uint32_t space_event;
     _Atomic uint32_t space_waiting;
     /* For diagnosis only: the size in bytes of the last segment that a put could not allocate on
      * disk. A put that succeeds in allocating a segment resets this field to 0. */
@@ -769,16 +769,16 @@ struct mpq_control {
      * would otherwise keep. It then resets this field to 0. */
     _Atomic uint64_t wanted_bytes;
     /* A thread that waits for flush number n sleeps on flush_event[n % 2]. */
-    _Alignas(MPQ_LINE) _Atomic uint32_t flush_event[2];
+    alignas(MPQ_LINE) _Atomic uint32_t flush_event[2];
     _Atomic uint32_t flush_waiting[2];
-    _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;
+    alignas(MPQ_LINE) _Atomic uint32_t segment_event;
     _Atomic uint32_t segment_waiting;
     /* Segment files up to this generation may have received a large body through pwrite(). That
      * makes a file slow to flush (see producer/body.c), so these files are reused only under the
      * durability policy `none`. */
     _Atomic uint64_t large_body_generation;
     /* Fields that change only on rare events, such as a member joining. */
-    _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */
+    alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */
     _Atomic uint64_t takeovers;
     _Atomic uint64_t segments_made;
     _Atomic uint64_t segments_reused;
@@ -790,9 +790,9 @@ struct mpq_control {
     struct mpq_member retired; /* summed counters of former members whose entries were reused */
     struct mpq_member shared; /* counters shared by members that the member table cannot hold */
 };
-_Static_assert(offsetof(struct mpq_control, owner) == 256, "the identity fills two cache lines");
-_Static_assert(offsetof(struct mpq_control, poison_errno) == 256 + MPQ_LINE,
-               "the lock and the tail share one cache line");
+static_assert(offsetof(struct mpq_control, owner) == 256, "the identity fills two cache lines");
+static_assert(offsetof(struct mpq_control, poison_errno) == 256 + MPQ_LINE,
+              "the lock and the tail share one cache line");
 
 #define MPQ_CONTROL_MEMBERS                                                                        \
     ((sizeof(struct mpq_control) + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1))

@@ -19,7 +19,6 @@
 #ifndef MPQ_H
 #define MPQ_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
@@ -29,8 +28,6 @@ struct mpq_queue; /* a handle to an open queue */
 struct mpq_consumer; /* the consumer role, held by a queue handle */
 struct mpq_segment; /* a reference-counted mapping of a segment file */
 struct mpq_io; /* the table of system calls; see base/io.h */
-
-#define MPQ_CHECKED __attribute__((warn_unused_result))
 
 typedef enum mpq_status {
     MPQ_OK = 0,
@@ -142,8 +139,8 @@ uint64_t mpq_xxh64_copy(void *to, const void *from, size_t bytes, uint64_t seed)
 
 void mpq_options_default(struct mpq_options *options);
 /* Returns MPQ_INVALID if an option is out of range. The message names the option and its limits. */
-MPQ_CHECKED mpq_status mpq_options_check(const struct mpq_options *options,
-                                         struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_options_check(const struct mpq_options *options,
+                                           struct mpq_error *error);
 
 struct mpq_open_args {
     const char *path; /* absolute, NUL-terminated bytes */
@@ -160,8 +157,8 @@ struct mpq_open_args {
 /* Opens or creates a queue and joins it as a member. If no other handle is open, runs any
  * recovery that is needed, which may read the whole backlog. On error, existing data is
  * unchanged. Release the handle with mpq_close followed by mpq_free. */
-MPQ_CHECKED mpq_status mpq_open(const struct mpq_open_args *args, const struct mpq_call *call,
-                                struct mpq_queue **queue, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_open(const struct mpq_open_args *args, const struct mpq_call *call,
+                                  struct mpq_queue **queue, struct mpq_error *error);
 
 /* Opens the named semaphore on which this handle waits for the header lock. The caller must have
  * created the semaphore. If it does not exist or the name is NULL, the handle waits on a futex
@@ -196,15 +193,15 @@ void mpq_free(struct mpq_queue *queue);
  * result is instead the options with which the handle was opened. */
 void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options);
 /* Reads the current options. Fails if they are corrupt or mpq_check_control fails. */
-MPQ_CHECKED mpq_status mpq_options_get_verified(struct mpq_queue *queue,
-                                                struct mpq_options *options,
-                                                struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_options_get_verified(struct mpq_queue *queue,
+                                                  struct mpq_options *options,
+                                                  struct mpq_error *error);
 /* Durably changes the given options for all processes. Setting a durability policy other than
  * `none` also flushes the queue. Returns MPQ_INVALID for options that are fixed at creation:
  * segment_size, max_members, key_window, mode and codec. */
-MPQ_CHECKED mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
-                                       const struct mpq_options *options,
-                                       const struct mpq_call *call, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
+                                         const struct mpq_options *options,
+                                         const struct mpq_call *call, struct mpq_error *error);
 
 struct mpq_meta_info { /* the fields of the meta file that can be read without opening the queue */
     uint8_t uuid[16];
@@ -216,19 +213,20 @@ struct mpq_meta_info { /* the fields of the meta file that can be read without o
 };
 /* Reads the meta file without joining, recovering or modifying the queue. Fails with the same
  * statuses as mpq_open. */
-MPQ_CHECKED mpq_status mpq_meta_info_read(const char *path, struct mpq_meta_info *info,
-                                          struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_meta_info_read(const char *path, struct mpq_meta_info *info,
+                                            struct mpq_error *error);
 /* Rereads the meta file of an open queue, and makes its contents durable. */
-MPQ_CHECKED mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *info,
-                                         const struct mpq_call *call, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *info,
+                                           const struct mpq_call *call, struct mpq_error *error);
 /* Durably appends an encryption key's id and check value, dropping the oldest key if the list is
  * full. `newest` is the last key that the caller saw, or NULL if there was none. Returns MPQ_STALE
  * and changes nothing if another key has been added since. */
-MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
-                                              const struct mpq_encryption_key *newest,
-                                              const struct mpq_encryption_key *key,
-                                              const uint8_t dedup_mask[MPQ_DEDUP_MASK],
-                                              const struct mpq_call *call, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
+                                                const struct mpq_encryption_key *newest,
+                                                const struct mpq_encryption_key *key,
+                                                const uint8_t dedup_mask[MPQ_DEDUP_MASK],
+                                                const struct mpq_call *call,
+                                                struct mpq_error *error);
 
 /* Makes this handle's consumer apply the `retain` option as if time stopped at wall_ns (ns since
  * 1970). Acked segments that would expire later are kept, unless producers need the space. A
@@ -237,14 +235,13 @@ void mpq_limit_retention(struct mpq_queue *queue, uint64_t wall_ns);
 /* Makes this handle's consumer treat the `retain` option as at least `ns`. */
 void mpq_retain_at_least(struct mpq_queue *queue, uint64_t ns);
 /* Durably seals the queue, so that puts return MPQ_SEALED in every process. `undo` unseals it. */
-MPQ_CHECKED mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,
-                                struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,
+                                  struct mpq_error *error);
 /* Shuts down this handle: its puts return MPQ_SEALED, and its calls that are waiting for space or
  * for items are woken. The handle's consumer gets MPQ_SEALED once the queue is drained, or
- * immediately if `immediate` is set. No items are removed. The handle stays shut down in a forked
- * child. */
-MPQ_CHECKED mpq_status mpq_shutdown(struct mpq_queue *queue, bool immediate,
-                                    const struct mpq_call *call, struct mpq_error *error);
+ * at once if `immediate` is set. No items are removed. A forked child inherits this state. */
+[[nodiscard]] mpq_status mpq_shutdown(struct mpq_queue *queue, bool immediate,
+                                      const struct mpq_call *call, struct mpq_error *error);
 bool mpq_is_shut_down(const struct mpq_queue *queue);
 /* Returns true if a blocking put in any process has recently found the queue full. The result is
  * only a hint, because the producer may have stopped waiting. */
@@ -254,9 +251,9 @@ bool mpq_producer_blocked(const struct mpq_queue *queue);
  * open. Stores the name of the queue's semaphore in `semaphore_name`, so that the caller can unlink
  * it. If `confirm` is not NULL, confirm->check runs while no process can open the queue, and a
  * nonzero result cancels the removal. confirm->deadline_ns is ignored. */
-MPQ_CHECKED mpq_status mpq_destroy(const char *path, const struct mpq_io *io,
-                                   const struct mpq_call *confirm, char semaphore_name[48],
-                                   struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_destroy(const char *path, const struct mpq_io *io,
+                                     const struct mpq_call *confirm, char semaphore_name[48],
+                                     struct mpq_error *error);
 
 struct mpq_repair_report {
     uint64_t items, gaps, lost_items, lost_bytes, torn_items;
@@ -267,9 +264,10 @@ struct mpq_repair_report {
  * queue itself. The report covers both. Corrupt data is saved in corrupt/ and counted as lost.
  * Later readers do not encounter that data or count it again. Returns MPQ_ATTACHED if any handle is
  * open. With `dry_run`, only fills the report. `io` may be NULL. */
-MPQ_CHECKED mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
-                                        const struct mpq_call *call,
-                                        struct mpq_repair_report *report, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
+                                          const struct mpq_call *call,
+                                          struct mpq_repair_report *report,
+                                          struct mpq_error *error);
 
 /* ---- producing ------------------------------------------------------------------------------- */
 
@@ -290,21 +288,21 @@ struct mpq_item_in {
  *              preparing a segment. Call mpq_put_batch.
  *   MPQ_FULL   The queue is full.
  * Any other status is an error, such as MPQ_SEALED or MPQ_TOO_LARGE. */
-MPQ_CHECKED mpq_status mpq_put_try(struct mpq_queue *queue, const struct mpq_item_in *item,
-                                   uint64_t *seq, uint64_t *ticket, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_put_try(struct mpq_queue *queue, const struct mpq_item_in *item,
+                                     uint64_t *seq, uint64_t *ticket, struct mpq_error *error);
 /* Atomically puts `count` items with consecutive seqs. The consumer sees all of them or none,
  * because it reads in order and the first item is published last. Returns MPQ_TOO_LARGE if an item
  * exceeds max_item, or if the batch exceeds 4,096 items, capacity or max_bytes. A batch of two or
  * more items must also fit in half a segment. */
-MPQ_CHECKED mpq_status mpq_put_batch_try(struct mpq_queue *queue, const struct mpq_item_in *items,
-                                         uint32_t count, uint64_t *first_seq, uint64_t *ticket,
-                                         struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_put_batch_try(struct mpq_queue *queue, const struct mpq_item_in *items,
+                                           uint32_t count, uint64_t *first_seq, uint64_t *ticket,
+                                           struct mpq_error *error);
 /* The blocking form of mpq_put_batch_try. At the deadline it returns MPQ_FULL, or MPQ_LOCK_TIMEOUT
  * if it was waiting for the header lock. The caller must still handle MPQ_FLUSH. */
-MPQ_CHECKED mpq_status mpq_put_batch(struct mpq_queue *queue, const struct mpq_item_in *items,
-                                     uint32_t count, const struct mpq_call *call,
-                                     uint64_t *first_seq, uint64_t *ticket,
-                                     struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_put_batch(struct mpq_queue *queue, const struct mpq_item_in *items,
+                                       uint32_t count, const struct mpq_call *call,
+                                       uint64_t *first_seq, uint64_t *ticket,
+                                       struct mpq_error *error);
 /* Returns the value of the first extension entry of the given type, or NULL. */
 const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigned type,
                                   size_t *length);
@@ -336,9 +334,10 @@ struct mpq_dedup_batch { /* the items, keys and progress of one mpq_put_dedup op
 /* Initializes `keyed` for mpq_put_dedup by hashing the items' deduplication keys (MPQ_EXT_KEY).
  * Returns MPQ_MISMATCH if the queue has no key_window. `items` must stay valid until
  * mpq_dedup_batch_free. */
-MPQ_CHECKED mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
-                                            const struct mpq_item_in *items, uint32_t count,
-                                            struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_dedup_batch_init(struct mpq_queue *queue,
+                                              struct mpq_dedup_batch *keyed,
+                                              const struct mpq_item_in *items, uint32_t count,
+                                              struct mpq_error *error);
 void mpq_dedup_batch_free(struct mpq_queue *queue, struct mpq_dedup_batch *keyed);
 /* Returns whether the queue remembers a deduplication key. Returns false if the handle is closed or
  * otherwise unusable. This takes no lock, so a concurrent put can make the result outdated. */
@@ -349,9 +348,9 @@ bool mpq_dedup_contains(struct mpq_queue *queue, const uint8_t *key, size_t leng
  * the durability policy still requires a flush of that original. If another producer is writing an
  * item with the same key, the call waits for that producer and may return MPQ_LOCK_TIMEOUT. If
  * `call` is NULL, the function never waits, like mpq_put_batch_try. */
-MPQ_CHECKED mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
-                                     const struct mpq_call *call, uint64_t *ticket,
-                                     struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
+                                       const struct mpq_call *call, uint64_t *ticket,
+                                       struct mpq_error *error);
 /* Returns how many items from the start of `items` fit in one atomic batch without exceeding
  * capacity or max_bytes now. The result is at least 1, even if the first item does not fit. */
 uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count);
@@ -364,22 +363,21 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
  * instead. The deadline limits only that wait. A signal handler that has interrupted another call
  * on the same handle must pass a deadline of 0. Otherwise it could deadlock: the handler would wait
  * for the close, and the close would wait for the interrupted call to return. */
-MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
-                                     const struct mpq_call *call, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
+                                       const struct mpq_call *call, struct mpq_error *error);
 /* mpq_flush and mpq_flush_puts flush all published items to disk, whatever the durability policy.
  * mpq_flush also flushes this handle's acks. */
-MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
-                                 struct mpq_error *error);
-MPQ_CHECKED mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
-                                      struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
+                                   struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_flush_puts(struct mpq_queue *queue, const struct mpq_call *call,
+                                        struct mpq_error *error);
 /* Sets two flags for this thread's next put, which retries a put that found the queue
  * full. `repeat` keeps the `full` statistic from counting the put twice. `yields` makes the put
  * leave free space to a larger put that is also waiting (see producer/starvation.c). */
 void mpq_put_set_repeat(bool repeat, bool yields);
 /* Increments the `full` statistic. */
 void mpq_count_full(struct mpq_queue *queue);
-/* Increments the dropped_items statistic. Call this after discarding an item because the queue
- * was full (on_full="drop"). */
+/* Increments the dropped_items statistic. Call this after on_full="drop" discards an item. */
 void mpq_count_dropped(struct mpq_queue *queue);
 
 /* ---- consuming ------------------------------------------------------------------------------- */
@@ -413,8 +411,8 @@ struct mpq_buffer {
 
 /* Acquires the consumer role. Returns MPQ_CONSUMER_BUSY if a live consumer still holds it at the
  * deadline. A handle can have only one consumer. */
-MPQ_CHECKED mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *call,
-                                         struct mpq_consumer **consumer, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *call,
+                                           struct mpq_consumer **consumer, struct mpq_error *error);
 /* Makes the acks durable, unless the queue is poisoned, and releases the consumer role. Items in
  * flight become ready again. Idempotent. Also reports a failed background flush of the acks. */
 mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *error);
@@ -448,25 +446,25 @@ struct mpq_range {
  *   MPQ_CORRUPT  Corrupt data was skipped and counted as lost. Retry to continue.
  * If `range` is not NULL, only items in it are reserved, and range->first must be 0 or the `next`
  * of an earlier call. If `buffer` is not NULL and the item fits, the item is copied into it. */
-MPQ_CHECKED mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *range,
-                                        struct mpq_buffer *buffer, struct mpq_item *item,
-                                        struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *range,
+                                          struct mpq_buffer *buffer, struct mpq_item *item,
+                                          struct mpq_error *error);
 /* Sets *seq to the sequence number that the next put will get. */
-MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
-                                   struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
+                                     struct mpq_error *error);
 /* Sets the number of items that get() has already acked but that still await task_done(). Count an
  * item before acking it, or join() in another process could return too early. */
-MPQ_CHECKED mpq_status mpq_set_unfinished(struct mpq_consumer *consumer, uint64_t count,
-                                          struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_set_unfinished(struct mpq_consumer *consumer, uint64_t count,
+                                            struct mpq_error *error);
 /* Reserves up to `count` items, sets *taken to their number, and copies them into `buffer` if they
  * fit. Returns MPQ_OK if it reserved at least one. max_bytes, unless 0, limits the total size of
  * the bodies, but a batch's first item may exceed it. Set `continued` to extend a batch that an
  * earlier call began. Such a call returns MPQ_TOO_LARGE if the next item would exceed max_bytes, or
  * has failed so often that it must go in a separate batch (see ack/fairness.c). */
-MPQ_CHECKED mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer,
-                                             struct mpq_buffer *buffer, struct mpq_item *items,
-                                             uint32_t count, uint64_t max_bytes, bool continued,
-                                             uint32_t *taken, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer,
+                                               struct mpq_buffer *buffer, struct mpq_item *items,
+                                               uint32_t count, uint64_t max_bytes, bool continued,
+                                               uint32_t *taken, struct mpq_error *error);
 /* A series of equal-length items that are adjacent in one segment. */
 struct mpq_run {
     uint32_t wanted, length; /* inputs: maximum number of items, and bytes per body */
@@ -480,8 +478,8 @@ struct mpq_run {
  * if at least one item was reserved, and otherwise leaves run->segment NULL. The run ends before
  * any item that has a different length or is not adjacent. If the first item has a different
  * length, the result is MPQ_INVALID. */
-MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
-                                       struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
+                                         struct mpq_error *error);
 /* Sets whether a reserved item is prefetched, which means that the application has not received it
  * yet. mpq_rewind skips a prefetched item. Setting the flag cancels the item's lease, and clearing
  * it starts a new lease. Returns false if the delivery has ended. */
@@ -512,46 +510,46 @@ void mpq_supervise(struct mpq_consumer *consumer, uint32_t max_attempts);
  * consumer then ignores the retry delays that earlier consumers set, and grants no leases. When an
  * item is retried alone (see retry/isolation.c), the others wait without a time limit. Call this
  * before the first reserve. */
-MPQ_CHECKED mpq_status mpq_keep_order(struct mpq_consumer *consumer, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_keep_order(struct mpq_consumer *consumer, struct mpq_error *error);
 /* Declares that an error is ending the application. The items that are in flight when the consumer
  * closes are then treated as if the consumer had crashed. */
 void mpq_consumer_set_failed(struct mpq_consumer *consumer);
 /* Counts a delivery as an attempt. Does nothing if it is already counted or has ended. */
-MPQ_CHECKED mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq,
-                                         uint64_t token, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq,
+                                           uint64_t token, struct mpq_error *error);
 /* Stops counting a delivery as an attempt. The item stays in flight. Returns MPQ_STALE if the
  * delivery has ended. */
-MPQ_CHECKED mpq_status mpq_refund_attempt(struct mpq_consumer *consumer, uint64_t seq,
-                                          uint64_t token, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_refund_attempt(struct mpq_consumer *consumer, uint64_t seq,
+                                            uint64_t token, struct mpq_error *error);
 /* Sets *at_end to true if two conditions hold: the queue is sealed or this handle was shut down,
  * and every remaining item is in flight. */
-MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end,
-                                           struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end,
+                                             struct mpq_error *error);
 /* Performs work that mpq_reserve_into could not do without blocking, such as moving dead letters or
  * compaction. If there is no such work, sleeps until an item may be ready. The sleep lasts at most
  * 100 ms, or 500 ms if another thread is already waiting. Returns MPQ_OK if the caller should
  * retry, or MPQ_TIMEOUT after the deadline. */
-MPQ_CHECKED mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call *call,
-                                        struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_reserve_wait(struct mpq_consumer *consumer,
+                                          const struct mpq_call *call, struct mpq_error *error);
 /* Sets *fd to a descriptor that is readable whenever a reserve might return an item or an error.
  * The descriptor stops being readable when a reserve or a peek finds no item. The first call starts
  * a thread that runs until the consumer is closed. The descriptor then stays readable until
  * mpq_consumer_free closes it. The caller must not read from the descriptor or close it. */
-MPQ_CHECKED mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd,
-                                       struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd,
+                                         struct mpq_error *error);
 /* Reads the next ready item without reserving it. If the call encounters corrupt data, it returns
  * MPQ_CORRUPT, but leaves it to a later reserve to skip the data and count the loss. */
-MPQ_CHECKED mpq_status mpq_consumer_peek(struct mpq_consumer *consumer, struct mpq_item *item,
-                                         struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_consumer_peek(struct mpq_consumer *consumer, struct mpq_item *item,
+                                           struct mpq_error *error);
 /* Reads up to `count` ready items in delivery order without reserving them, and sets *found to
  * their number. Corrupt items are omitted. Items with no attempts left are omitted too, and are
  * scheduled to be dead-lettered. Returns MPQ_OK even if no item is found. */
-MPQ_CHECKED mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items,
-                                     uint32_t count, uint32_t *found, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items,
+                                       uint32_t count, uint32_t *found, struct mpq_error *error);
 void mpq_segment_release(struct mpq_segment *segment);
 void mpq_segment_retain(struct mpq_segment *segment);
 /* Copies from a mapped item. Returns false if its segment file has been truncated. */
-MPQ_CHECKED bool mpq_copy_out(void *to, const void *from, size_t bytes);
+[[nodiscard]] bool mpq_copy_out(void *to, const void *from, size_t bytes);
 /* Returns true if the stored data of `count` adjacent items, starting with `item`, is still valid.
  * Call this after copying or mapping the data. Another thread may have resolved the items in the
  * meantime, which allows their segment to be trimmed or reused. If the result is false, the caller
@@ -560,8 +558,8 @@ bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item,
 /* Call this after mpq_item_intact has returned false, to find out why. MPQ_OK means that another
  * thread acked or discarded the item, so the caller can go on to read another one. MPQ_INTERNAL
  * means that the control file was overwritten, so reading another item would fail too. */
-MPQ_CHECKED mpq_status mpq_check_item_resolved(struct mpq_consumer *consumer,
-                                               struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_check_item_resolved(struct mpq_consumer *consumer,
+                                                 struct mpq_error *error);
 /* Creates a second mapping of the item's segment for a zero-copy view, and points *body into it.
  * The file is not reused while this process or a forked child references the mapping. If the result
  * is NULL, the caller must copy the body instead. That happens on failure and on overlayfs. It also
@@ -572,29 +570,30 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
 
 /* Acks a delivery without waiting for the disk (see mpq_ack_needs_sync). Returns MPQ_STALE if the
  * token is stale. A repeated ack succeeds for as long as the consumer remembers the delivery. */
-MPQ_CHECKED mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                               struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                                 struct mpq_error *error);
 /* Acks several deliveries. Deliveries with stale tokens are skipped. If there are any, returns
  * MPQ_STALE with an error that describes the first one. `stale` is NULL or an array of `count`
  * flags, which receives whether each delivery was stale. */
-MPQ_CHECKED mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs,
-                                    const uint64_t *tokens, uint32_t count, bool *stale,
-                                    struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs,
+                                      const uint64_t *tokens, uint32_t count, bool *stale,
+                                      struct mpq_error *error);
 /* Returns whether the durability policy requires mpq_consumer_sync after each ack. */
 bool mpq_ack_needs_sync(struct mpq_consumer *consumer);
 /* Writes and syncs the cursor, which makes all acks so far durable. */
-MPQ_CHECKED mpq_status mpq_consumer_sync(struct mpq_consumer *consumer, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_consumer_sync(struct mpq_consumer *consumer, struct mpq_error *error);
 /* Ends a delivery as a failed attempt and makes the item ready again without a delay. The item
  * keeps its seq, but after repeated failures other items may be delivered first (see
  * ack/fairness.c). If the item has reached max_attempts, a later call dead-letters it instead. */
-MPQ_CHECKED mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                                  struct mpq_error *error);
 /* Nacks an item and delays its redelivery by `ns` nanoseconds. The item keeps its seq and needs no
  * additional space. The delay is as durable as an ack. If `count_attempt` is false, the delivery
  * does not count as an attempt. If the delivery counts and was the item's last allowed attempt, the
  * delay is ignored. The call blocks only under the durability policy `sync`. */
-MPQ_CHECKED mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                        bool count_attempt, uint64_t ns, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq,
+                                          uint64_t token, bool count_attempt, uint64_t ns,
+                                          struct mpq_error *error);
 /* Why a delivery ended without an ack. */
 enum mpq_nack_cause {
     MPQ_CAUSE_NONE, /* Nothing failed, so the delivery does not count as an attempt. */
@@ -604,8 +603,8 @@ enum mpq_nack_cause {
 /* Nacks an item and delays its redelivery according to the queue's `backoff` option. There is no
  * delay if `cause` is MPQ_CAUSE_NONE or the item has reached max_attempts. This function never
  * waits for the disk, so it can be called from a finalizer or for a whole batch. */
-MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                   enum mpq_nack_cause cause, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                                     enum mpq_nack_cause cause, struct mpq_error *error);
 /* If the nacked item `seq` has no attempts left, dead-letters it at once. Errors are ignored,
  * because a later reserve retries the move. If `item` (the item's contents) is not NULL, the
  * deduplication key is released first. A new put can then use the key even if the move fails or is
@@ -618,26 +617,26 @@ uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);
 /* Moves the item to the tail, ignoring capacity and max_bytes. The item keeps its id and its count
  * of attempts, but it is delivered at least once more even if it has reached max_attempts. After
  * MPQ_FULL (no free segment) or MPQ_NO_SPACE, the item is still in flight. May block. */
-MPQ_CHECKED mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                   struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                                     struct mpq_error *error);
 /* Sets *ns to the time until the next delay or lease ends, or to UINT64_MAX if there is none. *ns
  * is 0 if an item is ready or a reserve has other work, such as skipping corrupt data. While an
  * item is to be retried alone, *ns is at most 100 ms, so that the caller polls. Returns the status
  * of mpq_consumer_peek, except that MPQ_EMPTY, MPQ_AGAIN and MPQ_CORRUPT become MPQ_OK. */
-MPQ_CHECKED mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns,
-                                      struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns,
+                                        struct mpq_error *error);
 /* Like mpq_nack, but does not count the delivery as an attempt. */
-MPQ_CHECKED mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                     struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                                       struct mpq_error *error);
 /* Like mpq_unreserve, but also detects an application that keeps reserving and releasing the same
  * item (see ack/fairness.c). On success, sets *loop_seq to that item's seq, or to 0 if there is no
  * such loop. If loop_seq is NULL, the check is skipped. */
-MPQ_CHECKED mpq_status mpq_release(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                   uint64_t *loop_seq, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_release(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                                     uint64_t *loop_seq, struct mpq_error *error);
 /* Sets the delivery's lease, if it has one, to expire in `ns` nanoseconds. An `ns` of 0 ends the
  * delivery, even if it has no lease. Returns MPQ_STALE if the delivery has already ended. */
-MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                        uint64_t ns, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq,
+                                          uint64_t token, uint64_t ns, struct mpq_error *error);
 /* Returns true until the delivery ends. An expired lease does not end the delivery until the item
  * is redelivered or moved. The consumer must be open. */
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
@@ -650,14 +649,15 @@ bool mpq_records_failures(struct mpq_consumer *consumer);
 /* Records a UTF-8 description of why processing failed, which is included if the item becomes a
  * dead letter. Only the item's first and latest descriptions are kept. Does nothing if the number
  * of attempts is unlimited or the token is stale. */
-MPQ_CHECKED mpq_status mpq_record_failure(struct mpq_consumer *consumer, uint64_t seq,
-                                          uint64_t token, const char *text, size_t length,
-                                          struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_record_failure(struct mpq_consumer *consumer, uint64_t seq,
+                                            uint64_t token, const char *text, size_t length,
+                                            struct mpq_error *error);
 /* Durably copies an item in flight to the dead-letter queue, creating that queue if needed, and
  * then acks it. If the copy cannot be stored, the item stays in flight. MPQ_CORRUPT means that
  * the item became corrupt after delivery and was counted as lost. May block. */
-MPQ_CHECKED mpq_status mpq_dead_letter(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                       const char *reason, size_t length, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_dead_letter(struct mpq_consumer *consumer, uint64_t seq,
+                                         uint64_t token, const char *reason, size_t length,
+                                         struct mpq_error *error);
 /* Moves one or more reserved dead letters to `to`, where they become ordinary items again. Waits
  * for space until the deadline.
  *
@@ -665,22 +665,22 @@ MPQ_CHECKED mpq_status mpq_dead_letter(struct mpq_consumer *consumer, uint64_t s
  * one batch, acks them, and sets *moved to their number. Call again for the rest. After
  * MPQ_CORRUPT, the first item has been counted as lost. After any other error, all items stay in
  * flight. If the flush fails, the copies may nevertheless be in `to`. */
-MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs,
-                                   const uint64_t *tokens, uint32_t count, struct mpq_queue *to,
-                                   const struct mpq_call *call, uint32_t *moved,
-                                   struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs,
+                                     const uint64_t *tokens, uint32_t count, struct mpq_queue *to,
+                                     const struct mpq_call *call, uint32_t *moved,
+                                     struct mpq_error *error);
 #define MPQ_BUSY_LOOP_ATTEMPTS 1000u /* must equal RELEASE_LOOP in mpqueue/_checks/blame.py */
 /* Nacks all items in flight that are not prefetched, and reports their number, stored size and
  * highest attempt count. The items are ready again at once. To stop a busy loop, however, an item
  * that has had more than MPQ_BUSY_LOOP_ATTEMPTS attempts is delayed by the queue's backoff. */
-MPQ_CHECKED mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
-                                  uint32_t *most_attempts, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
+                                    uint32_t *most_attempts, struct mpq_error *error);
 /* Discards all ready and delayed items whose seq is below `seq`. An error may stop it partway. */
-MPQ_CHECKED mpq_status mpq_discard_until(struct mpq_consumer *consumer, uint64_t seq,
-                                         uint64_t *dropped, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_discard_until(struct mpq_consumer *consumer, uint64_t seq,
+                                           uint64_t *dropped, struct mpq_error *error);
 /* Flushes items, writes both cursor slots, and reclaims all segments that are no longer needed. */
-MPQ_CHECKED mpq_status mpq_checkpoint(struct mpq_consumer *consumer, const struct mpq_call *call,
-                                      struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_checkpoint(struct mpq_consumer *consumer, const struct mpq_call *call,
+                                        struct mpq_error *error);
 
 /* ---- statistics and status ------------------------------------------------------------------- */
 
@@ -729,8 +729,8 @@ struct mpq_stats { /* the fields are not read atomically as a group */
  * Only a function that takes a struct mpq_call can interrupt that wait, so call mpq_ensure_joined
  * before any function that takes no struct mpq_call. */
 bool mpq_is_joined(const struct mpq_queue *queue);
-MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct mpq_call *call,
-                                         struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct mpq_call *call,
+                                           struct mpq_error *error);
 void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats);
 /* Like mpq_stats_get(), but sets delays_unknown if the delayed-item scan exceeds 4,096 frames. */
 void mpq_stats_get_bounded(struct mpq_queue *queue, struct mpq_stats *stats);
@@ -742,18 +742,18 @@ uint64_t mpq_abandoned_items(struct mpq_queue *queue, uint64_t end);
 /* Returns MPQ_REMOVED if the directory, the meta file or the control file was deleted or replaced
  * since opening. Also fails if the control file was truncated or its identity was overwritten.
  * Segment files are not checked. */
-MPQ_CHECKED mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *error);
 /* Returns MPQ_REMOVED if the handle's path now leads to another queue. In that case, later puts on
  * this handle fail too, but flushes keep working, so that the consumer can finish the items of the
  * original queue. */
-MPQ_CHECKED mpq_status mpq_check_path(struct mpq_queue *queue, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_check_path(struct mpq_queue *queue, struct mpq_error *error);
 /* Returns the directory's descriptor, or -1 on failure. Reopens it if other code has closed it. */
 int mpq_dir_fd(struct mpq_queue *queue);
 /* Calls mpq_check_path() if the handle has put items and has no consumer. */
-MPQ_CHECKED mpq_status mpq_check_producer_path(struct mpq_queue *queue, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_check_producer_path(struct mpq_queue *queue, struct mpq_error *error);
 /* Returns MPQ_REMOVED if the control file was truncated, or MPQ_INTERNAL if it was overwritten.
  * In both cases, statistics and options read before this call are invalid. */
-MPQ_CHECKED mpq_status mpq_check_control(struct mpq_queue *queue, struct mpq_error *error);
+[[nodiscard]] mpq_status mpq_check_control(struct mpq_queue *queue, struct mpq_error *error);
 
 struct mpq_member_info {
     uint64_t incarnation, pid, pid_namespace, start_time, joined_at;

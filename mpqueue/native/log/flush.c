@@ -202,7 +202,7 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
         if (MPQ_POSITION_OFF(position) < MPQ_SEGMENT_FIRST)
             position = MPQ_POSITION(generation, MPQ_SEGMENT_FIRST);
         struct mpq_segment *segment = mpq_segment_acquire(queue, generation, error);
-        if (segment == NULL) {
+        if (segment == nullptr) {
             if (is_reclaimed(queue, generation) ||
                 (error->status == MPQ_CORRUPT && generation < MPQ_POSITION_GEN(tail.position))) {
                 /* Skip the segment, because a reclaimed or lost file cannot be flushed. */
@@ -322,7 +322,7 @@ static mpq_status write_out(struct mpq_queue *queue, const struct snapshot *snap
         if (to <= MPQ_SEGMENT_FIRST)
             continue; /* The segment has no frames. */
         struct mpq_segment *segment = mpq_segment_acquire(queue, generation, error);
-        if (segment == NULL) {
+        if (segment == nullptr) {
             if (is_reclaimed(queue, generation) || error->status == MPQ_CORRUPT)
                 continue;
             return error->status;
@@ -425,7 +425,7 @@ static mpq_status flush_unless_done(struct mpq_queue *queue, uint64_t ticket,
     mpq_status status = MPQ_OK;
     pthread_mutex_lock(&queue->flush_mutex);
     if (atomic_load(&control->flush_done) < ticket || mpq_load(control->poison_errno) != 0)
-        status = flush_guarded(queue, error != NULL ? error : &local);
+        status = flush_guarded(queue, error != nullptr ? error : &local);
     pthread_mutex_unlock(&queue->flush_mutex);
     return status;
 }
@@ -566,13 +566,13 @@ static mpq_status outcome_unknown(mpq_status status, struct mpq_error *error)
     /* After a success, error->message is uninitialized and must not be read. */
     if (status == MPQ_OK)
         return status;
-    const size_t used = error != NULL ? strlen(error->message) : 0;
-    if (status == MPQ_REMOVED && error != NULL)
+    const size_t used = error != nullptr ? strlen(error->message) : 0;
+    if (status == MPQ_REMOVED && error != nullptr)
         snprintf(error->message + used, sizeof error->message - used,
                  "; the items just put may be lost");
     if (status != MPQ_SYSTEM && status != MPQ_MEMORY && status != MPQ_NO_SPACE)
         return status;
-    if (error != NULL) {
+    if (error != nullptr) {
         snprintf(
             error->message + used, sizeof error->message - used,
             "; the data just put is in the queue but may not be durable. Call flush() to retry");
@@ -588,7 +588,7 @@ static mpq_status sync_watermark(struct mpq_queue *queue, struct mpq_error *erro
     struct mpq_guard guard;
     mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0) {
-        (void)mpq_guard_recover(&guard, queue, NULL);
+        (void)mpq_guard_recover(&guard, queue, nullptr);
         return MPQ_OK; /* The segment was truncated. The next open counts the loss. */
     }
     MPQ_GUARD_ARM(&guard);
@@ -653,7 +653,7 @@ static mpq_status wait_for_close_flush(struct mpq_queue *queue, const struct mpq
              * close. */
             break;
         io->pause(io, MPQ_MS);
-        if (call->check != NULL && call->check(call->arg) != 0)
+        if (call->check != nullptr && call->check(call->arg) != 0)
             return MPQ_INTERRUPTED;
     }
     if (close_result == 1)
@@ -662,7 +662,7 @@ static mpq_status wait_for_close_flush(struct mpq_queue *queue, const struct mpq
              "%s: this handle was closed before the put was flushed%s; the data is in the queue "
              "but may not be durable. Open the queue again and call flush()",
              queue->path, close_result != 0 ? ", and its last flush failed" : "");
-    if (error != NULL)
+    if (error != nullptr)
         error->os_errno = close_result != 0 ? (int)close_result - 1 : EIO;
     return MPQ_FLUSH_FAILED;
 }
@@ -701,7 +701,8 @@ mpq_status mpq_finish_put(struct mpq_queue *queue, uint64_t ticket, bool reporte
              * meta, because the other process may be suspended. If the preparation fails, a later
              * put tries again. */
             const struct mpq_call nonblocking = {0, call->check, call->arg};
-            if (mpq_segment_prepare(queue, next, queue->segment_size, &nonblocking, NULL) != MPQ_OK)
+            if (mpq_segment_prepare(queue, next, queue->segment_size, &nonblocking, nullptr) !=
+                MPQ_OK)
                 queue->prepare_after_ns = now + MPQ_WAIT_INTERVAL_NS;
         }
     }

@@ -58,7 +58,7 @@ static bool timer_step(struct mpq_queue *queue, bool last)
     /* Also flush if the policy is no longer "interval", because the items that were put under that
      * policy must still become durable in time. */
     if (sleep_ns == 0 || mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL) {
-        const mpq_status status = mpq_flush_now(queue, NULL);
+        const mpq_status status = mpq_flush_now(queue, nullptr);
         if (status != MPQ_SYSTEM && status != MPQ_MEMORY && status != MPQ_NO_SPACE)
             return status == MPQ_OK;
         sleep_ns = MPQ_WAIT_INTERVAL_NS;
@@ -84,13 +84,13 @@ static void *timer_main(void *argument)
         mpq_mutex_unlock(&queue->mutex);
     }
     mpq_sigterm_release();
-    return NULL;
+    return nullptr;
 }
 
 static void timer_join(struct mpq_flush_timer *timer)
 {
     if (timer->joinable)
-        pthread_join(timer->thread, NULL);
+        pthread_join(timer->thread, nullptr);
     timer->joinable = false;
 }
 
@@ -134,7 +134,7 @@ void mpq_flush_if_due(struct mpq_queue *queue)
     if (mpq_interval_unsynced(queue) && flush_due(queue, mpq_tail_read(queue->control).items))
         /* Ignore the result. A failed write to disk poisons the queue, so the next put reports
          * it. */
-        (void)mpq_flush_now(queue, NULL);
+        (void)mpq_flush_now(queue, nullptr);
 }
 
 uint64_t mpq_interval_check_ns(struct mpq_queue *queue)
@@ -173,11 +173,11 @@ void mpq_interval_close(struct mpq_queue *queue)
 
 mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error)
 {
-    static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
+    static const struct mpq_call unbounded = {UINT64_MAX, nullptr, nullptr};
     struct mpq_flush_timer *timer = &queue->fork->timer;
     uint32_t enabled = TIMER_ENABLED;
     (void)atomic_compare_exchange_strong(&timer->disabled, &enabled, TIMER_EXITING);
-    if (mpq_forked(queue) || mpq_enter(queue, &unbounded, NULL) != MPQ_OK)
+    if (mpq_forked(queue) || mpq_enter(queue, &unbounded, nullptr) != MPQ_OK)
         return MPQ_OK; /* The handle is closed, or this process never used it. */
     mpq_mutex_lock(&queue->mutex);
     /* If the timer thread is running, wait for it to flush instead of flushing here. SIGTERM could

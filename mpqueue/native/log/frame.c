@@ -41,7 +41,7 @@ static inline uint64_t header_hash(const struct mpq_frame *header, uint64_t seed
     return mpq_xxh64_24(&header->seq, seed);
 }
 
-static __attribute__((cold)) bool correct_bit_error(struct mpq_frame *header, uint64_t seed)
+[[gnu::cold]] static bool correct_bit_error(struct mpq_frame *header, uint64_t seed)
 {
     if (__builtin_popcountll(header_hash(header, seed) ^ header->header_hash) == 1) {
         header->header_hash = header_hash(header, seed);
@@ -234,14 +234,14 @@ const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigne
         uint16_t head[2]; /* the extension entry's type and length */
         memcpy(head, ext + at, sizeof head);
         if (head[0] == 0 || at + 4 + head[1] > ext_length)
-            return NULL;
+            return nullptr;
         if (head[0] == type) {
             *length = head[1];
             return ext + at + 4;
         }
         at += (4 + (size_t)head[1] + 7) & ~(size_t)7;
     }
-    return NULL;
+    return nullptr;
 }
 
 uint64_t mpq_original_seq(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
@@ -250,7 +250,7 @@ uint64_t mpq_original_seq(const struct mpq_queue *queue, const uint8_t *ext, siz
     size_t length;
     const uint8_t *origin = mpq_extension_find(ext, ext_length, MPQ_EXT_ORIGIN, &length);
     uint64_t epoch, first = seq;
-    if (origin != NULL && length == 32) {
+    if (origin != nullptr && length == 32) {
         memcpy(&epoch, origin + 16, sizeof epoch);
         if (memcmp(origin, mpq_item_uuid(queue, epoch), 16) == 0)
             memcpy(&first, origin + 24, sizeof first);
@@ -260,8 +260,8 @@ uint64_t mpq_original_seq(const struct mpq_queue *queue, const uint8_t *ext, siz
 
 const uint8_t *mpq_extension_key(const uint8_t *ext, size_t ext_length, size_t *length)
 {
-    if (mpq_extension_find(ext, ext_length, MPQ_EXT_REDRIVEN, length) != NULL)
-        return NULL;
+    if (mpq_extension_find(ext, ext_length, MPQ_EXT_REDRIVEN, length) != nullptr)
+        return nullptr;
     return mpq_extension_find(ext, ext_length, MPQ_EXT_KEY, length);
 }
 
@@ -274,7 +274,7 @@ uint64_t mpq_frame_due(const struct mpq_segment *segment, uint64_t offset,
         return due;
     const uint8_t *value = mpq_extension_find(segment->base + offset + MPQ_FRAME_HEADER,
                                               header->ext_length, MPQ_EXT_NOT_BEFORE, &length);
-    if (value != NULL && length == sizeof due)
+    if (value != nullptr && length == sizeof due)
         memcpy(&due, value, sizeof due);
     return due;
 }

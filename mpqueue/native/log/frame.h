@@ -33,7 +33,7 @@ static inline uint64_t mpq_body_seed(uint64_t header_seed, uint64_t seq)
 
 /* Starts loading enough memory for a 100-byte item into the CPU cache. An invalid address is
  * harmless. */
-static MPQ_INLINE void mpq_prefetch_frame(const uint8_t *at)
+MPQ_INLINE void mpq_prefetch_frame(const uint8_t *at)
 {
     __builtin_prefetch(at);
     __builtin_prefetch(at + 64);
@@ -44,9 +44,9 @@ static MPQ_INLINE void mpq_prefetch_frame(const uint8_t *at)
  * number `seq` and a valid header, is in state MPQ_READY, and does not extend past offset `end`.
  * Padding, delayed items and frames with a mark do not qualify. The body is not verified. If the
  * result is false, use mpq_frame_read to classify the frame. */
-static MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
-                                           const struct mpq_segment *segment, uint64_t offset,
-                                           uint64_t end, uint64_t seq, struct mpq_frame *header)
+MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
+                                    const struct mpq_segment *segment, uint64_t offset,
+                                    uint64_t end, uint64_t seq, struct mpq_frame *header)
 {
     if (offset + MPQ_FRAME_HEADER > end)
         return false;
@@ -153,9 +153,9 @@ uint64_t mpq_original_seq(const struct mpq_queue *queue, const uint8_t *ext, siz
 uint64_t mpq_frame_due(const struct mpq_segment *segment, uint64_t offset,
                        const struct mpq_frame *header);
 
-static MPQ_INLINE void mpq_frame_header_write(const struct mpq_queue *queue,
-                                              const struct mpq_segment *segment, uint64_t offset,
-                                              const struct mpq_frame *header)
+MPQ_INLINE void mpq_frame_header_write(const struct mpq_queue *queue,
+                                       const struct mpq_segment *segment, uint64_t offset,
+                                       const struct mpq_frame *header)
 {
     struct mpq_frame *frame = (void *)(segment->base + offset);
     /* Hash local copies of the fields rather than the stored header. Loading a 64-bit word that was

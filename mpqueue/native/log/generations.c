@@ -15,7 +15,7 @@ bool mpq_generations_add(struct mpq_generations *set, uint64_t generation)
 {
     uint64_t *list =
         mpq_array_reserve(set->io, set->list, sizeof *list, set->count, &set->capacity);
-    if (list == NULL) {
+    if (list == nullptr) {
         set->failed = true;
         return false;
     }
@@ -54,5 +54,5 @@ mpq_status mpq_generations_list(struct mpq_queue *queue, struct mpq_generations 
 bool mpq_generations_contain(const struct mpq_generations *set, uint64_t generation)
 {
     return set->count != 0 &&
-           bsearch(&generation, set->list, set->count, sizeof *set->list, ascending) != NULL;
+           bsearch(&generation, set->list, set->count, sizeof *set->list, ascending) != nullptr;
 }

@@ -25,7 +25,7 @@
  * that may be prepared after it. */
 #define REFRESHED 2u
 
-_Static_assert(sizeof(struct mpq_meta_snapshot) == MPQ_META_SNAPSHOT_BYTES + 8, "no padding");
+static_assert(sizeof(struct mpq_meta_snapshot) == MPQ_META_SNAPSHOT_BYTES + 8, "no padding");
 
 struct mpq_meta_snapshot mpq_meta_snapshot_of(const struct mpq_meta_slot *meta)
 {
@@ -76,8 +76,8 @@ static mpq_status overwrite(struct mpq_queue *queue, uint64_t generation,
 mpq_status mpq_meta_snapshot_refresh(struct mpq_queue *queue, struct mpq_error *error)
 {
     mpq_status status = MPQ_OK;
-    struct mpq_generations found = {0};
-    struct mpq_meta_snapshot written = {0};
+    struct mpq_generations found = {};
+    struct mpq_meta_snapshot written = {};
     struct mpq_meta_slot meta;
     struct mpq_error ignored;
     const bool listed = mpq_generations_list(queue, &found, &ignored) == MPQ_OK;

@@ -119,7 +119,8 @@ void mpq_segment_set_successor(const struct mpq_queue *queue, struct mpq_segment
 
 bool mpq_segment_has_successor(const struct mpq_queue *queue, const struct mpq_segment *segment)
 {
-    return segment != NULL && mpq_load(*successor_flag(segment)) == successor_value(queue, segment);
+    return segment != nullptr &&
+           mpq_load(*successor_flag(segment)) == successor_value(queue, segment);
 }
 
 static uint64_t roll_hash(const struct mpq_roll *roll, uint64_t hash_seed, uint64_t generation)
@@ -172,7 +173,7 @@ void mpq_roll_repair(struct mpq_queue *queue, struct mpq_segment *segment)
 bool mpq_roll_set_detached(struct mpq_queue *queue, struct mpq_segment *segment)
 {
     struct mpq_roll roll;
-    if (segment == NULL || !mpq_roll_read(queue, segment, &roll))
+    if (segment == nullptr || !mpq_roll_read(queue, segment, &roll))
         return false;
     roll.detached = 1;
     mpq_roll_write(queue, segment, &roll);
@@ -209,7 +210,7 @@ bool mpq_roll_read_file(struct mpq_queue *queue, uint64_t generation, struct mpq
         return false;
     /* Disable readahead, which would cache the file in large folios (groups of pages). A store to
      * such a folio can raise SIGBUS on a full disk (see map_file()). */
-    if (io->advise_file != NULL)
+    if (io->advise_file != nullptr)
         io->advise_file(io, fd, POSIX_FADV_RANDOM);
     for (int i = 0; i < 2 && !valid; i++)
         valid = mpq_io_read(io, fd, roll, sizeof *roll, roll_offsets[i]) == 0 &&
@@ -233,7 +234,7 @@ void mpq_segment_retain(struct mpq_segment *segment)
 
 void mpq_segment_release(struct mpq_segment *segment)
 {
-    if (segment == NULL ||
+    if (segment == nullptr ||
         atomic_fetch_sub_explicit(&segment->references, 1, memory_order_acq_rel) != 1)
         return;
     segment->io->unmap(segment->io, segment->base, segment->bytes);
@@ -256,7 +257,7 @@ void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint
 static void evict_slot(struct mpq_queue *queue, unsigned slot)
 {
     struct mpq_segment *segment = queue->maps[slot];
-    queue->maps[slot] = NULL;
+    queue->maps[slot] = nullptr;
     /* The consumer may keep this mapping for a long time if the segment has unresolved items.
      * Remove the mapping's pages from the resident set now, because limit_resident() sees only the
      * mappings in queue->maps. */
@@ -268,14 +269,14 @@ static void evict_slot(struct mpq_queue *queue, unsigned slot)
 void mpq_segments_evict_all(struct mpq_queue *queue)
 {
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++)
-        if (queue->maps[i] != NULL)
+        if (queue->maps[i] != nullptr)
             evict_slot(queue, i);
 }
 
 void mpq_segment_evict(struct mpq_queue *queue, uint64_t generation)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
-    if (mpq_segment_mapped(queue, generation) != NULL)
+    if (mpq_segment_mapped(queue, generation) != nullptr)
         evict_slot(queue, generation % MPQ_MAX_MAPPINGS);
 }
 
@@ -288,7 +289,7 @@ void mpq_segments_evict_freed(struct mpq_queue *queue)
     const uint64_t limit = mpq_load(queue->control->max_segments);
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++) {
         const struct mpq_segment *segment = queue->maps[i];
-        if (segment == NULL || segment->generation >= oldest)
+        if (segment == nullptr || segment->generation >= oldest)
             continue;
         const struct mpq_ring_entry *entry = mpq_ring_at(queue, segment->generation);
         if (oldest - segment->generation > limit ||
@@ -308,18 +309,18 @@ static void limit_resident(struct mpq_queue *queue, const struct mpq_segment *in
     const uint64_t tail =
         queue->incarnation != 0 ? MPQ_POSITION_GEN(mpq_tail_position(queue->control)) : UINT64_MAX;
     for (;;) {
-        struct mpq_segment *victim = NULL;
+        struct mpq_segment *victim = nullptr;
         uint64_t resident = 0;
         for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++) {
             struct mpq_segment *segment = queue->maps[i];
-            if (segment == NULL || segment->used_at == 0)
+            if (segment == nullptr || segment->used_at == 0)
                 continue;
             resident += segment->bytes;
             if (segment != in_use && segment->generation < tail &&
-                (victim == NULL || segment->used_at < victim->used_at))
+                (victim == nullptr || segment->used_at < victim->used_at))
                 victim = segment;
         }
-        if (resident <= RESIDENT_BYTES || victim == NULL)
+        if (resident <= RESIDENT_BYTES || victim == nullptr)
             return;
         mpq_release_pages(queue->io, victim->base, victim->bytes);
         memset(victim->prefaulted, 0, sizeof victim->prefaulted);
@@ -345,14 +346,14 @@ static struct mpq_segment *take_reusable_mapping(struct mpq_queue *queue, const 
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++) {
         struct mpq_segment *segment = queue->maps[i];
-        if (segment != NULL && segment->generation < oldest && segment->inode == now->st_ino &&
+        if (segment != nullptr && segment->generation < oldest && segment->inode == now->st_ino &&
             segment->device == now->st_dev && segment->bytes == (uint64_t)now->st_size &&
             mpq_load(segment->references) == 1) {
-            queue->maps[i] = NULL;
+            queue->maps[i] = nullptr;
             return segment;
         }
     }
-    return NULL;
+    return nullptr;
 }
 
 static mpq_status create_mapping(struct mpq_queue *queue, uint64_t generation, int fd,
@@ -361,7 +362,7 @@ static mpq_status create_mapping(struct mpq_queue *queue, uint64_t generation, i
 {
     mpq_io *io = queue->io;
     struct mpq_segment *segment = io->alloc(io, sizeof *segment);
-    if (segment == NULL)
+    if (segment == nullptr)
         return mpq_fail_alloc(error, queue->path);
     mpq_guard_install();
     segment->io = io;
@@ -369,7 +370,7 @@ static mpq_status create_mapping(struct mpq_queue *queue, uint64_t generation, i
     segment->inode = now->st_ino;
     segment->device = now->st_dev;
     segment->base = io->map(io, fd, segment->bytes, true);
-    if (segment->base == NULL) {
+    if (segment->base == nullptr) {
         mpq_status status = mpq_fail_errno(error, "%s: cannot map segment %llu", queue->path,
                                            (unsigned long long)generation);
         io->free(io, segment);
@@ -404,7 +405,7 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
     if (now.st_size < (off_t)MPQ_SEGMENT_FIRST) {
         mpq_status status = mpq_fail(error, MPQ_CORRUPT, "%s: segment %llu was truncated",
                                      queue->path, (unsigned long long)generation);
-        if (error != NULL)
+        if (error != nullptr)
             error->generation = generation;
         return status;
     }
@@ -412,11 +413,11 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
      * cached an item and part of a hole in one large folio (a group of pages that the kernel treats
      * as a unit). A store to the item would then allocate blocks for the whole folio, which raises
      * SIGBUS on a full disk. Drop the cached data, so that the mapping loads single pages. */
-    if ((uint64_t)now.st_blocks * 512 < (uint64_t)now.st_size && io->advise_file != NULL &&
+    if ((uint64_t)now.st_blocks * 512 < (uint64_t)now.st_size && io->advise_file != nullptr &&
         mpq_segment_trimmed_bytes(queue, generation) != 0)
         io->advise_file(io, fd, POSIX_FADV_DONTNEED);
     struct mpq_segment *segment = take_reusable_mapping(queue, &now);
-    const bool mapping_reused = segment != NULL;
+    const bool mapping_reused = segment != nullptr;
     if (!mapping_reused) {
         mpq_status status = create_mapping(queue, generation, fd, &now, &segment, error);
         if (status != MPQ_OK)
@@ -461,7 +462,7 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     MPQ_ASSERT_QUEUE_LOCKED(queue);
     MPQ_ASSERT_HEADER_UNLOCKED(queue);
     struct mpq_segment *segment = mpq_segment_mapped(queue, generation);
-    if (segment != NULL)
+    if (segment != nullptr)
         return touch(queue, segment);
     mpq_io *io = queue->io;
     char name[MPQ_NAME_MAX];
@@ -476,24 +477,24 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
          * case is reported as a system error. */
         if (saved == EISDIR || saved == ENXIO || (saved == ELOOP && !has_items)) {
             mpq_fail(error, MPQ_CORRUPT, "%s: %s is not a regular file", queue->path, name);
-            if (error != NULL)
+            if (error != nullptr)
                 error->generation = generation;
         } else if (saved != ENOENT) {
             errno = saved;
             mpq_fail_errno(error, "%s: cannot open %s", queue->path, name);
         } else if (mpq_check_files_exist(queue, error) == MPQ_OK) {
             mpq_fail(error, MPQ_CORRUPT, "%s: %s is missing", queue->path, name);
-            if (error != NULL)
+            if (error != nullptr)
                 error->generation = generation;
         }
-        return NULL;
+        return nullptr;
     }
     mpq_status status = map_file(queue, generation, fd, &segment, error);
     io->close(io, fd);
     if (status != MPQ_OK)
-        return NULL;
+        return nullptr;
     mpq_segments_evict_freed(queue);
-    if (queue->maps[generation % MPQ_MAX_MAPPINGS] != NULL)
+    if (queue->maps[generation % MPQ_MAX_MAPPINGS] != nullptr)
         evict_slot(queue, generation % MPQ_MAX_MAPPINGS);
     queue->maps[generation % MPQ_MAX_MAPPINGS] = segment;
     return touch(queue, segment);
@@ -504,7 +505,7 @@ struct mpq_segment *mpq_segment_acquire(struct mpq_queue *queue, uint64_t genera
 {
     mpq_guarded_lock(queue);
     struct mpq_segment *segment = mpq_segment_map(queue, generation, error);
-    if (segment != NULL)
+    if (segment != nullptr)
         mpq_segment_retain(segment);
     mpq_guarded_unlock(queue);
     return segment;
@@ -576,7 +577,7 @@ mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint
              queue->path, mpq_load(queue->control->max_segments),
              (unsigned long long)mpq_excess(mpq_ring_used(queue, tail), extra),
              (unsigned long long)(generation > tail ? generation - tail - 1 : 0), detail);
-    if (error != NULL)
+    if (error != nullptr)
         error->reason = MPQ_FULL_RING;
     return MPQ_FULL;
 }

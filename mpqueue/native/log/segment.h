@@ -30,7 +30,7 @@ struct mpq_segment *mpq_segment_acquire(struct mpq_queue *queue, uint64_t genera
 static inline struct mpq_segment *mpq_segment_mapped(struct mpq_queue *queue, uint64_t generation)
 {
     struct mpq_segment *segment = queue->maps[generation % MPQ_MAX_MAPPINGS];
-    return segment != NULL && segment->generation == generation ? segment : NULL;
+    return segment != nullptr && segment->generation == generation ? segment : nullptr;
 }
 
 /* The minimum size of a body or batch whose pages are read ahead. Below this size, reading ahead

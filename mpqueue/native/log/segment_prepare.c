@@ -162,7 +162,7 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
                         const struct mpq_meta_slot *meta)
 {
     uint8_t *base = io->map(io, fd, MPQ_SEGMENT_FIRST, true);
-    if (base == NULL)
+    if (base == nullptr)
         return -1;
     /* Disable readahead. It would fill the page cache with the file's unwritten pages, and
      * data_end() would then report them as data, so that a new file would look like a used one. */

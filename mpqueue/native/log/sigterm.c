@@ -27,11 +27,11 @@ static void on_sigterm(int number)
     struct sigaction current;
     /* Do nothing if another handler has replaced this one and is calling it. That handler decides
      * whether the process exits. */
-    if (sigaction(number, NULL, &current) != 0 || current.sa_handler != on_sigterm)
+    if (sigaction(number, nullptr, &current) != 0 || current.sa_handler != on_sigterm)
         return;
     atomic_store(&pending, true);
     for (int step = 0; step < WAIT_STEPS && atomic_load(&holds) != 0; step++)
-        (void)poll(NULL, 0, WAIT_STEP_MS);
+        (void)poll(nullptr, 0, WAIT_STEP_MS);
     (void)signal(number, SIG_DFL);
     (void)raise(number); /* The signal is delivered when this handler returns. */
 }
@@ -44,7 +44,7 @@ static void reset_in_child(void)
 
 static void register_fork_handler(void)
 {
-    (void)pthread_atfork(NULL, NULL, reset_in_child);
+    (void)pthread_atfork(nullptr, nullptr, reset_in_child);
 }
 
 void mpq_sigterm_hold(void)
@@ -55,12 +55,12 @@ void mpq_sigterm_hold(void)
     struct sigaction action = {.sa_handler = on_sigterm, .sa_flags = SA_ONSTACK}, old;
     /* Install the handler only if SIGTERM would kill the process. That excludes process 1, which
      * ignores SIGTERM by default. */
-    if (sigaction(SIGTERM, NULL, &old) != 0 || old.sa_handler != SIG_DFL || getpid() == 1)
+    if (sigaction(SIGTERM, nullptr, &old) != 0 || old.sa_handler != SIG_DFL || getpid() == 1)
         return;
     sigfillset(&action.sa_mask);
     if (sigaction(SIGTERM, &action, &old) == 0 && old.sa_handler != SIG_DFL)
         /* Another thread has just installed its own handler, so put that handler back. */
-        (void)sigaction(SIGTERM, &old, NULL);
+        (void)sigaction(SIGTERM, &old, nullptr);
 }
 
 void mpq_sigterm_release(void)

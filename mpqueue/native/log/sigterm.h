@@ -2,8 +2,6 @@
 #ifndef MPQ_LOG_SIGTERM_H
 #define MPQ_LOG_SIGTERM_H
 
-#include <stdbool.h>
-
 /* Postpones the default action of SIGTERM until every call of this function has been matched by a
  * call of mpq_sigterm_release(), but for at most about 500 ms after the signal arrives. This has no
  * effect if the application handles or ignores SIGTERM. */

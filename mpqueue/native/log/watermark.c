@@ -28,7 +28,7 @@ static uint64_t watermark_hash(const struct mpq_queue *queue, const struct mpq_w
 struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
                                         const struct mpq_segment *segment)
 {
-    struct mpq_watermark best = {0}, watermark;
+    struct mpq_watermark best = {}, watermark;
     for (int i = 0; i < 2; i++) {
         memcpy(&watermark, segment->base + places[i], sizeof watermark);
         /* Check the generation too, because a reused file still contains the watermark record from
@@ -52,7 +52,7 @@ static struct mpq_watermark current(const struct mpq_queue *queue)
                                       .epoch = control->epoch};
     struct mpq_tail_snapshot tail;
     if (!mpq_tail_read_verified(control, &tail) || watermark.position > tail.position)
-        return (struct mpq_watermark){0};
+        return (struct mpq_watermark){};
     watermark.items = mpq_min64(watermark.items, tail.items);
     watermark.hash = watermark_hash(queue, &watermark);
     return watermark;
@@ -74,8 +74,8 @@ int mpq_watermark_write(struct mpq_queue *queue, bool sync)
     if (MPQ_POSITION_OFF(watermark.position) < MPQ_SEGMENT_FIRST ||
         generation < mpq_load(queue->control->oldest_generation))
         return 0;
-    struct mpq_segment *segment = mpq_segment_acquire(queue, generation, NULL);
-    if (segment == NULL)
+    struct mpq_segment *segment = mpq_segment_acquire(queue, generation, nullptr);
+    if (segment == nullptr)
         /* Recovery works without the watermark record, so this is not an error (see I3). */
         return 0;
     /* Writers take no lock, so this store may overwrite a newer record from another process. To

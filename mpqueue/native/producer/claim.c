@@ -50,7 +50,7 @@ static uint64_t extent_of(const struct mpq_item_in *item)
 
 /* Returns the wall clock time, cached for up to STAMP_TICKS on x86-64. Reading the clock takes
  * about 5% of a put, and reading the CPU's time stamp counter is four times cheaper. */
-static MPQ_INLINE uint64_t timestamp(struct mpq_queue *queue)
+MPQ_INLINE uint64_t timestamp(struct mpq_queue *queue)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
 #ifdef __x86_64__
@@ -63,9 +63,8 @@ static MPQ_INLINE uint64_t timestamp(struct mpq_queue *queue)
     return queue->stamp_ns;
 }
 
-static MPQ_INLINE mpq_status check_accepting(struct mpq_queue *queue,
-                                             enum mpq_claim_kind claim_kind,
-                                             struct mpq_error *error)
+MPQ_INLINE mpq_status check_accepting(struct mpq_queue *queue, enum mpq_claim_kind claim_kind,
+                                      struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     if (MPQ_UNLIKELY(mpq_load(queue->removed) != 0))
@@ -103,15 +102,14 @@ static mpq_status fail_full(struct mpq_queue *queue, uint32_t reason, struct mpq
                                                  : mpq_load(queue->control->max_bytes);
     mpq_fail(error, MPQ_FULL, "%s: full: %s is %llu; consume and ack items, or raise the limit",
              queue->path, option, (unsigned long long)bound);
-    if (error != NULL)
+    if (error != nullptr)
         error->reason = reason;
     return MPQ_FULL;
 }
 
-static MPQ_INLINE mpq_status check_capacity(struct mpq_queue *queue,
-                                            const struct mpq_tail_snapshot *tail, uint32_t count,
-                                            uint64_t bytes, const struct mpq_claim *claim,
-                                            struct mpq_error *error)
+MPQ_INLINE mpq_status check_capacity(struct mpq_queue *queue, const struct mpq_tail_snapshot *tail,
+                                     uint32_t count, uint64_t bytes, const struct mpq_claim *claim,
+                                     struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     uint64_t capacity = mpq_load(control->capacity), max_bytes = mpq_load(control->max_bytes);
@@ -134,10 +132,9 @@ static MPQ_INLINE mpq_status check_capacity(struct mpq_queue *queue,
     return MPQ_OK;
 }
 
-static MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue,
-                                          const struct mpq_tail_snapshot *tail, uint32_t count,
-                                          uint64_t bytes, const struct mpq_claim *claim,
-                                          struct mpq_error *error)
+MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue, const struct mpq_tail_snapshot *tail,
+                                   uint32_t count, uint64_t bytes, const struct mpq_claim *claim,
+                                   struct mpq_error *error)
 {
     if (MPQ_UNLIKELY(!mpq_claim_adds_items(claim->kind)))
         return MPQ_OK;
@@ -166,11 +163,11 @@ static void prefetch_batch(struct mpq_queue *queue, uint64_t tail, uint64_t byte
 {
     const struct mpq_segment *segment = mpq_segment_mapped(queue, MPQ_POSITION_GEN(tail));
     uint64_t offset = MPQ_POSITION_OFF(tail);
-    if (segment == NULL || offset < MPQ_SEGMENT_FIRST || offset + bytes > segment->bytes) {
+    if (segment == nullptr || offset < MPQ_SEGMENT_FIRST || offset + bytes > segment->bytes) {
         segment = mpq_segment_mapped(queue, MPQ_POSITION_GEN(tail) + 1);
         offset = MPQ_SEGMENT_FIRST;
     }
-    if (segment != NULL)
+    if (segment != nullptr)
         prefetch_for_write(segment, offset, bytes);
 }
 
@@ -190,7 +187,7 @@ static void touch(struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
  *   write-protects the tail's page, so the next store faults.
  * - Under the other policies, it is needed only for large claims. mpq_prefault_ahead() has already
  *   faulted in enough pages for small ones. */
-static MPQ_INLINE void prefault_tail(struct mpq_queue *queue, uint64_t bytes, uint32_t count)
+MPQ_INLINE void prefault_tail(struct mpq_queue *queue, uint64_t bytes, uint32_t count)
 {
     if (!mpq_visible_is_durable(queue) && bytes <= MPQ_PREFAULT_BYTES / 2)
         return;
@@ -200,7 +197,7 @@ static MPQ_INLINE void prefault_tail(struct mpq_queue *queue, uint64_t bytes, ui
         prefetch_batch(queue, position, bytes);
     /* For a single item, touch only the frame header, because the body is written after the lock is
      * released. */
-    if (active != NULL)
+    if (active != nullptr)
         touch(active, MPQ_POSITION_OFF(position), count == 1 ? MPQ_FRAME_HEADER : bytes);
 }
 
@@ -290,17 +287,16 @@ static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t genera
  * - MPQ_NEED_NOTHING: map segment claim->need_generation, which already exists.
  * - MPQ_NEED_LOCK: wait as if the header lock had been busy. The actual cause is that the next
  *   ROLL_MAX segments are all too small. */
-static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
-                                           const struct mpq_tail_snapshot *tail, uint64_t bytes,
-                                           struct mpq_claim *claim,
-                                           uint64_t generations[ROLL_MAX + 1])
+MPQ_INLINE mpq_status find_position(struct mpq_queue *queue, const struct mpq_tail_snapshot *tail,
+                                    uint64_t bytes, struct mpq_claim *claim,
+                                    uint64_t generations[ROLL_MAX + 1])
 {
     const uint64_t generation = MPQ_POSITION_GEN(tail->position);
     const uint64_t offset = MPQ_POSITION_OFF(tail->position);
     generations[0] = 0;
     if (offset >= MPQ_SEGMENT_FIRST) {
         struct mpq_segment *segment = mpq_segment_mapped(queue, generation);
-        if (segment == NULL) {
+        if (segment == nullptr) {
             claim->need_generation = generation;
             return MPQ_AGAIN;
         }
@@ -322,7 +318,7 @@ static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
             return MPQ_AGAIN;
         }
         struct mpq_segment *segment = mpq_segment_mapped(queue, next);
-        if (segment == NULL) {
+        if (segment == nullptr) {
             claim->need_generation = next;
             return MPQ_AGAIN;
         }
@@ -344,7 +340,7 @@ static void roll(struct mpq_queue *queue, struct mpq_tail_snapshot *tail, const 
     MPQ_ASSERT_HEADER_LOCKED(queue);
     uint64_t generation = MPQ_POSITION_GEN(tail->position);
     struct mpq_segment *left = mpq_segment_mapped(queue, generation);
-    if (left != NULL)
+    if (left != nullptr)
         leave_segment(queue, left, MPQ_POSITION_OFF(tail->position), tail->next_seq);
     for (unsigned i = 0; entered[i] != 0; i++) {
         struct mpq_segment *segment = mpq_segment_mapped(queue, entered[i]);
@@ -355,8 +351,8 @@ static void roll(struct mpq_queue *queue, struct mpq_tail_snapshot *tail, const 
     }
 }
 
-static MPQ_INLINE void write_headers(struct mpq_queue *queue, const struct mpq_item_in *items,
-                                     uint32_t count, const struct mpq_claim *claim, uint64_t seq)
+MPQ_INLINE void write_headers(struct mpq_queue *queue, const struct mpq_item_in *items,
+                              uint32_t count, const struct mpq_claim *claim, uint64_t seq)
 {
     MPQ_ASSERT_HEADER_LOCKED(queue);
     uint64_t offset = claim->offset;
@@ -379,9 +375,9 @@ static MPQ_INLINE void write_headers(struct mpq_queue *queue, const struct mpq_i
     }
 }
 
-static MPQ_INLINE mpq_status check_sizes(struct mpq_queue *queue, const struct mpq_item_in *items,
-                                         uint32_t count, struct mpq_claim *claim, uint64_t *bytes,
-                                         struct mpq_error *error)
+MPQ_INLINE mpq_status check_sizes(struct mpq_queue *queue, const struct mpq_item_in *items,
+                                  uint32_t count, struct mpq_claim *claim, uint64_t *bytes,
+                                  struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     uint64_t max_item = mpq_load(control->max_item), max_bytes = mpq_load(control->max_bytes);
@@ -432,13 +428,13 @@ static bool map_missing(struct mpq_queue *queue, uint64_t generation, uint64_t *
     struct mpq_error local;
     struct mpq_segment *segment = mpq_segment_map(queue, generation, &local);
     const bool ahead = generation > MPQ_POSITION_GEN(mpq_tail_position(queue->control));
-    if (segment != NULL && ahead &&
+    if (segment != nullptr && ahead &&
         !mpq_segment_matches_header(queue, segment->base, segment->bytes, generation)) {
         mpq_segment_evict(queue, generation);
         *corrupt = generation;
         return true;
     }
-    if (segment != NULL || generation < mpq_load(queue->control->oldest_generation))
+    if (segment != nullptr || generation < mpq_load(queue->control->oldest_generation))
         return true; /* The segment is mapped, or was reclaimed and is no longer needed. */
     if (local.status == MPQ_CORRUPT && ahead && *corrupt != generation) {
         *corrupt = generation;
@@ -447,7 +443,7 @@ static bool map_missing(struct mpq_queue *queue, uint64_t generation, uint64_t *
     *status = local.status;
     if (local.status == MPQ_CORRUPT)
         *status = local.status = MPQ_REMOVED; /* The segment that the claim needs was deleted. */
-    if (error != NULL)
+    if (error != nullptr)
         *error = local;
     return false;
 }
@@ -475,10 +471,10 @@ static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapsh
  * - The item is too large for every preallocated segment, and max_segments allows no further
  *   segment. Moving the tail through the empty segments lets the consumer reclaim them, which makes
  *   room for a larger one. Otherwise the put would wait until smaller items had filled them. */
-static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct mpq_item_in *items,
-                                          uint32_t count, const struct mpq_lock_wait *wait,
-                                          struct mpq_guard *guard, struct mpq_claim *claim,
-                                          struct mpq_error *error)
+MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct mpq_item_in *items,
+                                   uint32_t count, const struct mpq_lock_wait *wait,
+                                   struct mpq_guard *guard, struct mpq_claim *claim,
+                                   struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     uint64_t bytes;
@@ -510,7 +506,7 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
         if (status == MPQ_OK) {
             if (!mpq_tail_read_verified(control, &tail))
                 status = mpq_fail_overwritten(queue, error);
-            else if (MPQ_UNLIKELY(claim->dedup != NULL))
+            else if (MPQ_UNLIKELY(claim->dedup != nullptr))
                 status = mpq_dedup_lookup(queue, claim);
             if (status == MPQ_OK)
                 status = check_limits(queue, &tail, count, bytes, claim, error);
@@ -569,7 +565,7 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
         guard->claimed_state = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
         guard->claimed_count = count;
         guard->claimed = (_Atomic uint64_t *)(void *)(claim->segment->base + claim->offset);
-        if (MPQ_UNLIKELY(claim->dedup != NULL))
+        if (MPQ_UNLIKELY(claim->dedup != nullptr))
             mpq_dedup_add_claim(queue, claim);
         mpq_lock_release(queue);
         claim->bytes = bytes;

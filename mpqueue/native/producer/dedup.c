@@ -119,7 +119,7 @@ static bool find_batch_duplicates(struct mpq_queue *queue, struct mpq_dedup_batc
 {
     struct order *order = queue->io->alloc(queue->io, keyed->count * sizeof *order);
     uint32_t count = 0;
-    if (order == NULL)
+    if (order == nullptr)
         return false;
     for (uint32_t i = 0; i < keyed->count; i++)
         if (keyed->keys[i].has_key)
@@ -159,14 +159,14 @@ mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_dedup_batch 
         keyed->keys = io->alloc(io, count * sizeof *keyed->keys);
         keyed->new_items = io->alloc(io, count * sizeof *keyed->new_items);
     }
-    bool allocated = keyed->keys != NULL && keyed->new_items != NULL;
+    bool allocated = keyed->keys != nullptr && keyed->new_items != nullptr;
     for (uint32_t i = 0; i < count && allocated; i++) {
         struct mpq_dedup_key *key = &keyed->keys[i];
         size_t length;
         const uint8_t *bytes =
             mpq_extension_find(items[i].ext, items[i].ext_length, MPQ_EXT_KEY, &length);
         key->first_index = i;
-        key->has_key = bytes != NULL;
+        key->has_key = bytes != nullptr;
         if (key->has_key)
             mpq_dedup_hash(queue, bytes, length, key->hash);
     }
@@ -184,8 +184,8 @@ void mpq_dedup_batch_free(struct mpq_queue *queue, struct mpq_dedup_batch *keyed
         queue->io->free(queue->io, keyed->keys);
     if (keyed->new_items != &keyed->one_item)
         queue->io->free(queue->io, keyed->new_items);
-    keyed->keys = NULL;
-    keyed->new_items = NULL;
+    keyed->keys = nullptr;
+    keyed->new_items = nullptr;
 }
 
 /* ---- looking up keys */
@@ -217,7 +217,7 @@ static enum found classify_match(struct mpq_queue *queue, const struct bounds *b
         generation < bounds->oldest || generation == lost_generation)
         return FOUND_ITEM;
     const struct mpq_segment *segment = mpq_segment_mapped(queue, generation);
-    if (segment == NULL)
+    if (segment == nullptr)
         return FOUND_UNMAPPED;
     if (offset < MPQ_SEGMENT_FIRST || offset + MPQ_FRAME_HEADER > segment->bytes)
         /* The position stored with the key is corrupt, so the frame cannot be checked. Assume that
@@ -330,7 +330,7 @@ uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], u
 static mpq_status find_in_window(struct mpq_queue *queue, const uint64_t hash[2])
 {
     uint64_t position;
-    MPQ_GUARD_OR_RETURN(guard, queue, NULL);
+    MPQ_GUARD_OR_RETURN(guard, queue, nullptr);
     const uint64_t number =
         mpq_dedup_find(queue, hash, UINT64_MAX, queue->initial_options.key_window, &position);
     MPQ_GUARD_DISARM(&guard);
@@ -339,7 +339,7 @@ static mpq_status find_in_window(struct mpq_queue *queue, const uint64_t hash[2]
 
 bool mpq_dedup_contains(struct mpq_queue *queue, const uint8_t *key, size_t length)
 {
-    static const struct mpq_call nonblocking = {0, NULL, NULL};
+    static const struct mpq_call nonblocking = {0, nullptr, nullptr};
     struct mpq_error error;
     uint64_t hash[2];
     if (queue->initial_options.key_window == 0 || mpq_enter(queue, &nonblocking, &error) != MPQ_OK)
@@ -457,7 +457,7 @@ static void release_if_within(struct mpq_queue *queue, uint64_t number, uint64_t
 
 void mpq_dedup_release_range(struct mpq_queue *queue, uint64_t first, uint64_t end)
 {
-    if (queue->dedup == NULL || first >= end)
+    if (queue->dedup == nullptr || first >= end)
         return;
     const uint64_t from = first_key_from(queue, first), to = first_key_from(queue, end);
     for (uint64_t number = from; number < to; number++)
@@ -470,7 +470,7 @@ struct mpq_lost_key mpq_dedup_identify(const struct mpq_queue *queue,
 {
     struct mpq_lost_key lost = {.seq = seq, .original_seq = seq};
     struct mpq_frame_info info;
-    if (queue->dedup == NULL || segment == NULL ||
+    if (queue->dedup == nullptr || segment == nullptr ||
         (end = mpq_min64(end, segment->bytes)) < offset + MPQ_FRAME_HEADER)
         return lost;
     /* If the header is corrupt, the extension may be intact, but its length is unknown. */
@@ -492,8 +492,8 @@ struct mpq_lost_key mpq_dedup_identify(const struct mpq_queue *queue,
     lost.moved = has_attempts || lost.original_seq != seq;
     lost.uncertain =
         has_attempts && has_header && !mpq_body_is_valid(queue, segment, offset, &info.header);
-    const uint8_t *key = lost.moved ? mpq_extension_key(ext, ext_length, &length) : NULL;
-    if (key != NULL)
+    const uint8_t *key = lost.moved ? mpq_extension_key(ext, ext_length, &length) : nullptr;
+    if (key != nullptr)
         mpq_dedup_hash(queue, key, length, lost.hash);
     return lost;
 }
@@ -537,7 +537,7 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
     const uint64_t generation = MPQ_POSITION_GEN(keyed->wait_position);
     const uint64_t offset = MPQ_POSITION_OFF(keyed->wait_position);
     struct mpq_segment *segment = mpq_segment_acquire(queue, generation, error);
-    if (segment == NULL) {
+    if (segment == nullptr) {
         /* If the segment's file is missing or corrupt, the other put cannot be inspected. Record
          * the generation, so that the next lookup treats the key as a duplicate instead of waiting
          * again. The consumer will count the segment's items as lost. */
@@ -587,7 +587,7 @@ mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed
     uint64_t claimant = 0;
     bool dead = false;
     mpq_status status =
-        inspect_claim(queue, keyed, &claimant, &dead, error != NULL ? error : &local);
+        inspect_claim(queue, keyed, &claimant, &dead, error != nullptr ? error : &local);
     if (status != MPQ_OK || claimant == 0 || dead)
         return status;
     const uint64_t now = queue->io->monotonic_ns(queue->io);
@@ -604,7 +604,7 @@ mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed
         "%s: timed out waiting for another put with the same key; nothing was changed. That put is "
         "in %s, which may be stopped, frozen or in a debugger; resume or kill it",
         queue->path, mpq_member_name(queue, claimant).text);
-    if (error != NULL)
+    if (error != nullptr)
         error->pid = pid;
     return MPQ_LOCK_TIMEOUT;
 }

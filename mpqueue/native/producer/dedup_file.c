@@ -154,7 +154,7 @@ static int write_all_slots(struct mpq_queue *queue, int fd, uint64_t base, uint6
 {
     const uint64_t slots = MPQ_DEDUP_SLOTS(queue->initial_options.key_window);
     for (uint64_t slot = 0; slot < slots; slot += MPQ_DEDUP_CHUNK) {
-        struct mpq_dedup_record chunk[MPQ_DEDUP_CHUNK] = {0};
+        struct mpq_dedup_record chunk[MPQ_DEDUP_CHUNK] = {};
         const uint64_t count = mpq_min64(slots - slot, MPQ_DEDUP_CHUNK), size = sizeof *chunk;
         for (uint64_t i = slot == 0; i < count && slot + i <= mpq_load(queue->dedup->count); i++)
             build_record(queue, slot + i, end, &chunk[i]);
@@ -240,7 +240,7 @@ mpq_status mpq_dedup_release(struct mpq_queue *queue, const uint8_t *key, size_t
 mpq_status mpq_dedup_save_lost(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_dedup_ring *keys = queue->dedup;
-    if (keys == NULL || atomic_load(&keys->lost) == mpq_load(keys->lost_saved))
+    if (keys == nullptr || atomic_load(&keys->lost) == mpq_load(keys->lost_saved))
         return MPQ_OK;
     const uint64_t lost = atomic_load(&keys->lost), count = atomic_load(&keys->count);
     const uint64_t first = mpq_excess(count, lookback_of(queue)) + 1;
@@ -256,7 +256,7 @@ mpq_status mpq_dedup_save_lost(struct mpq_queue *queue, struct mpq_error *error)
 mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_dedup_ring *keys = queue->dedup;
-    if (keys == NULL)
+    if (keys == nullptr)
         return MPQ_OK;
     const uint64_t saved = mpq_load(keys->saved),
                    window_start = mpq_consumer_record_read(queue->control).window_start;

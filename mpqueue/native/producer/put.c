@@ -72,7 +72,7 @@ static mpq_status attempt_put(struct mpq_queue *queue, const struct mpq_item_in 
     struct mpq_guard guard;
     /* The claim's segment if the put has released queue->mutex to copy a large amount of data, and
      * otherwise NULL. The put holds a reference to that segment during the copy. */
-    struct mpq_segment *volatile unlocked = NULL;
+    struct mpq_segment *volatile unlocked = nullptr;
     volatile bool held = true;
     mpq_mutex_lock(&queue->mutex);
     if (MPQ_UNLIKELY(atomic_load_explicit(&queue->closing, memory_order_relaxed) != 0)) {
@@ -99,7 +99,7 @@ static mpq_status attempt_put(struct mpq_queue *queue, const struct mpq_item_in 
             }
             mpq_claim_write(queue, items, count, &attempt->claim);
             status = mpq_claim_publish(queue, items, count, &attempt->claim, error);
-            guard.claimed = NULL;
+            guard.claimed = nullptr;
             if (status == MPQ_OK) {
                 if (MPQ_UNLIKELY(!held)) {
                     mpq_mutex_lock(&queue->mutex);
@@ -113,7 +113,7 @@ static mpq_status attempt_put(struct mpq_queue *queue, const struct mpq_item_in 
     }
     if (MPQ_LIKELY(held))
         mpq_mutex_unlock(&queue->mutex);
-    if (MPQ_UNLIKELY(unlocked != NULL)) {
+    if (MPQ_UNLIKELY(unlocked != nullptr)) {
         mpq_segment_release(unlocked);
         atomic_fetch_sub(&queue->active_calls, 1);
     }
@@ -189,8 +189,9 @@ static inline mpq_status batch_try(struct mpq_queue *queue, const struct mpq_ite
     attempt.claim.dedup = keyed;
     attempt.claim.kind = MPQ_CLAIM_PUT;
     attempt.claim.waiting = false;
-    mpq_status status = keyed != NULL ? attempt_dedup_put(queue, keyed, NULL, &attempt, error)
-                                      : attempt_put(queue, items, count, NULL, &attempt, error);
+    mpq_status status = keyed != nullptr
+                            ? attempt_dedup_put(queue, keyed, nullptr, &attempt, error)
+                            : attempt_put(queue, items, count, nullptr, &attempt, error);
     if (MPQ_LIKELY(status == MPQ_OK))
         return put_result(&attempt, first_seq, ticket);
     return mpq_report_failure(queue, status);
@@ -200,7 +201,7 @@ mpq_status mpq_put_batch_try(struct mpq_queue *queue, const struct mpq_item_in *
                              uint32_t count, uint64_t *first_seq, uint64_t *ticket,
                              struct mpq_error *error)
 {
-    return batch_try(queue, items, count, NULL, first_seq, ticket, error);
+    return batch_try(queue, items, count, nullptr, first_seq, ticket, error);
 }
 
 mpq_status mpq_put_try(struct mpq_queue *queue, const struct mpq_item_in *item, uint64_t *seq,
@@ -217,7 +218,7 @@ static mpq_status wait_for_space(struct mpq_queue *queue, struct mpq_waiter *wai
                                  const struct mpq_call *call, struct mpq_error *error)
 {
     mpq_status status = MPQ_OK;
-    if (waiter->event != NULL) {
+    if (waiter->event != nullptr) {
         status = mpq_wait_sleep(queue, waiter, call, MPQ_WAIT_INTERVAL_NS, error);
         if (status == MPQ_OK)
             status = mpq_check_files_exist(queue, error);
@@ -247,7 +248,7 @@ static bool is_empty(const struct mpq_queue *queue)
  *
  * If every size fails, the files that are kept for reuse are deleted. Their combined space may hold
  * an item that is too large for any one of them. */
-static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
+MPQ_NOINLINE static mpq_status prepare_segment(struct mpq_queue *queue,
                                                const struct mpq_item_in *items, uint32_t count,
                                                struct mpq_claim *claim, const struct mpq_call *call,
                                                struct mpq_error *error)
@@ -283,7 +284,7 @@ static void record_allocation(struct mpq_queue *queue, mpq_status status, uint64
                               bool counted_full, const struct mpq_error *error)
 {
     if (status == MPQ_OK || status == MPQ_NO_SPACE ||
-        (status == MPQ_SYSTEM && error != NULL && error->os_errno == EFBIG))
+        (status == MPQ_SYSTEM && error != nullptr && error->os_errno == EFBIG))
         mpq_store(queue->control->refused_bytes, status == MPQ_OK ? 0 : bytes);
     if (status == MPQ_OK || status == MPQ_NO_SPACE)
         mpq_store(queue->control->wanted_bytes, status == MPQ_OK ? 0 : bytes);
@@ -291,7 +292,7 @@ static void record_allocation(struct mpq_queue *queue, mpq_status status, uint64
         mpq_count_full(queue);
 }
 
-static _Thread_local bool next_put_repeats, next_put_yields;
+static thread_local bool next_put_repeats, next_put_yields;
 
 void mpq_put_set_repeat(bool repeat, bool yields)
 {
@@ -307,7 +308,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;
-    struct mpq_lock_wait wait = {0};
+    struct mpq_lock_wait wait = {};
     struct attempt attempt;
     attempt.claim.dedup = keyed;
     attempt.claim.kind = claim_kind;
@@ -316,11 +317,11 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
     attempt.claim.waiting = call->deadline_ns == MPQ_DEADLINE_REPEAT || next_put_yields;
     next_put_repeats = next_put_yields = false;
     bool counted_full = !mpq_claim_adds_items(claim_kind) || repeated || uncounted;
-    struct mpq_waiter waiter = {0};
+    struct mpq_waiter waiter = {};
     bool slept = false;
     for (;;) {
-        status = keyed != NULL ? attempt_dedup_put(queue, keyed, &wait, &attempt, error)
-                               : attempt_put(queue, items, count, &wait, &attempt, error);
+        status = keyed != nullptr ? attempt_dedup_put(queue, keyed, &wait, &attempt, error)
+                                  : attempt_put(queue, items, count, &wait, &attempt, error);
         if (status == MPQ_OK) {
             status = put_result(&attempt, first_seq, ticket);
             break;
@@ -339,7 +340,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
              * has read the whole log. The queue is then idle, so a small segment is enough. */
             if (claim_kind == MPQ_CLAIM_ROLL)
                 attempt.claim.need_bytes = mpq_min64(queue->segment_size, MPQ_SMALL_SEGMENT_BYTES);
-            status = keyed != NULL
+            status = keyed != nullptr
                          ? prepare_segment(queue, keyed->new_items, keyed->new_count,
                                            &attempt.claim, &extended, error)
                          : prepare_segment(queue, items, count, &attempt.claim, &extended, error);
@@ -362,12 +363,12 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             status = mpq_lock_sleep(queue, &wait, call, error);
         }
         if (is_full) {
-            if (error != NULL)
+            if (error != nullptr)
                 full = *error;
             if (!counted_full)
                 mpq_count_full(queue);
             counted_full = true;
-            const bool armed = waiter.event != NULL;
+            const bool armed = waiter.event != nullptr;
             status = wait_for_space(queue, &waiter, call, error);
             slept |= armed && status != MPQ_TIMEOUT;
             attempt.claim.waiting |= armed && status != MPQ_TIMEOUT;
@@ -378,7 +379,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
                 attempt.claim.waiting = false;
                 status = MPQ_OK;
             } else if (status == MPQ_TIMEOUT) {
-                if (error != NULL)
+                if (error != nullptr)
                     *error = full;
                 status = MPQ_FULL;
             }
@@ -395,7 +396,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         }
     }
     /* The consumer wakes only one producer when it frees space, so each producer wakes the next. */
-    if (waiter.event != NULL && (slept || status != MPQ_FULL) && !mpq_forked(queue)) {
+    if (waiter.event != nullptr && (slept || status != MPQ_FULL) && !mpq_forked(queue)) {
         mpq_wake_next(queue, &queue->control->space_event, &queue->control->space_waiting);
         /* The wake above may have cleared space_waiting. If this put failed because the queue is
          * full, set the flag again, so that mpq_producer_blocked() returns true. */
@@ -412,7 +413,7 @@ mpq_status mpq_put_batch(struct mpq_queue *queue, const struct mpq_item_in *item
                          const struct mpq_call *call, uint64_t *first_seq, uint64_t *ticket,
                          struct mpq_error *error)
 {
-    return batch_put(queue, items, count, NULL, MPQ_CLAIM_PUT, call, first_seq, ticket, error);
+    return batch_put(queue, items, count, nullptr, MPQ_CLAIM_PUT, call, first_seq, ticket, error);
 }
 
 mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
@@ -420,9 +421,9 @@ mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
 {
     uint64_t first_seq;
     const mpq_status status =
-        call == NULL
-            ? batch_try(queue, NULL, 0, keyed, &first_seq, ticket, error)
-            : batch_put(queue, NULL, 0, keyed, MPQ_CLAIM_PUT, call, &first_seq, ticket, error);
+        call == nullptr
+            ? batch_try(queue, nullptr, 0, keyed, &first_seq, ticket, error)
+            : batch_put(queue, nullptr, 0, keyed, MPQ_CLAIM_PUT, call, &first_seq, ticket, error);
     if (status != MPQ_OK && status != MPQ_FLUSH)
         return status;
     for (uint32_t i = 0; i < keyed->count; i++)
@@ -436,10 +437,10 @@ mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
 mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                           struct mpq_error *error)
 {
-    static const struct mpq_call nonblocking = {0, NULL, NULL},
-                                 unbounded = {UINT64_MAX, NULL, NULL};
+    static const struct mpq_call nonblocking = {0, nullptr, nullptr},
+                                 unbounded = {UINT64_MAX, nullptr, nullptr};
     uint64_t first_seq, ticket = 0;
-    const mpq_status status = batch_put(queue, items, count, NULL, MPQ_CLAIM_COPY, &nonblocking,
+    const mpq_status status = batch_put(queue, items, count, nullptr, MPQ_CLAIM_COPY, &nonblocking,
                                         &first_seq, &ticket, error);
     if (status != MPQ_OK && status != MPQ_FLUSH)
         return status;
@@ -452,16 +453,16 @@ mpq_status mpq_put_moved(struct mpq_queue *queue, const struct mpq_item_in *item
                          const struct mpq_call *call, uint64_t *first_seq, uint64_t *ticket,
                          struct mpq_error *error)
 {
-    return batch_put(queue, items, count, NULL, MPQ_CLAIM_MOVE, call, first_seq, ticket, error);
+    return batch_put(queue, items, count, nullptr, MPQ_CLAIM_MOVE, call, first_seq, ticket, error);
 }
 
 mpq_status mpq_put_roll(struct mpq_queue *queue, struct mpq_error *error)
 {
-    static const struct mpq_call nonblocking = {0, NULL, NULL};
+    static const struct mpq_call nonblocking = {0, nullptr, nullptr};
     static const struct mpq_item_in page = {.length = MPQ_PAGE};
     uint64_t first_seq, ticket;
-    const mpq_status status =
-        batch_put(queue, &page, 1, NULL, MPQ_CLAIM_ROLL, &nonblocking, &first_seq, &ticket, error);
+    const mpq_status status = batch_put(queue, &page, 1, nullptr, MPQ_CLAIM_ROLL, &nonblocking,
+                                        &first_seq, &ticket, error);
     return status == MPQ_EMPTY ? mpq_flush_now(queue, error) : status;
 }
 
@@ -489,17 +490,17 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
 
 void mpq_count_full(struct mpq_queue *queue)
 {
-    if (queue->member != NULL)
+    if (queue->member != nullptr)
         atomic_fetch_add_explicit(&queue->member->full, 1, memory_order_relaxed);
 }
 
 void mpq_count_dropped(struct mpq_queue *queue)
 {
-    if (queue->member != NULL)
+    if (queue->member != nullptr)
         atomic_fetch_add_explicit(&queue->member->dropped_items, 1, memory_order_relaxed);
 }
 
 bool mpq_producer_blocked(const struct mpq_queue *queue)
 {
-    return queue->control != NULL && mpq_load(queue->control->space_waiting) != 0;
+    return queue->control != nullptr && mpq_load(queue->control->space_waiting) != 0;
 }

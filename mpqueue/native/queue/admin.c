@@ -66,7 +66,7 @@ static int64_t find_live_pid(struct mpq_queue *queue)
     if (fd < 0)
         return pid;
     if (mpq_io_read(queue->io, fd, &head, sizeof head, 0) == 0 && head.magic == MPQ_CONTROL_MAGIC &&
-        mpq_control_map(queue, fd, mpq_control_bytes(&queue->initial_options), NULL) == MPQ_OK) {
+        mpq_control_map(queue, fd, mpq_control_bytes(&queue->initial_options), nullptr) == MPQ_OK) {
         for (uint32_t i = 0; i < queue->initial_options.max_members && pid < 0; i++) {
             uint64_t incarnation = mpq_load(queue->members[i].incarnation);
             if (incarnation != 0 && !mpq_member_is_dead(queue, incarnation))
@@ -89,7 +89,7 @@ static mpq_status fail_attached(struct mpq_queue *queue, const char *action,
              "%s: cannot %s the queue while it is open%s; "
              "nothing was changed. Close it in every process first",
              queue->path, action, holder);
-    if (error != NULL)
+    if (error != nullptr)
         error->pid = pid;
     return MPQ_ATTACHED;
 }
@@ -121,7 +121,7 @@ static mpq_status acquire_exclusive(struct exclusive *exclusive, const struct mp
 
 static void release_exclusive(struct exclusive *exclusive)
 {
-    if (exclusive->queue == NULL)
+    if (exclusive->queue == nullptr)
         return;
     mpq_file_lock_release(exclusive->queue, &exclusive->members_lock);
     mpq_file_lock_release(exclusive->queue, &exclusive->open_lock);
@@ -138,29 +138,29 @@ static void release_exclusive(struct exclusive *exclusive)
 static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
                                              const struct mpq_call *call)
 {
-    struct mpq_repair_report found = {0};
+    struct mpq_repair_report found = {};
     struct mpq_error loss;
     const struct mpq_call now = {0, call->check, call->arg};
     struct mpq_queue *queue;
     struct mpq_consumer *consumer;
-    if (mpq_open(args, call, &queue, NULL) != MPQ_OK)
+    if (mpq_open(args, call, &queue, nullptr) != MPQ_OK)
         return found;
     /* Flush all items before the repair starts. If the repair is interrupted, the next open can
      * detect that an item was lost only if the item had been flushed. */
-    (void)mpq_flush_now(queue, NULL);
+    (void)mpq_flush_now(queue, nullptr);
     found.torn_items = queue->event_info.torn_items;
     /* Keep all acked items that the `retain` option has preserved, because a forwarder that is not
      * running now may have to resend them later. The call below keeps every item whose retention
      * period ends after the given time, which is 1 ns after the start of 1970. */
     mpq_limit_retention(queue, 1);
-    if (mpq_consumer_open(queue, &now, &consumer, NULL) == MPQ_OK) {
+    if (mpq_consumer_open(queue, &now, &consumer, nullptr) == MPQ_OK) {
         if (mpq_take_pending_loss(consumer, &loss))
             found.lost_items = loss.lost_items;
-        (void)mpq_consumer_close(consumer, NULL);
+        (void)mpq_consumer_close(consumer, nullptr);
         mpq_consumer_free(consumer);
     }
     found.quarantined = mpq_load(queue->quarantined);
-    (void)mpq_close(queue, call, NULL);
+    (void)mpq_close(queue, call, nullptr);
     mpq_free(queue);
     return found;
 }
@@ -185,7 +185,7 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
                              const struct mpq_call *call, struct mpq_repair_report *report,
                              struct mpq_error *error)
 {
-    struct exclusive exclusive = {.queue = NULL};
+    struct exclusive exclusive = {.queue = nullptr};
     memset(report, 0, sizeof *report);
     const struct mpq_repair_report found = dry_run ? *report : persist_acks(args, call);
     mpq_status status = begin_repair(&exclusive, args, call, error);
@@ -214,12 +214,12 @@ mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_
                             const struct mpq_call *call, struct mpq_repair_report *report,
                             struct mpq_error *error)
 {
-    struct mpq_repair_report inner = {0};
+    struct mpq_repair_report inner = {};
     char name[PATH_MAX];
     const struct mpq_open_args args = {.path = path, .io = io};
     const struct mpq_open_args dead = {.path = name, .nested = true, .io = io};
     const int length = snprintf(name, sizeof name, "%s/" MPQ_DEAD_LETTER_DIR, path);
-    struct exclusive exclusive = {.queue = NULL};
+    struct exclusive exclusive = {.queue = nullptr};
     memset(report, 0, sizeof *report);
     mpq_status status = begin_repair(&exclusive, &args, call, error);
     release_exclusive(&exclusive);
@@ -322,8 +322,8 @@ static bool dead_path(struct mpq_queue *queue, char name[PATH_MAX])
  * is not a queue. */
 static mpq_status check_dead_letters_unused(struct mpq_queue *queue, struct mpq_error *error)
 {
-    struct exclusive exclusive = {.queue = NULL};
-    const struct mpq_call call = {mpq_monotonic_ns() + 1000 * MPQ_MS, NULL, NULL};
+    struct exclusive exclusive = {.queue = nullptr};
+    const struct mpq_call call = {mpq_monotonic_ns() + 1000 * MPQ_MS, nullptr, nullptr};
     char name[PATH_MAX];
     if (!dead_path(queue, name))
         return MPQ_OK;
@@ -342,7 +342,7 @@ static mpq_status destroy_dead(struct mpq_queue *queue, struct mpq_error *error)
     if (!dead_path(queue, name))
         return MPQ_OK;
     const struct mpq_open_args args = {.path = name, .nested = true, .io = queue->io};
-    mpq_status status = destroy(&args, NULL, unused_semaphore, error);
+    mpq_status status = destroy(&args, nullptr, unused_semaphore, error);
     if (status != MPQ_NOT_A_QUEUE)
         return status;
     /* dead/ exists but is not a queue, as when its creation was interrupted. Remove any queue files
@@ -417,7 +417,7 @@ static mpq_status finish_destroy(const struct mpq_open_args *args, const struct 
                                  char semaphore_name[48], struct mpq_error *error)
 {
     struct mpq_queue *queue;
-    if (mpq_handle_open(args, true, &queue, NULL) != MPQ_OK)
+    if (mpq_handle_open(args, true, &queue, nullptr) != MPQ_OK)
         return MPQ_NOT_A_QUEUE;
     const mpq_status status = mpq_destroy_resume(queue, call, semaphore_name, error);
     if (status == MPQ_OK)
@@ -429,8 +429,8 @@ static mpq_status finish_destroy(const struct mpq_open_args *args, const struct 
 static mpq_status destroy(const struct mpq_open_args *args, const struct mpq_call *confirm,
                           char semaphore_name[48], struct mpq_error *error)
 {
-    struct exclusive exclusive = {.queue = NULL};
-    const struct mpq_call call = {mpq_monotonic_ns() + 1000 * MPQ_MS, NULL, NULL};
+    struct exclusive exclusive = {.queue = nullptr};
+    const struct mpq_call call = {mpq_monotonic_ns() + 1000 * MPQ_MS, nullptr, nullptr};
     mpq_status status = acquire_exclusive(&exclusive, args, &call, "destroy", error);
     if (status == MPQ_NOT_A_QUEUE)
         status = finish_destroy(args, &call, semaphore_name, error);
@@ -438,7 +438,7 @@ static mpq_status destroy(const struct mpq_open_args *args, const struct mpq_cal
         struct mpq_queue *queue = exclusive.queue;
         memcpy(semaphore_name, queue->semaphore_name, sizeof queue->semaphore_name);
         status = check_dead_letters_unused(queue, error);
-        if (status == MPQ_OK && confirm != NULL && confirm->check(confirm->arg) != 0)
+        if (status == MPQ_OK && confirm != nullptr && confirm->check(confirm->arg) != 0)
             status = mpq_fail(error, MPQ_INTERRUPTED, "%s: the queue was not deleted", args->path);
         /* Rename `meta` to mark the queue as destroyed. The rename must be durable before any file
          * is removed. */

@@ -40,8 +40,8 @@ static uint64_t search(struct mpq_queue *queue, uint64_t position, uint64_t end,
     position = mpq_max64(position, MPQ_POSITION(mpq_load(queue->control->oldest_generation), 0));
     for (uint32_t others = 0; position < tail;) {
         const uint64_t generation = MPQ_POSITION_GEN(position);
-        const struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
-        if (segment == NULL)
+        const struct mpq_segment *segment = mpq_segment_map(queue, generation, nullptr);
+        if (segment == nullptr)
             break;
         struct mpq_frame_iter iter = mpq_frames_below(segment, tail);
         iter.next = MPQ_POSITION_OFF(position);
@@ -81,7 +81,7 @@ static uint64_t search(struct mpq_queue *queue, uint64_t position, uint64_t end,
 static mpq_status count_guarded(struct mpq_queue *queue, uint64_t end, uint64_t *count)
 {
     struct mpq_control *control = queue->control;
-    MPQ_GUARD_OR_RETURN(guard, queue, NULL);
+    MPQ_GUARD_OR_RETURN(guard, queue, nullptr);
     uint64_t position = mpq_consumer_record_read(control).window_position;
     const uint64_t holder = mpq_load(control->consumer);
     if (holder != 0 && !mpq_member_is_dead(queue, holder))
@@ -96,8 +96,8 @@ static mpq_status count_guarded(struct mpq_queue *queue, uint64_t end, uint64_t 
 
 uint64_t mpq_abandoned_items(struct mpq_queue *queue, uint64_t end)
 {
-    const struct mpq_call call = {UINT64_MAX, NULL, NULL};
-    if (mpq_enter(queue, &call, NULL) != MPQ_OK)
+    const struct mpq_call call = {UINT64_MAX, nullptr, nullptr};
+    if (mpq_enter(queue, &call, nullptr) != MPQ_OK)
         return 0;
     uint64_t count = 0;
     const mpq_status status = count_guarded(queue, end, &count);

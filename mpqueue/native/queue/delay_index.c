@@ -115,7 +115,7 @@ static uint64_t skip_missing(struct pass *pass, uint64_t generation)
     struct mpq_generations *present = &pass->index->present;
     if (!pass->listed) {
         pass->queue->io->free(pass->queue->io, present->list);
-        *present = (struct mpq_generations){0};
+        *present = (struct mpq_generations){};
         (void)list_segments(pass, present);
         pass->listed = true;
     }
@@ -136,13 +136,13 @@ static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
         position = mpq_max64(position, MPQ_POSITION(generation, 0));
         struct mpq_error error;
         struct mpq_frame_iter iter = {
-            .segment = position < end ? mpq_segment_map(pass->queue, generation, &error) : NULL,
+            .segment = position < end ? mpq_segment_map(pass->queue, generation, &error) : nullptr,
             .next = MPQ_POSITION_OFF(position),
             .limit = generation == MPQ_POSITION_GEN(end) ? MPQ_POSITION_OFF(end) : UINT64_MAX};
-        for (; iter.segment != NULL && mpq_frame_next(pass->queue, &iter); pass->budget--)
+        for (; iter.segment != nullptr && mpq_frame_next(pass->queue, &iter); pass->budget--)
             if (pass->budget == 0 || (is_unresolved(pass, &iter.frame) && !visit(pass, &iter)))
                 return MPQ_POSITION(generation, iter.offset);
-        const bool missing = iter.segment == NULL && position < end;
+        const bool missing = iter.segment == nullptr && position < end;
         if (missing)
             note_failure(pass, &error);
         position =
@@ -167,11 +167,11 @@ static struct block *block_with_space(mpq_io *io, struct mpq_delay_index *index)
         return index->blocks[index->count - 1];
     struct block **blocks = mpq_array_reserve(io, index->blocks, sizeof(struct block *),
                                               index->count, &index->capacity);
-    if (blocks == NULL)
-        return NULL;
+    if (blocks == nullptr)
+        return nullptr;
     index->blocks = blocks;
     struct block *block = io->alloc(io, sizeof *block);
-    if (block != NULL) {
+    if (block != nullptr) {
         block->next_due = UINT64_MAX;
         blocks[index->count++] = block;
     }
@@ -187,7 +187,7 @@ static bool add_if_delayed(struct pass *pass, const struct mpq_frame_iter *iter)
     if (due <= pass->now)
         return true;
     struct block *block = block_with_space(pass->queue->io, index);
-    if (block == NULL) {
+    if (block == nullptr) {
         pass->failed = ENOMEM;
         return false;
     }
@@ -295,10 +295,11 @@ static void check_scanned(struct pass *pass, uint64_t read_position)
         return;
     }
     struct mpq_frame_iter iter = {
-        .segment = mpq_segment_map(pass->queue, MPQ_POSITION_GEN(position), NULL),
+        .segment = mpq_segment_map(pass->queue, MPQ_POSITION_GEN(position), nullptr),
         .next = MPQ_POSITION_OFF(position),
         .limit = MPQ_POSITION_OFF(position) + MPQ_FRAME_HEADER};
-    if (iter.segment != NULL && mpq_frame_next(pass->queue, &iter) && skip_if_delayed(pass, &iter))
+    if (iter.segment != nullptr && mpq_frame_next(pass->queue, &iter) &&
+        skip_if_delayed(pass, &iter))
         /* The due time stored in the item's frame header is in the future, but the consumer reports
          * that the item is ready or in flight. The stored time is rounded up, so the exact due time
          * must have passed only a moment ago. */
@@ -337,17 +338,17 @@ struct mpq_delay_summary mpq_delays_summarize(struct mpq_queue *queue,
                                               uint64_t holder, uint64_t max_frames)
 {
     mpq_io *io = queue->io;
-    struct mpq_delay_summary summary = {0};
+    struct mpq_delay_summary summary = {};
     mpq_guarded_lock(queue);
-    if (queue->delay_index == NULL)
+    if (queue->delay_index == nullptr)
         queue->delay_index = io->alloc(io, sizeof *queue->delay_index);
     struct pass pass = {.queue = queue,
                         .consumer = consumer,
                         .index = queue->delay_index,
                         .now = io->wall_ns(io),
                         .budget = max_frames,
-                        .failed = queue->delay_index == NULL ? ENOMEM : 0};
-    if (pass.index != NULL && validate(&pass, holder)) {
+                        .failed = queue->delay_index == nullptr ? ENOMEM : 0};
+    if (pass.index != nullptr && validate(&pass, holder)) {
         summary.delayed = summarize(&pass, holder);
         summary.ready_since = pass.ready_since;
         if (pass.incomplete)
@@ -360,7 +361,7 @@ struct mpq_delay_summary mpq_delays_summarize(struct mpq_queue *queue,
 
 void mpq_delay_index_free(struct mpq_queue *queue)
 {
-    if (queue->delay_index != NULL)
+    if (queue->delay_index != nullptr)
         clear(queue->io, queue->delay_index);
     queue->io->free(queue->io, queue->delay_index);
 }

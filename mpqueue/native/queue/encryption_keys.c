@@ -75,9 +75,9 @@ static void add_key(struct mpq_meta_slot *meta, void *arg)
     struct addition *addition = arg;
     const struct mpq_encryption_key *newest =
         meta->encryption_key_count != 0 ? &meta->encryption_keys[meta->encryption_key_count - 1]
-                                        : NULL;
-    addition->stale = (newest == NULL) != (addition->newest == NULL) ||
-                      (newest != NULL && !keys_equal(newest, addition->newest));
+                                        : nullptr;
+    addition->stale = (newest == nullptr) != (addition->newest == nullptr) ||
+                      (newest != nullptr && !keys_equal(newest, addition->newest));
     if (addition->stale)
         return;
     if (meta->encryption_key_count == MPQ_MAX_ENCRYPTION_KEYS)

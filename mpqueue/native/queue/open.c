@@ -44,12 +44,12 @@
 static bool named_in(const char *list, const char *name)
 {
     const size_t length = strlen(name);
-    while (list != NULL && *list != '\0') {
+    while (list != nullptr && *list != '\0') {
         const char *end = strchr(list, ',');
-        size_t span = end != NULL ? (size_t)(end - list) : strlen(list);
+        size_t span = end != nullptr ? (size_t)(end - list) : strlen(list);
         if ((span == length && strncmp(list, name, span) == 0) || (span == 1 && *list == '*'))
             return true;
-        list = end != NULL ? end + 1 : NULL;
+        list = end != nullptr ? end + 1 : nullptr;
     }
     return false;
 }
@@ -60,14 +60,14 @@ static mpq_status check_filesystem(struct mpq_queue *queue, const char *allowed,
     const char *name;
     if (mpq_filesystem_unsupported(queue->io, mpq_dir_fd(queue), &name) != 0)
         return mpq_fail_errno(error, "%s: cannot determine the filesystem type", queue->path);
-    if (name == NULL || named_in(allowed, name))
+    if (name == nullptr || named_in(allowed, name))
         return MPQ_OK;
     mpq_fail(error, MPQ_FILESYSTEM,
              "%s: the directory is on %s, where shared memory mappings are unreliable; use a local "
              "directory (ext4, XFS, btrfs, tmpfs), or set MPQUEUE_ALLOW_FILESYSTEM=%s to continue "
              "at your own risk",
              queue->path, name, name);
-    if (error != NULL)
+    if (error != nullptr)
         error->fstype = name;
     return MPQ_FILESYSTEM;
 }
@@ -160,7 +160,7 @@ static mpq_status fail_lost_meta(const struct mpq_queue *queue, struct mpq_error
 static mpq_status fail_no_meta(struct mpq_queue *queue, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    struct contents contents = {0};
+    struct contents contents = {};
     struct stat now;
     (void)io->list(io, mpq_dir_fd(queue), find_obstacle, &contents);
     if (contents.has_queue_files && io->stat(io, mpq_dir_fd(queue), "destroyed", &now) != 0)
@@ -207,7 +207,7 @@ static mpq_status create_queue(struct mpq_queue *queue, const struct mpq_open_ar
     const bool occupied = contents.obstacle[0] != '\0' && !mpq_meta_exists(queue);
     struct stat now;
     if (occupied &&
-        (mpq_destroy_resume(queue, call, old_semaphore, NULL) == MPQ_OK ||
+        (mpq_destroy_resume(queue, call, old_semaphore, nullptr) == MPQ_OK ||
          (io->stat(io, mpq_dir_fd(queue), contents.obstacle, &now) != 0 && errno == ENOENT)))
         return mpq_fail(error, MPQ_REMOVED, "%s: the queue was destroyed during creation",
                         queue->path);
@@ -228,7 +228,7 @@ static mpq_status create_queue(struct mpq_queue *queue, const struct mpq_open_ar
                  "%s: cannot disable copy-on-write (NOCOW) on btrfs, so a full disk would crash "
                  "processes with SIGBUS; run `chattr +C` on the empty directory as its owner",
                  queue->path);
-        if (error != NULL)
+        if (error != nullptr)
             error->fstype = "btrfs";
         return MPQ_FILESYSTEM;
     }
@@ -279,7 +279,7 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
 static mpq_status sync_acks(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_consumer *consumer = mpq_consumer_retain(queue);
-    if (consumer == NULL)
+    if (consumer == nullptr)
         return MPQ_OK;
     mpq_status status = mpq_consumer_sync(consumer, error);
     /* It is not an error if another thread closed the consumer, because closing syncs the acks. */
@@ -291,8 +291,8 @@ static mpq_status sync_acks(struct mpq_queue *queue, struct mpq_error *error)
 
 static void close_child(struct mpq_queue *child)
 {
-    static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
-    (void)mpq_close(child, &unbounded, NULL);
+    static const struct mpq_call unbounded = {UINT64_MAX, nullptr, nullptr};
+    (void)mpq_close(child, &unbounded, nullptr);
     mpq_free(child);
 }
 
@@ -374,25 +374,25 @@ static mpq_status attach(struct mpq_queue *queue, const struct mpq_call *call,
 
 static struct mpq_queue *handle_new(const struct mpq_open_args *args)
 {
-    mpq_io *io = args->io != NULL ? args->io : &mpq_io_system;
+    mpq_io *io = args->io != nullptr ? args->io : &mpq_io_system;
     struct mpq_queue *queue = io->alloc(io, sizeof *queue);
-    if (queue == NULL)
-        return NULL;
+    if (queue == nullptr)
+        return nullptr;
     queue->io = io;
     queue->callbacks = &callbacks;
     queue->directory.number = queue->meta_file.number = -1;
     queue->member_lock = MPQ_NO_FILE_LOCK;
     queue->path = io->alloc(io, strlen(args->path) + 1);
     queue->fork = mpq_fork_page_alloc();
-    if (queue->path == NULL || queue->fork == NULL) {
+    if (queue->path == nullptr || queue->fork == nullptr) {
         mpq_fork_page_free(queue->fork);
         io->free(io, queue->path);
         io->free(io, queue);
-        return NULL;
+        return nullptr;
     }
     strcpy(queue->path, args->path);
     mpq_mutex_init(&queue->mutex);
-    pthread_mutex_init(&queue->flush_mutex, NULL);
+    pthread_mutex_init(&queue->flush_mutex, nullptr);
     return queue;
 }
 
@@ -401,7 +401,7 @@ mpq_status mpq_handle_open(const struct mpq_open_args *args, bool directory_only
 {
     struct mpq_queue *queue = handle_new(args);
     bool created;
-    if (queue == NULL)
+    if (queue == nullptr)
         return mpq_fail_alloc(error, args->path);
     mpq_status status = open_directory(queue, args, &created, error);
     if (status == MPQ_OK && !directory_only)
@@ -473,7 +473,7 @@ static mpq_status open_new(const struct mpq_open_args *args, const struct mpq_ca
                            struct mpq_queue **out, struct mpq_error *error)
 {
     struct mpq_queue *queue = handle_new(args);
-    if (queue == NULL)
+    if (queue == nullptr)
         return mpq_fail_alloc(error, args->path);
     mpq_status status = open_and_attach(queue, args, call, error);
     if (status != MPQ_OK) {
@@ -498,16 +498,16 @@ mpq_status mpq_open(const struct mpq_open_args *args, const struct mpq_call *cal
 {
     struct mpq_error local;
     mpq_guard_install();
-    if (error == NULL)
+    if (error == nullptr)
         error = &local;
-    mpq_io *io = args->io != NULL ? args->io : &mpq_io_system;
+    mpq_io *io = args->io != nullptr ? args->io : &mpq_io_system;
     for (int tries = 1;; tries++) {
         mpq_status status = open_new(args, call, queue, error);
         /* When creating a queue, retry after any MPQ_REMOVED error, because a concurrent destroy
          * may have removed the directory during creation. */
         if (!args->create || status != MPQ_REMOVED || tries == CREATE_ATTEMPTS)
             return status;
-        if (call->check != NULL && call->check(call->arg) != 0)
+        if (call->check != nullptr && call->check(call->arg) != 0)
             return MPQ_INTERRUPTED;
         io->pause(io, MPQ_MS);
     }
@@ -537,7 +537,7 @@ static mpq_status last_flush(struct mpq_queue *queue, const struct mpq_call *cal
     mpq_mutex_lock(&queue->mutex);
     queue->published = false;
     mpq_mutex_unlock(&queue->mutex);
-    mpq_status status = mpq_flush(queue, call, error != NULL ? error : &local);
+    mpq_status status = mpq_flush(queue, call, error != nullptr ? error : &local);
     if (status == MPQ_OK && !mpq_load(queue->replacement_reported))
         status = mpq_check_path(queue, error);
     return status == MPQ_INTERRUPTED ? MPQ_OK : status;
@@ -573,19 +573,19 @@ static void release(struct mpq_queue *queue)
     /* A forked child does not inherit the mapping that holds the membership lock. The child must
      * not unmap that address range, because another mapping may now occupy it. */
     if (mpq_forked(queue))
-        queue->member_lock.map = NULL;
+        queue->member_lock.map = nullptr;
     mpq_file_lock_release(queue, &queue->member_lock);
-    if (queue->semaphore != NULL)
+    if (queue->semaphore != nullptr)
         io->sem_close(io, queue->semaphore);
     mpq_descriptor_close(io, &queue->meta_file);
     mpq_descriptor_close(io, &queue->directory);
-    queue->semaphore = NULL;
+    queue->semaphore = nullptr;
 }
 
 static mpq_status close_consumer(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_consumer *consumer = mpq_consumer_retain(queue);
-    if (consumer == NULL)
+    if (consumer == nullptr)
         return MPQ_OK;
     const mpq_status status = mpq_consumer_close(consumer, error);
     mpq_consumer_free(consumer);
@@ -633,7 +633,7 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
             return wait_for_close(queue);
         status = close_consumer(queue, error);
         already_reported = removal_is_reported(queue);
-        const mpq_status flushed = last_flush(queue, call, status == MPQ_OK ? error : NULL);
+        const mpq_status flushed = last_flush(queue, call, status == MPQ_OK ? error : nullptr);
         if (status == MPQ_OK)
             status = close_status(queue, flushed, already_reported);
         mpq_stats_get_bounded(queue, &queue->last_stats);
@@ -652,7 +652,7 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
         /* Flush again, because other threads may have published items since last_flush(), or may
          * not have called mpq_put_flush() yet. */
         const mpq_status flushed =
-            mpq_flush_on_close(queue, status == MPQ_OK && error != NULL ? error : &local);
+            mpq_flush_on_close(queue, status == MPQ_OK && error != nullptr ? error : &local);
         if (status == MPQ_OK)
             status = close_status(queue, flushed, already_reported);
         mpq_leave(queue);

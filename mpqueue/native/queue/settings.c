@@ -84,7 +84,7 @@ static mpq_status change_locked(struct mpq_queue *queue, const struct change *ch
     const struct mpq_options old_options = meta.options;
     const uint32_t old_sealed = meta.sealed;
     apply(change->given, change->options, &meta.options);
-    if (change->sealed != NULL)
+    if (change->sealed != nullptr)
         meta.sealed = *change->sealed;
     status = mpq_options_check(&meta.options, error);
     if (status != MPQ_OK)
@@ -120,11 +120,11 @@ static mpq_status change_settings(struct mpq_queue *queue, const struct change *
 
 void mpq_settings_finish(struct mpq_queue *queue)
 {
-    static const struct mpq_call now = {0, NULL, NULL};
+    static const struct mpq_call now = {0, nullptr, nullptr};
     struct mpq_error ignored;
     if (mpq_load(queue->control->settings_pending) != 0 &&
         mpq_load(queue->control->poison_errno) == 0)
-        (void)change_settings(queue, &(struct change){0}, &now, &ignored);
+        (void)change_settings(queue, &(struct change){}, &now, &ignored);
 }
 
 mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,
@@ -168,7 +168,7 @@ mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
     if (status == MPQ_OK && flush && !mpq_visible_is_durable(queue))
         status = mpq_flush(queue, call, error);
     if (status == MPQ_OK)
-        status = change_settings(queue, &(struct change){given, options, NULL}, call, error);
+        status = change_settings(queue, &(struct change){given, options, nullptr}, call, error);
     /* Flush now, so that items put under the previous durability policy also get the guarantee of
      * the new policy. */
     if (status == MPQ_OK && flush)

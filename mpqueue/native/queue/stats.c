@@ -73,7 +73,7 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
     }
     stats->disk_bytes += 2 * MPQ_PAGE + queue->control_bytes +
                          2 * MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items);
-    if (queue->dedup != NULL)
+    if (queue->dedup != nullptr)
         stats->disk_bytes +=
             MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
 }
@@ -242,7 +242,7 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_
     stats->corrupt_skipped = mpq_load(control->corrupt_skipped);
     stats->recoveries = mpq_load(control->recoveries);
     stats->recovered_at_most = mpq_load(control->recovered_at_most);
-    if (queue->dedup != NULL) {
+    if (queue->dedup != nullptr) {
         stats->keys_remembered =
             mpq_min64(mpq_load(queue->dedup->count), queue->initial_options.key_window);
         stats->keys_corrupt = mpq_load(queue->dedup->corrupt);
@@ -259,8 +259,8 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_
 
 static bool unusable(struct mpq_queue *queue)
 {
-    const struct mpq_call call = {UINT64_MAX, NULL, NULL};
-    return mpq_enter(queue, &call, NULL) != MPQ_OK;
+    const struct mpq_call call = {UINT64_MAX, nullptr, nullptr};
+    return mpq_enter(queue, &call, nullptr) != MPQ_OK;
 }
 
 static void get(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_frames)
@@ -273,14 +273,14 @@ static void get(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t max_f
     struct mpq_consumer *consumer = mpq_consumer_retain(queue);
     /* If this handle has the consumer, process its deadlines first, so that the statistics reflect
      * the delays and leases that have just ended. */
-    if (consumer != NULL) {
-        (void)mpq_deadlines_poll(consumer, NULL);
+    if (consumer != nullptr) {
+        (void)mpq_deadlines_poll(consumer, nullptr);
         mpq_consumer_free(consumer);
     }
     struct mpq_guard guard;
     mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0) {
-        (void)mpq_guard_recover(&guard, queue, NULL);
+        (void)mpq_guard_recover(&guard, queue, nullptr);
     } else {
         MPQ_GUARD_ARM(&guard);
         fill(queue, stats, max_frames);

@@ -26,8 +26,9 @@ static bool all_segments_missing(const struct mpq_rebuild_state *r,
 
 static bool is_intact(struct mpq_rebuild_state *r, uint64_t generation)
 {
-    const struct mpq_segment *segment = generation != 0 ? mpq_rebuild_borrow(r, generation) : NULL;
-    return segment != NULL &&
+    const struct mpq_segment *segment =
+        generation != 0 ? mpq_rebuild_borrow(r, generation) : nullptr;
+    return segment != nullptr &&
            mpq_segment_header_check(r->queue, segment->base, segment->bytes, generation) == MPQ_OK;
 }
 
@@ -50,7 +51,7 @@ static bool newest_segment_missing(struct mpq_rebuild_state *r, const struct mpq
      * repair placed the tail at the file's new end. Do not count the same loss again. */
     const struct mpq_segment *file = mpq_rebuild_borrow(r, newest);
     const uint64_t tail = ((const struct mpq_cursor_slot *)(void *)r->slots[0])->durable_position;
-    if (file != NULL && MPQ_POSITION(newest, file->bytes) - tail < MPQ_FRAME_HEADER)
+    if (file != nullptr && MPQ_POSITION(newest, file->bytes) - tail < MPQ_FRAME_HEADER)
         return false;
     return newest != MPQ_POSITION_GEN(r->scanned) && newest < meta->generation_high_water &&
            !is_intact(r, newest);
@@ -69,7 +70,7 @@ static void quarantine_end(struct mpq_rebuild_state *r)
      * durable watermark itself may be at the start of the next segment. */
     const uint64_t generation = MPQ_POSITION_GEN(mpq_excess(durable, 1));
     struct mpq_segment *segment = mpq_rebuild_borrow(r, generation);
-    if (segment == NULL || (generation != r->last && !r->options->repair))
+    if (segment == nullptr || (generation != r->last && !r->options->repair))
         /* remove_unused_segments() quarantines the whole file if it has no readable frame. */
         return;
     const uint64_t start = mpq_max64(r->scanned, MPQ_POSITION(generation, MPQ_SEGMENT_FIRST));

@@ -82,7 +82,7 @@ static void quarantine_corrupt(struct mpq_rebuild_state *r)
 {
     for (uint32_t i = 0; i < r->held.count; i++) {
         struct mpq_segment *segment = mpq_rebuild_borrow(r, r->held.list[i]);
-        if (segment == NULL)
+        if (segment == nullptr)
             continue;
         struct mpq_frame_iter iter = mpq_frames_below(segment, r->window_position);
         struct mpq_roll roll;
@@ -107,7 +107,7 @@ mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_genera
             MPQ_POSITION(found->list[i], MPQ_SEGMENT_FIRST) >= r->window_position)
             break;
         struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
-        if (segment != NULL)
+        if (segment != nullptr)
             status = scan_segment(r, segment, error);
         mpq_segment_release(segment);
     }

@@ -83,7 +83,7 @@ mpq_status mpq_rebuild_scan_with_intent(struct mpq_rebuild_state *r,
     resume(r, &meta->intent);
     if (r->options->dry_run)
         return scan(r, found, meta, error);
-    if ((r->initial = io->alloc(io, sizeof *r)) == NULL)
+    if ((r->initial = io->alloc(io, sizeof *r)) == nullptr)
         return mpq_fail_alloc(error, r->queue->path);
     *r->initial = *r;
     mpq_status status = MPQ_OK;
@@ -123,7 +123,7 @@ mpq_status mpq_rebuild_clear_intent(struct mpq_rebuild_state *r, struct mpq_meta
     if (!meta->intent.active)
         return MPQ_OK;
     struct mpq_meta_slot cleared = *meta;
-    cleared.intent = (struct mpq_rebuild_intent){0};
+    cleared.intent = (struct mpq_rebuild_intent){};
     const mpq_status status = mpq_meta_write(r->queue, &cleared, error);
     meta->number = cleared.number;
     return status;

@@ -123,15 +123,15 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
     mpq_status status = open_old_control(queue, meta, &head, &fd, error);
     if (fd < 0)
         return status;
-    const struct mpq_consumer_record *last = NULL;
+    const struct mpq_consumer_record *last = nullptr;
     for (int i = 0; i < 2; i++) {
         const struct mpq_consumer_record *half = &head.consumer_record[i];
         if (consumer_record_is_valid(half) &&
-            (last == NULL || mpq_load(half->totals[0]) > mpq_load(last->totals[0])))
+            (last == nullptr || mpq_load(half->totals[0]) > mpq_load(last->totals[0])))
             last = half;
     }
     const uint64_t bytes = (uint64_t)queue->window_words * sizeof *queue->window;
-    if (last != NULL && is_same_boot(&head, boot_id) &&
+    if (last != nullptr && is_same_boot(&head, boot_id) &&
         head.window_items == queue->initial_options.window_items &&
         mpq_io_read(queue->io, fd, (uint8_t *)queue->window, bytes, head.window_offset) == 0) {
         struct mpq_window_word *word =
@@ -163,8 +163,8 @@ static bool is_tagged_backup(struct mpq_queue *queue, const struct mpq_meta_slot
         struct mpq_error ignored;
         const struct mpq_segment *segment = found->list[i] < meta->generation_high_water
                                                 ? mpq_segment_map(queue, found->list[i], &ignored)
-                                                : NULL;
-        if (segment != NULL && has_backup_tag(segment, meta))
+                                                : nullptr;
+        if (segment != nullptr && has_backup_tag(segment, meta))
             return true;
     }
     return false;
@@ -197,12 +197,12 @@ mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_me
         struct mpq_roll roll;
         struct mpq_error local;
         struct mpq_segment *segment = mpq_segment_map(queue, generation, &local);
-        if (segment == NULL && mpq_error_is_inconclusive(&local)) {
-            if (error != NULL)
+        if (segment == nullptr && mpq_error_is_inconclusive(&local)) {
+            if (error != nullptr)
                 *error = local;
             return local.status;
         }
-        if (segment != NULL && (newer || !has_backup_tag(segment, meta)) &&
+        if (segment != nullptr && (newer || !has_backup_tag(segment, meta)) &&
             mpq_roll_read(queue, segment, &roll) && (backup || roll.epoch != meta->epoch)) {
             mpq_segment_evict(queue, generation);
             if (dry_run || mpq_segment_quarantine(queue, generation))

@@ -13,12 +13,12 @@ struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t genera
 {
     struct mpq_error local;
     struct mpq_segment *segment = mpq_segment_map(r->queue, generation, &local);
-    if (segment == NULL && local.status != MPQ_CORRUPT) {
-        if (error != NULL)
+    if (segment == nullptr && local.status != MPQ_CORRUPT) {
+        if (error != nullptr)
             *error = local;
         *status = local.status;
     }
-    if (segment != NULL)
+    if (segment != nullptr)
         mpq_segment_retain(segment);
     return segment;
 }
@@ -29,14 +29,14 @@ struct mpq_segment *mpq_rebuild_borrow(struct mpq_rebuild_state *r, uint64_t gen
     struct mpq_segment *segment = mpq_segment_map(r->queue, generation, &local);
     /* Save only errors that may be transient. A permanent one, such as a denied permission, is
      * reported by mpq_rebuild_map() if recovery needs the file's items. */
-    if (segment == NULL && mpq_error_is_inconclusive(&local))
+    if (segment == nullptr && mpq_error_is_inconclusive(&local))
         r->map_error = local;
     return segment;
 }
 
 mpq_status mpq_rebuild_check(const struct mpq_rebuild_state *r, struct mpq_error *error)
 {
-    if (r->map_error.status != MPQ_OK && error != NULL)
+    if (r->map_error.status != MPQ_OK && error != nullptr)
         *error = r->map_error;
     return r->map_error.status;
 }

@@ -39,7 +39,7 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
     mpq_status status = MPQ_OK;
     /* The new control file is built in memory only if the disk is full. A missing or short cursor
      * file is then recreated later, by mpq_rebuild_commit(), which first frees space for it. */
-    if (queue->control_buffer != NULL)
+    if (queue->control_buffer != nullptr)
         r->cursor_missing_bytes = mpq_cursor_missing_bytes(queue);
     /* Open the cursor file without creating or extending it in a dry run, or if the disk is full
      * and the file is missing or short. */
@@ -56,7 +56,7 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
     bool slot_valid[2];
     for (int i = 0; i < 2; i++) {
         r->slots[i] = queue->io->alloc(queue->io, bytes);
-        if (r->slots[i] == NULL)
+        if (r->slots[i] == nullptr)
             return mpq_fail_alloc(error, queue->path);
         int rc = r->cursor_fd < 0 ? 1 : mpq_cursor_read(queue, r->cursor_fd, i, r->slots[i]);
         if (rc < 0)
@@ -111,7 +111,7 @@ static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_gene
     uint32_t ours = 0, theirs = 0;
     for (uint32_t i = 0; i < found->count; i++) {
         struct mpq_segment *segment = mpq_rebuild_borrow(r, found->list[i]);
-        if (segment == NULL)
+        if (segment == nullptr)
             continue;
         if (is_foreign(r, segment))
             theirs++;
@@ -214,7 +214,7 @@ static mpq_status attempt_rebuild(struct mpq_queue *queue, struct mpq_meta_slot 
     struct mpq_rebuild_state *r = io->alloc(io, sizeof *r);
     struct mpq_generations found;
     mpq_status status = mpq_generations_list(queue, &found, error);
-    if (r == NULL)
+    if (r == nullptr)
         status = mpq_fail_alloc(error, queue->path);
     else
         r->cursor_fd = -1;
@@ -238,7 +238,7 @@ static mpq_status attempt_rebuild(struct mpq_queue *queue, struct mpq_meta_slot 
         mpq_control_unmap(queue);
         (void)io->unlink(io, mpq_dir_fd(queue), "control-new");
     }
-    if (r != NULL) {
+    if (r != nullptr) {
         if (r->cursor_fd >= 0)
             io->close(io, r->cursor_fd);
         io->free(io, r->held.list);

@@ -179,15 +179,15 @@ static bool read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment
         const size_t ext_length = info.header.ext_length;
         size_t length;
         const uint8_t *key =
-            info.code == MPQ_READY ? mpq_extension_key(ext, ext_length, &length) : NULL;
-        if (key != NULL && mpq_body_is_valid(queue, segment, offset, &info.header)) {
+            info.code == MPQ_READY ? mpq_extension_key(ext, ext_length, &length) : nullptr;
+        if (key != nullptr && mpq_body_is_valid(queue, segment, offset, &info.header)) {
             struct key_entry key_entry = {
                 .seq = mpq_original_seq(queue, ext, ext_length, info.header.seq)};
             mpq_dedup_hash(queue, key, length, key_entry.hash);
             key_entry.imported =
                 key_entry.seq == info.header.seq &&
-                mpq_extension_find(ext, ext_length, MPQ_EXT_ATTEMPTS, &length) != NULL &&
-                mpq_extension_find(ext, ext_length, MPQ_EXT_ORIGIN, &length) != NULL;
+                mpq_extension_find(ext, ext_length, MPQ_EXT_ATTEMPTS, &length) != nullptr &&
+                mpq_extension_find(ext, ext_length, MPQ_EXT_ORIGIN, &length) != nullptr;
             add_key(r, key_list, &key_entry);
             keyed = true;
         }
@@ -205,7 +205,7 @@ static mpq_status gather(struct mpq_rebuild_state *r, struct key_list *key_list,
         status = read_safety_copy(r, key_list, error);
     for (uint32_t i = 0; i < found->count && found->list[i] <= last && status == MPQ_OK; i++) {
         struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
-        if (segment == NULL)
+        if (segment == nullptr)
             continue;
         if (read_frames(r, segment, key_list) && !mpq_generations_add(&r->keyed, found->list[i]))
             status = mpq_fail_alloc(error, r->queue->path);
@@ -227,7 +227,7 @@ static mpq_status save_keys(struct mpq_queue *queue, uint64_t end, struct mpq_er
     mpq_status status = mpq_dedup_write_file(queue, end, error);
     if (status == MPQ_OK && io->sync(io, mpq_dir_fd(queue)) != 0)
         return mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
-    if (status != MPQ_NO_SPACE || queue->control_buffer == NULL ||
+    if (status != MPQ_NO_SPACE || queue->control_buffer == nullptr ||
         !mpq_dedup_file_is_complete(queue))
         return status;
     int fd;
@@ -253,7 +253,7 @@ bool mpq_rebuild_lose_key(struct mpq_rebuild_state *r, const struct mpq_segment 
 {
     struct mpq_lost_key *keys = mpq_array_reserve(r->queue->io, r->lost_keys, sizeof *keys,
                                                   r->lost_key_count, &r->lost_key_capacity);
-    if (keys == NULL) {
+    if (keys == nullptr) {
         (void)mpq_fail_alloc(&r->map_error, r->queue->path);
         return false;
     }
@@ -269,7 +269,7 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
     struct key_list key_list = {.next_seq = next_seq,
                                 .capacity = 2 * MPQ_DEDUP_SLOTS(queue->initial_options.key_window)};
     key_list.list = queue->io->alloc(queue->io, key_list.capacity * sizeof *key_list.list);
-    if (key_list.list == NULL)
+    if (key_list.list == nullptr)
         return mpq_fail_alloc(error, queue->path);
     mpq_status status = gather(r, &key_list, found, error);
     for (uint64_t i = 0; i < key_list.count && status == MPQ_OK; i++)
@@ -307,7 +307,7 @@ mpq_status mpq_rebuild_save_keys(struct mpq_rebuild_state *r, const struct mpq_g
     if (status == MPQ_NO_SPACE && !keep_keyed_segments(r, found))
         return mpq_fail_alloc(error, queue->path);
     /* If the disk has no space to recreate a lost `keys` file, mpq_dedup_save() does so later. */
-    r->keys_unsaved = status == MPQ_NO_SPACE && queue->control_buffer != NULL &&
+    r->keys_unsaved = status == MPQ_NO_SPACE && queue->control_buffer != nullptr &&
                       !mpq_dedup_file_is_complete(queue);
     if (r->keys_unsaved)
         return MPQ_OK;

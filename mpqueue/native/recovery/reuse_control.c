@@ -123,7 +123,7 @@ static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq, mpq_stat
     const struct mpq_cursor_slot *head = slot;
     bool ahead = false;
     for (int i = 0; i < 2 && !ahead; i++) {
-        const int rc = slot == NULL ? -1 : mpq_cursor_read(queue, fd, i, slot);
+        const int rc = slot == nullptr ? -1 : mpq_cursor_read(queue, fd, i, slot);
         if (rc < 0)
             *status = mpq_fail_errno(error, "%s: cannot read the cursor file", queue->path);
         ahead = rc == 0 && head->next_seq > next_seq;
@@ -161,7 +161,7 @@ static bool control_is_current(struct mpq_queue *queue, const struct mpq_generat
         if (found->list[i] < active)
             continue;
         const struct mpq_segment *segment = mpq_segment_map(queue, found->list[i], error);
-        if (segment == NULL) {
+        if (segment == nullptr) {
             if (mpq_error_is_inconclusive(error))
                 *status = error->status;
             if (*status != MPQ_OK || (found->list[i] == active && error->status != MPQ_CORRUPT))
@@ -194,7 +194,7 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     uint8_t *slot =
         queue->io->alloc(queue->io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items));
     int fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
-    if (slot == NULL)
+    if (slot == nullptr)
         *status = mpq_fail_alloc(error, queue->path);
     else if (fd < 0 && errno != ENOENT)
         *status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
@@ -288,9 +288,9 @@ static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *er
     for (uint64_t generation = mpq_max64(MPQ_POSITION_GEN(from), oldest);
          from < tail.position && generation <= MPQ_POSITION_GEN(tail.position); generation++) {
         struct mpq_segment *segment = mpq_segment_map(queue, generation, error);
-        if (segment == NULL && error->status == MPQ_CORRUPT)
+        if (segment == nullptr && error->status == MPQ_CORRUPT)
             continue;
-        if (segment == NULL)
+        if (segment == nullptr)
             return error->status;
         uint64_t start =
             generation == MPQ_POSITION_GEN(from) ? MPQ_POSITION_OFF(from) & ~4095ULL : 0;

@@ -122,7 +122,7 @@ static void drop_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment)
  * number at which the batch may continue after the corrupt data. */
 static void keep_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t upto)
 {
-    if (memchr(r->batch_ready, false, r->batch_count) != NULL) {
+    if (memchr(r->batch_ready, false, r->batch_count) != nullptr) {
         drop_batch(r, segment);
         return;
     }
@@ -468,7 +468,7 @@ static uint32_t first_in_ring(struct mpq_rebuild_state *r, const struct mpq_gene
     for (uint32_t i = found->count; i > 0; i--) {
         struct mpq_roll roll;
         const struct mpq_segment *segment = mpq_rebuild_borrow(r, found->list[i - 1]);
-        if (segment != NULL && mpq_roll_read(r->queue, segment, &roll) && roll.detached != 0)
+        if (segment != nullptr && mpq_roll_read(r->queue, segment, &roll) && roll.detached != 0)
             return i;
     }
     return 0;
@@ -500,7 +500,7 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
     for (uint32_t i = 0; i < found->count; i++) {
         struct mpq_roll roll;
         struct mpq_segment *segment = mpq_rebuild_borrow(r, found->list[i]);
-        if (segment == NULL)
+        if (segment == nullptr)
             continue;
         const struct mpq_watermark flushed = mpq_watermark_read(r->queue, segment);
         r->durable = mpq_max64(r->durable, flushed.position);
@@ -521,7 +521,7 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
 static uint64_t previous_end_seq(struct mpq_rebuild_state *r, struct mpq_segment *to)
 {
     struct mpq_roll roll;
-    return to != NULL && mpq_roll_read(r->queue, to, &roll) ? roll.previous_seq : 0;
+    return to != nullptr && mpq_roll_read(r->queue, to, &roll) ? roll.previous_seq : 0;
 }
 
 /* Advances the next expected sequence number to the segment's first one, if all earlier items are
@@ -550,7 +550,7 @@ static uint64_t infer_base_seq(struct mpq_rebuild_state *r, struct mpq_segment *
         mpq_frame_read(r->queue, segment, MPQ_SEGMENT_FIRST, r->next, &info) != MPQ_FRAME_CORRUPT)
         return first_seq;
     const struct mpq_segment *before = mpq_rebuild_borrow(r, previous);
-    const bool complete = before != NULL ? end + MPQ_FRAME_HEADER > before->bytes : end == 0;
+    const bool complete = before != nullptr ? end + MPQ_FRAME_HEADER > before->bytes : end == 0;
     return complete ? first_torn_seq(r, segment, first_seq) : first_seq;
 }
 
@@ -615,7 +615,7 @@ static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_gene
     mpq_status status = MPQ_OK;
     for (uint32_t i = from; i < to && status == MPQ_OK; i++) {
         struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
-        if (segment == NULL)
+        if (segment == nullptr)
             continue;
         /* Count the items of any missing files before this segment, as the consumer would. The
          * segment's roll record shows where those items ended, even if the segment has no readable
@@ -658,8 +658,8 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
     const uint64_t next = r->options->repair ? r->kept_end : r->next, unresolved = r->unresolved;
     mpq_status status = close_up_to(r, found, open, i, first_seq, error);
     struct mpq_segment *segment =
-        status == MPQ_OK ? mpq_rebuild_map(r, found->list[i], &status, error) : NULL;
-    if (segment == NULL)
+        status == MPQ_OK ? mpq_rebuild_map(r, found->list[i], &status, error) : nullptr;
+    if (segment == nullptr)
         return status;
     uint64_t ended = previous_end_seq(r, segment);
     if (ended == 0 || ended > first_seq)
@@ -694,7 +694,7 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
     const bool resolved = r->next > next && r->unresolved == unresolved;
     for (uint32_t k = open + 1; resolved && k < i && status == MPQ_OK; k++) {
         struct mpq_segment *between = mpq_rebuild_map(r, found->list[k], &status, error);
-        if (between != NULL)
+        if (between != nullptr)
             resolve_before(r, between, next, first_seq);
         mpq_segment_release(between);
     }
@@ -737,7 +737,7 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
     for (uint32_t i = open; i < found->count && status == MPQ_OK; i++) {
         const uint64_t generation = found->list[i];
         struct mpq_segment *segment = mpq_rebuild_map(r, generation, &status, error);
-        if (segment == NULL)
+        if (segment == nullptr)
             continue;
         uint64_t offset = MPQ_SEGMENT_FIRST;
         if (generation == MPQ_POSITION_GEN(r->window_position))

@@ -35,7 +35,7 @@ static bool write_copy(struct mpq_rebuild_state *r, const struct mpq_segment *se
         return false;
     struct mpq_segment copy = {
         .base = io->map(io, fd, bytes, true), .bytes = bytes, .generation = r->last};
-    if (copy.base == NULL)
+    if (copy.base == nullptr)
         return false;
     const struct mpq_segment_header header = mpq_segment_header_for(queue, r->last, bytes);
     memcpy(copy.base + MPQ_SEGMENT_HEADER_A, &header, sizeof header);
@@ -75,7 +75,7 @@ mpq_status mpq_rebuild_shorten(struct mpq_rebuild_state *r, const struct mpq_gen
         return MPQ_OK;
     const struct mpq_segment *segment = mpq_rebuild_borrow(r, r->last);
     const uint64_t bytes = (r->end + MPQ_FRAME_HEADER + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1);
-    if (segment != NULL && bytes <= segment->bytes / 2 && r->missing_end == 0 &&
+    if (segment != nullptr && bytes <= segment->bytes / 2 && r->missing_end == 0 &&
         mpq_max64(r->durable, r->bounds.position) <= MPQ_POSITION(r->last, bytes) &&
         mpq_segment_matches_header(queue, segment->base, segment->bytes, r->last))
         replace_with_copy(r, segment, bytes);

@@ -29,10 +29,10 @@
 #define OLD_COUNTERS 784
 
 /* The other fields of the control file that are read here have the same offsets in both formats. */
-_Static_assert(offsetof(struct mpq_control, consumer_select) == 768 &&
-                   offsetof(struct mpq_control, consumer_record) == 896 &&
-                   offsetof(struct mpq_control, delivered_items) == 1152,
-               "the offsets of format 1");
+static_assert(offsetof(struct mpq_control, consumer_select) == 768 &&
+                  offsetof(struct mpq_control, consumer_record) == 896 &&
+                  offsetof(struct mpq_control, delivered_items) == 1152,
+              "the offsets of format 1");
 
 /* Returns the consumer record of a format 1 control file if it is at least as recent as the cursor
  * slot, and otherwise NULL. The control file's epoch is compared with the slot's rather than with
@@ -52,7 +52,7 @@ static const struct mpq_consumer_record *current_record(const struct mpq_rebuild
         mpq_consumer_record_is_valid(old) && mpq_load(record->window_start) >= slot->window_start &&
         mpq_load(record->window_start) <= MPQ_SEQ_MAX &&
         mpq_load(record->totals[0]) >= slot->totals.resolved_items;
-    return current ? record : NULL;
+    return current ? record : nullptr;
 }
 
 /* Copies the acks and the consumer's counters from a format 1 control file into the cursor slot.
@@ -109,12 +109,12 @@ static mpq_status load_control(struct mpq_rebuild_state *r, const char *boot_id,
     const struct mpq_consumer_record *record = current_record(r, &old, bytes, boot_id);
     const uint64_t items = queue->initial_options.window_items;
     void *attempts = (uint8_t *)queue->control + queue->control->attempts_offset;
-    if (record != NULL &&
+    if (record != nullptr &&
         (mpq_io_read(io, fd, (void *)queue->window, queue->window_words * sizeof *queue->window,
                      old.window_offset) != 0 ||
          mpq_io_read(io, fd, attempts, items * 8, old.attempts_offset) != 0)) {
         status = mpq_fail_errno(error, "%s: cannot read the control file", queue->path);
-    } else if (record != NULL) {
+    } else if (record != nullptr) {
         update_slot(r, &old, record);
         /* Clear MPQ_ATTEMPTS_ATTRIBUTED, the bit that blames an item for its last failed attempt.
          * The consumer may have crashed with several items in flight, any one of which could be the
@@ -185,7 +185,7 @@ mpq_status mpq_rebuild_upgrade(struct mpq_rebuild_state *r, const struct mpq_gen
         if (generation < MPQ_POSITION_GEN(r->window_position) || generation > r->last)
             continue;
         struct mpq_segment *segment = mpq_rebuild_map(r, generation, &status, error);
-        if (segment == NULL)
+        if (segment == nullptr)
             continue;
         more = mark_segment(r, segment);
         if (io->msync(io, segment->base, segment->bytes) != 0)

@@ -86,7 +86,7 @@ static mpq_status check_file(struct mpq_queue *queue, const char *name,
     mpq_status status = MPQ_OK;
     struct stat file;
     uint32_t version;
-    if (data == NULL)
+    if (data == nullptr)
         status = mpq_fail_alloc(error, queue->path);
     else if (io->fstat(io, fd, &file) != 0 ||
              mpq_io_read(io, fd, data, mpq_min64(bytes, (uint64_t)file.st_size), 0) != 0)

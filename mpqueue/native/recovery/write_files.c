@@ -50,7 +50,7 @@ static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_ge
             continue;
         mpq_status status = MPQ_OK;
         struct mpq_segment *segment = mpq_rebuild_map(r, generation, &status, error);
-        if (segment == NULL) {
+        if (segment == nullptr) {
             if (status != MPQ_OK)
                 return status;
             continue;
@@ -78,7 +78,7 @@ static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_ge
                 error, MPQ_FLUSH_FAILED,
                 "%s: flushing segment %llu failed: %s. Check the disk and open the queue again",
                 queue->path, (unsigned long long)generation, strerror(failed));
-            if (error != NULL)
+            if (error != nullptr)
                 error->os_errno = failed;
             return MPQ_FLUSH_FAILED;
         }
@@ -139,7 +139,7 @@ static struct mpq_tail_snapshot compute_tail(struct mpq_rebuild_state *r,
         /* The rest of the last segment becomes padding, so the tail is at the segment's end. If
          * there is no room for a padding frame, the tail directly follows the last frame. */
         uint64_t end = r->end;
-        if (segment != NULL && r->end + MPQ_FRAME_HEADER <= segment->bytes)
+        if (segment != nullptr && r->end + MPQ_FRAME_HEADER <= segment->bytes)
             end = segment->bytes;
         tail.position = MPQ_POSITION(r->last, end);
     } else {
@@ -240,14 +240,14 @@ static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq
         if (r->map_error.status != MPQ_OK)
             break;
         struct stat now;
-        bool empty = segment == NULL &&
+        bool empty = segment == nullptr &&
                      queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0 &&
                      S_ISREG(now.st_mode) && now.st_size == 0;
         bool well_formed =
-            segment != NULL && (r->missing_end == 0 || is_blank(r, segment)) &&
+            segment != nullptr && (r->missing_end == 0 || is_blank(r, segment)) &&
             mpq_segment_header_check(queue, segment->base, segment->bytes, generation) == MPQ_OK;
         const bool unused = generation > r->last, dry_run = r->options->dry_run;
-        if (!empty && (unused ? !well_formed : segment == NULL))
+        if (!empty && (unused ? !well_formed : segment == nullptr))
             r->report->quarantined += dry_run || mpq_segment_quarantine(queue, generation);
         else if (unused && !dry_run)
             (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
@@ -289,7 +289,7 @@ static mpq_status retain_resolved(struct mpq_rebuild_state *r, const struct mpq_
             MPQ_POSITION(generation, MPQ_SEGMENT_FIRST) < r->window_position) {
             struct mpq_roll roll;
             const struct mpq_segment *segment = mpq_rebuild_borrow(r, generation);
-            keep = segment != NULL && mpq_roll_read(r->queue, segment, &roll);
+            keep = segment != nullptr && mpq_roll_read(r->queue, segment, &roll);
         }
         if (keep && !mpq_generations_add(&kept, generation)) {
             kept.io->free(kept.io, kept.list);
@@ -404,7 +404,7 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     mpq_io *io = queue->io;
     const bool cursor_lost = r->cursor_missing_bytes != 0;
     const bool needs_space =
-        cursor_lost || (queue->control_buffer != NULL && !mpq_control_can_overwrite(queue));
+        cursor_lost || (queue->control_buffer != nullptr && !mpq_control_can_overwrite(queue));
     mpq_status status = mpq_rebuild_check(r, error);
     if (status == MPQ_OK && needs_space)
         status = check_space(r, found, error);
@@ -444,13 +444,13 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         status = mpq_rebuild_upgrade(r, found, error);
     }
     /* Collect the deduplication keys before removing the segments that contain them. */
-    if (status == MPQ_OK && queue->dedup != NULL)
+    if (status == MPQ_OK && queue->dedup != nullptr)
         status = mpq_rebuild_dedup(r, found, tail.next_seq, error);
     if (status == MPQ_OK && cursor_lost)
         status = replace_cursor(r, found, window_generation, error);
     if (status == MPQ_OK)
         status = write_cursor(r, &tail, meta->epoch, error);
-    if (status == MPQ_OK && queue->dedup != NULL)
+    if (status == MPQ_OK && queue->dedup != nullptr)
         status = mpq_rebuild_save_keys(r, found, error);
     if (status != MPQ_OK)
         return status;
@@ -505,7 +505,7 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
      * inode is not known until the file is installed. */
     mpq_store(queue->control->files_stamp, mpq_files_stamp(queue));
     r->report->rebuilt = 1;
-    if (queue->dedup != NULL && mpq_load(queue->dedup->corrupt) != 0)
+    if (queue->dedup != nullptr && mpq_load(queue->dedup->corrupt) != 0)
         mpq_event_post(queue, MPQ_EVENT_KEYS_LOST);
     if (r->restored)
         mpq_event_post(queue, MPQ_EVENT_RESTORED);

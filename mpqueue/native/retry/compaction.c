@@ -53,8 +53,8 @@ static const struct mpq_held_segment *select_segment(const struct mpq_consumer *
     const uint64_t limit = mpq_load(queue->control->max_segments) - 1;
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
     if (MPQ_LIKELY(4 * (uint64_t)consumer->held.count < limit && !consumer->held.disk_short))
-        return NULL;
-    const struct mpq_held_segment *emptiest = NULL;
+        return nullptr;
+    const struct mpq_held_segment *emptiest = nullptr;
     uint64_t detached = 0;
     for (uint32_t i = 0; i < consumer->held.count; i++) {
         const struct mpq_held_segment *segment = &consumer->held.segments[i];
@@ -62,13 +62,13 @@ static const struct mpq_held_segment *select_segment(const struct mpq_consumer *
             (segment->trimmed_bytes != 0 && segment->active != 0))
             continue;
         detached++;
-        if (segment->active == 0 && segment->mapping != NULL && is_sparse(queue, segment) &&
-            (emptiest == NULL || mpq_held_weight(segment) < mpq_held_weight(emptiest)))
+        if (segment->active == 0 && segment->mapping != nullptr && is_sparse(queue, segment) &&
+            (emptiest == nullptr || mpq_held_weight(segment) < mpq_held_weight(emptiest)))
             emptiest = segment;
     }
     const uint64_t ring = MPQ_POSITION_GEN(mpq_tail_position(queue->control)) + 1 - oldest;
     const bool ring_short = 4 * (ring + detached) >= 3 * limit && 4 * detached >= limit;
-    return ring_short || consumer->held.disk_short ? emptiest : NULL;
+    return ring_short || consumer->held.disk_short ? emptiest : nullptr;
 }
 
 /* Returns true if the consumer should start a new segment so that an oversized file can be freed.
@@ -84,7 +84,7 @@ static bool must_roll(const struct mpq_consumer *consumer)
 bool mpq_compaction_due(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    return !consumer->compacting && (must_roll(consumer) || select_segment(consumer) != NULL) &&
+    return !consumer->compacting && (must_roll(consumer) || select_segment(consumer) != nullptr) &&
            mpq_now(consumer) >= consumer->compact_after_ns;
 }
 
@@ -159,16 +159,16 @@ static bool build_copies(struct mpq_consumer *consumer, struct copies *copies)
     uint32_t kept = 0;
     bool complete = true;
     for (uint32_t i = 0; i < copies->count; i++) {
-        struct mpq_item_copy *copy = NULL;
+        struct mpq_item_copy *copy = nullptr;
         if (build_copy(consumer, copies->seqs[i], copies->dues[i], copies->limits[i], &copy) ==
             MPQ_CORRUPT)
             continue;
-        complete &= copy != NULL && copy->in.delayed;
+        complete &= copy != nullptr && copy->in.delayed;
         copies->seqs[kept] = copies->seqs[i];
         copies->deadlines[kept] = copies->deadlines[i];
         copies->dues[kept] = copies->dues[i];
         copies->items[kept] = copy;
-        if (copy != NULL)
+        if (copy != nullptr)
             copies->in[kept] = copy->in;
         kept++;
     }
@@ -249,23 +249,23 @@ static void roll_tail(struct mpq_consumer *consumer)
 bool mpq_compaction_run(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
-    struct copies *copies = NULL;
+    struct copies *copies = nullptr;
     if (!mpq_move_begin(consumer))
         return false;
     mpq_mutex_lock(&consumer->mutex);
     const bool due = mpq_compaction_due(consumer);
-    const struct mpq_held_segment *segment = due ? select_segment(consumer) : NULL;
-    const bool roll = due && segment == NULL && must_roll(consumer);
-    if (segment != NULL) {
+    const struct mpq_held_segment *segment = due ? select_segment(consumer) : nullptr;
+    const bool roll = due && segment == nullptr && must_roll(consumer);
+    if (segment != nullptr) {
         copies = io->alloc(io, sizeof *copies);
-        consumer->compacting = copies != NULL;
-        if (copies != NULL)
+        consumer->compacting = copies != nullptr;
+        if (copies != nullptr)
             gather(consumer, segment, copies);
         else
             consumer->compact_after_ns = mpq_deadline_after(consumer, RETRY_NS);
     }
     mpq_mutex_unlock(&consumer->mutex);
-    if (copies != NULL) {
+    if (copies != nullptr) {
         move_batch(consumer, copies);
         io->free(io, copies);
         mpq_mutex_lock(&consumer->mutex);
@@ -276,5 +276,5 @@ bool mpq_compaction_run(struct mpq_consumer *consumer)
     if (roll)
         roll_tail(consumer);
     mpq_move_end(consumer);
-    return roll || copies != NULL;
+    return roll || copies != nullptr;
 }

@@ -64,9 +64,9 @@ static struct mpq_dead_letters *ensure_state(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
-    if (consumer->dead_letters == NULL &&
-        (consumer->dead_letters = io->alloc(io, sizeof *consumer->dead_letters)) != NULL)
-        pthread_mutex_init(&consumer->dead_letters->mutex, NULL);
+    if (consumer->dead_letters == nullptr &&
+        (consumer->dead_letters = io->alloc(io, sizeof *consumer->dead_letters)) != nullptr)
+        pthread_mutex_init(&consumer->dead_letters->mutex, nullptr);
     return consumer->dead_letters;
 }
 
@@ -74,11 +74,11 @@ static bool add_pending(struct mpq_consumer *consumer, uint64_t seq)
 {
     mpq_io *io = consumer->queue->io;
     struct mpq_dead_letters *dead = ensure_state(consumer);
-    if (dead == NULL)
+    if (dead == nullptr)
         return false;
     uint64_t *pending = mpq_array_reserve(io, dead->pending, sizeof seq, dead->count + dead->popped,
                                           &dead->capacity);
-    if (pending == NULL)
+    if (pending == nullptr)
         return false;
     dead->pending = pending;
     dead->pending[dead->count++] = seq;
@@ -117,7 +117,7 @@ uint64_t mpq_dead_letter_discard(struct mpq_consumer *consumer, uint64_t end)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_dead_letters *dead = consumer->dead_letters;
     uint64_t discarded = 0;
-    for (uint32_t i = dead != NULL ? dead->count : 0; i-- > 0;) {
+    for (uint32_t i = dead != nullptr ? dead->count : 0; i-- > 0;) {
         const uint64_t seq = dead->pending[i];
         if (seq >= end)
             continue;
@@ -143,10 +143,10 @@ static bool open_lock_is_held(struct mpq_queue *queue)
 
 static void close_dead(struct mpq_dead_letters *dead)
 {
-    if (dead->queue == NULL)
+    if (dead->queue == nullptr)
         return;
     dead->queue->callbacks->close_child(dead->queue);
-    dead->queue = NULL;
+    dead->queue = nullptr;
 }
 
 /* Returns true if the open dead-letter queue is still in dead/. The lookup is relative to the main
@@ -176,12 +176,13 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     MPQ_ASSERT_PTHREAD_LOCKED(&consumer->dead_letters->mutex);
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
-    const struct mpq_call call = {io->monotonic_ns(io) + RETRY_NS, NULL, NULL};
+    const struct mpq_call call = {io->monotonic_ns(io) + RETRY_NS, nullptr, nullptr};
     char name[PATH_MAX + sizeof MPQ_DEAD_LETTER_DIR];
-    if (consumer->dead_letters->queue != NULL && !is_in_place(queue, consumer->dead_letters->queue))
+    if (consumer->dead_letters->queue != nullptr &&
+        !is_in_place(queue, consumer->dead_letters->queue))
         close_dead(consumer->dead_letters);
     mpq_status status = mpq_check_files_exist(queue, error);
-    if (status != MPQ_OK || consumer->dead_letters->queue != NULL)
+    if (status != MPQ_OK || consumer->dead_letters->queue != nullptr)
         return status;
     /* Refuse to create a dead-letter queue inside another one (dead/dead), because its items would
      * not be listed or backed up. */
@@ -231,7 +232,7 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
         return status;
     /* The dead-letter queue uses a futex instead of a semaphore. Its header lock is rarely
      * contended, and a named semaphore would be left behind when the queue is deleted. */
-    mpq_semaphore_open(opened, NULL);
+    mpq_semaphore_open(opened, nullptr);
     opened->stores_dead_letters = true;
     consumer->dead_letters->queue = opened;
     return MPQ_OK;
@@ -240,7 +241,7 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
 void mpq_dead_letter_close(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_UNLOCKED(&consumer->mutex);
-    if (consumer->dead_letters == NULL)
+    if (consumer->dead_letters == nullptr)
         return;
     pthread_mutex_lock(&consumer->dead_letters->mutex);
     close_dead(consumer->dead_letters);
@@ -250,14 +251,14 @@ void mpq_dead_letter_close(struct mpq_consumer *consumer)
 void mpq_dead_letter_free(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
-    if (consumer->dead_letters == NULL)
+    if (consumer->dead_letters == nullptr)
         return;
     /* Do not lock dead_letters->mutex. In a forked child, it may be held by a thread of the
      * parent. */
     close_dead(consumer->dead_letters);
     io->free(io, consumer->dead_letters->pending);
     io->free(io, consumer->dead_letters);
-    consumer->dead_letters = NULL;
+    consumer->dead_letters = nullptr;
 }
 
 /* ---- moving one item, with dead->mutex held */
@@ -281,10 +282,10 @@ static mpq_status release_key(struct mpq_consumer *consumer, uint64_t seq,
     size_t length;
     /* Keep a key that `mpqueue import` generated, so that repeating the import does not add the
      * item again. */
-    if (mpq_extension_find(item->ext, item->ext_length, MPQ_EXT_IMPORT_KEY, &length) != NULL)
+    if (mpq_extension_find(item->ext, item->ext_length, MPQ_EXT_IMPORT_KEY, &length) != nullptr)
         return MPQ_OK;
     const uint8_t *key = mpq_extension_key(item->ext, item->ext_length, &length);
-    if (key == NULL || consumer->queue->dedup == NULL)
+    if (key == nullptr || consumer->queue->dedup == nullptr)
         return MPQ_OK;
     /* Release the deduplication key only if it still belongs to this item, and not to a later put
      * with the same key. The deduplication window lists the key under the seq that the item had
@@ -300,7 +301,7 @@ static mpq_status release_key(struct mpq_consumer *consumer, uint64_t seq,
 static mpq_status store(struct mpq_consumer *consumer, uint64_t original,
                         const struct mpq_item_copy *copy, struct mpq_error *error)
 {
-    static const struct mpq_call nonblocking = {0, NULL, NULL};
+    static const struct mpq_call nonblocking = {0, nullptr, nullptr};
     uint64_t seq;
     mpq_status status = open_dead(consumer, error);
     if (status == MPQ_OK)
@@ -356,7 +357,7 @@ static mpq_status pass_to_reserve(struct mpq_consumer *consumer, struct mpq_erro
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_control *control = consumer->queue->control;
-    if (consumer->dead_letters != NULL)
+    if (consumer->dead_letters != nullptr)
         consumer->dead_letters->after_ns = 0;
     mpq_wake_some(consumer->queue, &control->items_event, &control->items_waiting);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
@@ -479,7 +480,7 @@ void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
     if (schedule_if_exhausted(consumer, seq, &exhausted, &error) != MPQ_OK || !exhausted ||
         mpq_move_enter(consumer, &error) != MPQ_OK)
         return;
-    if (item != NULL)
+    if (item != nullptr)
         (void)release_key(consumer, seq, item, &error);
     (void)move_pending(consumer, seq);
     (void)pass_to_reserve(consumer, &error);
@@ -491,13 +492,13 @@ mpq_status mpq_dead_letter_retry_now(struct mpq_consumer *consumer, const struct
 {
     mpq_mutex_lock(&consumer->mutex);
     struct mpq_dead_letters *dead = consumer->dead_letters;
-    if (dead != NULL)
+    if (dead != nullptr)
         dead->after_ns = 0;
     mpq_mutex_unlock(&consumer->mutex);
     mpq_status status = MPQ_OK;
     /* Check the consumer before each move, because mpq_call_check() can run a signal handler that
      * closes the consumer or forks. */
-    while (status == MPQ_OK && mpq_consumer_check(consumer, NULL) == MPQ_OK &&
+    while (status == MPQ_OK && mpq_consumer_check(consumer, nullptr) == MPQ_OK &&
            mpq_dead_letter_run(consumer))
         status = mpq_call_check(consumer->queue, call, error);
     return status;
@@ -508,7 +509,7 @@ mpq_status mpq_dead_letter_retry_now(struct mpq_consumer *consumer, const struct
 static mpq_status ensure_state_or_fail(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     mpq_mutex_lock(&consumer->mutex);
-    const bool ready = ensure_state(consumer) != NULL;
+    const bool ready = ensure_state(consumer) != nullptr;
     mpq_mutex_unlock(&consumer->mutex);
     return ready ? MPQ_OK : mpq_fail_alloc(error, consumer->queue->path);
 }

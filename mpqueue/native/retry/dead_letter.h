@@ -23,7 +23,7 @@ uint64_t mpq_dead_letter_discard(struct mpq_consumer *consumer, uint64_t end);
  * recently to try again. */
 static inline bool mpq_dead_letter_due(const struct mpq_consumer *consumer)
 {
-    return MPQ_UNLIKELY(consumer->dead_letters != NULL) && mpq_dead_letter_has_work(consumer);
+    return MPQ_UNLIKELY(consumer->dead_letters != nullptr) && mpq_dead_letter_has_work(consumer);
 }
 
 /* Dead-letters the item that has waited longest among those that mpq_dead_letter_schedule() queued.

@@ -139,7 +139,7 @@ void mpq_isolation_end_deferral(struct mpq_consumer *consumer)
         return;
     isolation->deferred = false;
     struct mpq_entry *entry;
-    while ((entry = mpq_tree_search(&consumer->ready, MPQ_RANK_DEFERRED)) != NULL)
+    while ((entry = mpq_tree_search(&consumer->ready, MPQ_RANK_DEFERRED)) != nullptr)
         mpq_tree_set(&consumer->ready, entry, MPQ_RANK_INHERITED | entry->seq);
 }
 
@@ -182,7 +182,7 @@ static void note_long_job(struct mpq_consumer *consumer)
     /* A delivery's age is next_token minus its token. Compare ages instead of tokens, because
      * tokens wrap around. */
     uint32_t age = 0;
-    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != nullptr;
          entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_IN_FLIGHT && consumer->next_token - entry->token >= age) {
             age = consumer->next_token - entry->token;

@@ -88,12 +88,12 @@ static void inherit_entries(struct mpq_item_copy *copy, const uint8_t *ext, uint
             inherited->parked = bytes == sizeof parked - 1 && memcmp(value, parked, bytes) == 0;
             break;
         case MPQ_EXT_HISTORY:
-            if (bytes > 16 && memchr(value + 16, 0, bytes - 16u) != NULL) {
+            if (bytes > 16 && memchr(value + 16, 0, bytes - 16u) != nullptr) {
                 inherited->history = value;
                 inherited->history_length = bytes;
             }
             break;
-        case MPQ_EXT_ORIGIN: inherited->origin = true; /* fall through */
+        case MPQ_EXT_ORIGIN: inherited->origin = true; [[fallthrough]];
         default: (void)append(copy, type, value, bytes);
         }
         at += ENTRY(bytes);
@@ -119,17 +119,18 @@ static void append_history(struct mpq_item_copy *copy, const struct inherited *i
 {
     uint8_t history[17 + 2 * MPQ_FAILURE_TEXT_MAX];
     uint8_t *at = history + 16;
-    if (newer == NULL) {
-        if (inherited->history != NULL)
+    if (newer == nullptr) {
+        if (inherited->history != nullptr)
             (void)append(copy, MPQ_EXT_HISTORY, inherited->history, inherited->history_length);
         return;
     }
-    const size_t first = inherited->history != NULL ? strlen((const char *)inherited->history + 16)
-                                                    : newer->first_length;
+    const size_t first = inherited->history != nullptr
+                             ? strlen((const char *)inherited->history + 16)
+                             : newer->first_length;
     memcpy(history,
-           inherited->history != NULL ? inherited->history : (const void *)&newer->first_ns, 8);
+           inherited->history != nullptr ? inherited->history : (const void *)&newer->first_ns, 8);
     memcpy(history + 8, &newer->last_ns, 8);
-    memcpy(at, inherited->history != NULL ? inherited->history + 16 : (const void *)newer->first,
+    memcpy(at, inherited->history != nullptr ? inherited->history + 16 : (const void *)newer->first,
            mpq_min64(first, MPQ_FAILURE_TEXT_MAX));
     /* A NUL separates the two failure messages, so replace any NUL in the first with a space. */
     for (uint8_t *end = at + mpq_min64(first, MPQ_FAILURE_TEXT_MAX); at < end; at++)
@@ -149,11 +150,11 @@ static void append_metadata(struct mpq_item_copy *copy, const struct mpq_queue *
                             const struct mpq_copy_args *args)
 {
     const bool redrive = args->target == MPQ_COPY_TO_ORIGIN;
-    const bool stays_dead = args->target == MPQ_COPY_TO_TAIL && inherited->reason != NULL;
+    const bool stays_dead = args->target == MPQ_COPY_TO_TAIL && inherited->reason != nullptr;
     if (!inherited->origin)
         append_origin(copy, from, item);
     size_t length;
-    if (redrive && mpq_extension_key(copy->bytes, copy->in.ext_length, &length) != NULL)
+    if (redrive && mpq_extension_key(copy->bytes, copy->in.ext_length, &length) != nullptr)
         (void)append(copy, MPQ_EXT_REDRIVEN, "\1", 1);
     uint32_t attempts = redrive || stays_dead ? inherited->attempts : item->attempts;
     if (args->max_attempts != 0 && !stays_dead)
@@ -189,10 +190,10 @@ mpq_status mpq_item_copy_create(struct mpq_queue *from, const struct mpq_item *i
     mpq_io *io = from->io;
     const uint32_t capacity = (uint32_t)mpq_min64(EXT_MAX, item->ext_length + ADDED_MAX);
     struct mpq_item_copy *copy = io->alloc(io, sizeof *copy + capacity + item->length);
-    uint8_t *ext = copy == NULL ? NULL : io->alloc(io, (size_t)item->ext_length + 1);
+    uint8_t *ext = copy == nullptr ? nullptr : io->alloc(io, (size_t)item->ext_length + 1);
     mpq_status status = MPQ_OK;
-    *out = NULL;
-    if (ext == NULL) {
+    *out = nullptr;
+    if (ext == nullptr) {
         status = mpq_fail_alloc(error, from->path);
     } else if (!mpq_copy_out(ext, item->ext, item->ext_length) ||
                !mpq_copy_out(copy->bytes + capacity, item->body, item->length)) {
@@ -220,7 +221,7 @@ mpq_status mpq_item_copy_put(struct mpq_queue *to, const struct mpq_item_copy *c
                              const struct mpq_call *call, uint64_t *seq, struct mpq_error *error)
 {
     MPQ_ASSERT_MAY_SLEEP(to);
-    static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
+    static const struct mpq_call unbounded = {UINT64_MAX, nullptr, nullptr};
     uint64_t ticket = 0;
     mpq_status status = mpq_put_moved(to, &copy->in, 1, call, seq, &ticket, error);
     if (status != MPQ_OK && status != MPQ_FLUSH)

@@ -164,7 +164,8 @@ mpq_status mpq_finish_pending_nacks(struct mpq_consumer *consumer, struct mpq_er
     const uint64_t in_flight = consumer->in_flight;
     mpq_status status = MPQ_OK;
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true);
-         entry != NULL && status == MPQ_OK; entry = mpq_entry_next(consumer, entry->seq + 1, true))
+         entry != nullptr && status == MPQ_OK;
+         entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_IN_FLIGHT && entry->nack_pending)
             status = entry->uncounted
                          ? nack_entry(consumer, entry, MPQ_CAUSE_NONE, 0, error)
@@ -192,7 +193,7 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
          * its own retries. */
         if (cause == MPQ_CAUSE_ITEM && !consumer->supervised)
             mpq_fairness_demote(consumer, entry);
-        if (loop_seq != NULL && status == MPQ_OK)
+        if (loop_seq != nullptr && status == MPQ_OK)
             *loop_seq = mpq_fairness_note_release(consumer, entry);
         finish(consumer);
     } else {
@@ -202,20 +203,20 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
     /* The nack has succeeded even if the sync fails. At worst, the item is delivered early after a
      * power cut. The next ack reports the sync error. */
     if (status == MPQ_OK && sync)
-        (void)!mpq_consumer_sync(consumer, NULL);
+        (void)!mpq_consumer_sync(consumer, nullptr);
     return status;
 }
 
 mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                     struct mpq_error *error)
 {
-    return nack(consumer, seq, token, MPQ_CAUSE_ITEM, 0, NULL, error);
+    return nack(consumer, seq, token, MPQ_CAUSE_ITEM, 0, nullptr, error);
 }
 
 mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                          struct mpq_error *error)
 {
-    return nack(consumer, seq, token, MPQ_CAUSE_NONE, 0, NULL, error);
+    return nack(consumer, seq, token, MPQ_CAUSE_NONE, 0, nullptr, error);
 }
 
 mpq_status mpq_release(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
@@ -227,14 +228,14 @@ mpq_status mpq_release(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
 mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                        enum mpq_nack_cause cause, struct mpq_error *error)
 {
-    return nack(consumer, seq, token, cause, cause != MPQ_CAUSE_NONE ? BACKOFF : 0, NULL, error);
+    return nack(consumer, seq, token, cause, cause != MPQ_CAUSE_NONE ? BACKOFF : 0, nullptr, error);
 }
 
 mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                             bool count_attempt, uint64_t delay_ns, struct mpq_error *error)
 {
     return nack(consumer, seq, token, count_attempt ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE,
-                mpq_min64(delay_ns, BACKOFF - 1), NULL, error);
+                mpq_min64(delay_ns, BACKOFF - 1), nullptr, error);
 }
 
 mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
@@ -242,7 +243,7 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
 {
     *items = *bytes = *most_attempts = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    for (struct mpq_entry *entry = mpq_delivery_next(consumer, 0); entry != NULL;
+    for (struct mpq_entry *entry = mpq_delivery_next(consumer, 0); entry != nullptr;
          entry = mpq_delivery_next(consumer, entry->seq + 1))
         if (entry->state != MPQ_ENTRY_IN_FLIGHT) {
             /* This delivery's lease has already expired. Clear its token so that a late ack fails

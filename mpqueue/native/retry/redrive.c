@@ -65,8 +65,8 @@ static mpq_status gather(struct mpq_consumer *consumer, const uint64_t *seqs,
 static mpq_status send(struct mpq_queue *to, const struct copies *copies,
                        const struct mpq_call *call, uint32_t *count, struct mpq_error *error)
 {
-    static const struct mpq_call nonblocking = {0, NULL, NULL},
-                                 unbounded = {UINT64_MAX, NULL, NULL};
+    static const struct mpq_call nonblocking = {0, nullptr, nullptr},
+                                 unbounded = {UINT64_MAX, nullptr, nullptr};
     uint64_t seq, ticket;
     *count = mpq_batch_fit(to, copies->in, copies->count);
     mpq_status status = mpq_put_moved(to, copies->in, *count, *count > 1 ? &nonblocking : call,
@@ -112,7 +112,7 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
      * meantime, for example through a nack. The item then exists in both queues, with the same item
      * id. */
     if (status == MPQ_OK)
-        status = mpq_ack_many(consumer, seqs, tokens, *moved, NULL, error);
+        status = mpq_ack_many(consumer, seqs, tokens, *moved, nullptr, error);
     else
         *moved = 0;
     return status == MPQ_STALE && *moved != 0 ? MPQ_OK : status;

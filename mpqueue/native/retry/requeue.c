@@ -91,19 +91,19 @@ static struct mpq_entry *lock_moving_entry(struct mpq_consumer *consumer, uint64
 {
     struct mpq_error error;
     if (mpq_consumer_check(consumer, &error) != MPQ_OK)
-        return NULL;
+        return nullptr;
     mpq_mutex_lock(&consumer->mutex);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (!consumer->closed && entry->seq == seq && entry->state == MPQ_ENTRY_MOVING)
         return entry;
     mpq_mutex_unlock(&consumer->mutex);
-    return NULL;
+    return nullptr;
 }
 
 void mpq_move_abort(struct mpq_consumer *consumer, uint64_t seq)
 {
     struct mpq_entry *entry = lock_moving_entry(consumer, seq);
-    if (entry == NULL)
+    if (entry == nullptr)
         return;
     set_move_state(consumer, entry, MPQ_ENTRY_IN_FLIGHT);
     mpq_lease_begin(consumer, entry);
@@ -132,7 +132,7 @@ mpq_status mpq_move_copy(struct mpq_consumer *consumer, uint64_t seq, struct mpq
     mpq_status status = read_item(consumer, seq, &item, &failure, &failed, error);
     if (status != MPQ_OK)
         return status;
-    args.failure = with_history && failed ? &failure : NULL;
+    args.failure = with_history && failed ? &failure : nullptr;
     status = mpq_item_copy_create(consumer->queue, &item, &args, copy, error);
     mpq_segment_release(item.segment);
     return status;

@@ -83,7 +83,7 @@ static void attach(struct mpq_queue *queue, struct mpq_control *control, uint64_
     queue->ring = (void *)(base + at.ring);
     queue->window = (void *)(base + at.window);
     queue->attempts = (void *)(base + at.attempts);
-    queue->dedup = queue->initial_options.key_window != 0 ? (void *)(base + at.keys) : NULL;
+    queue->dedup = queue->initial_options.key_window != 0 ? (void *)(base + at.keys) : nullptr;
     queue->window_words = queue->initial_options.window_items / 32;
     const uint64_t window = queue->initial_options.window_items;
     queue->window_mask = (window & (window - 1)) == 0 ? window - 1 : 0;
@@ -154,7 +154,7 @@ mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slo
     init_header(queue, meta, boot_id, &head);
     if (in_memory) {
         uint8_t *buffer = queue->control_buffer = io->alloc(io, bytes + MPQ_LINE);
-        if (buffer == NULL)
+        if (buffer == nullptr)
             return mpq_fail_alloc(error, queue->path);
         void *aligned = buffer + MPQ_LINE - (uintptr_t)buffer % MPQ_LINE;
         attach(queue, memcpy(aligned, &head, sizeof head), bytes);
@@ -224,7 +224,7 @@ mpq_status mpq_control_install(struct mpq_queue *queue, struct mpq_error *error)
 {
     MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
     mpq_io *io = queue->io;
-    if (queue->control_buffer != NULL) {
+    if (queue->control_buffer != nullptr) {
         int fd;
         mpq_status status = mpq_control_erase(queue, &fd, error);
         const bool in_place = fd >= 0;
@@ -254,10 +254,10 @@ mpq_status mpq_control_install(struct mpq_queue *queue, struct mpq_error *error)
 mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes, struct mpq_error *error)
 {
     struct stat now;
-    struct mpq_control *control = NULL;
+    struct mpq_control *control = nullptr;
     if (queue->io->fstat(queue->io, fd, &now) == 0)
         control = queue->io->map(queue->io, fd, bytes, true);
-    if (control == NULL)
+    if (control == nullptr)
         return mpq_fail_errno(error, "%s: cannot map the control file", queue->path);
     queue->control_inode = now.st_ino;
     attach(queue, control, bytes);
@@ -267,21 +267,21 @@ mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes, stru
 void mpq_control_unmap(struct mpq_queue *queue)
 {
     mpq_guard_unregister(queue);
-    if (queue->control_buffer != NULL)
+    if (queue->control_buffer != nullptr)
         queue->io->free(queue->io, queue->control_buffer);
-    else if (queue->control != NULL)
+    else if (queue->control != nullptr)
         queue->io->unmap(queue->io, queue->control, queue->control_bytes);
-    queue->control_buffer = NULL;
-    queue->control = NULL;
-    queue->member = NULL;
+    queue->control_buffer = nullptr;
+    queue->control = nullptr;
+    queue->member = nullptr;
 }
 
 /* ---- Double-buffered records. Each half is an array of words that ends with a checksum. */
 
 #define TAIL_WORDS (sizeof(struct mpq_tail) / 8)
 #define CONSUMER_WORDS 16 /* 64-bit words in struct mpq_consumer_record */
-_Static_assert(offsetof(struct mpq_consumer_record, check) == 8 * (CONSUMER_WORDS - 1),
-               "check follows the record's words");
+static_assert(offsetof(struct mpq_consumer_record, check) == 8 * (CONSUMER_WORDS - 1),
+              "check follows the record's words");
 
 /* Unrolls the loops over a record's words. They run on every claim and ack, and without unrolling,
  * the loop overhead would cost as much as the loop body. */
@@ -365,7 +365,7 @@ mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error 
 {
     if (MPQ_UNLIKELY(mpq_load(queue->control_truncated) != 0))
         return mpq_fail_truncated(queue, error);
-    if (MPQ_LIKELY(queue->control == NULL ||
+    if (MPQ_LIKELY(queue->control == nullptr ||
                    (queue->control->identity_hash == queue->identity &&
                     queue->control->magic == MPQ_CONTROL_MAGIC && !mpq_progress_undone(queue))))
         return MPQ_OK;

@@ -28,21 +28,21 @@ static struct mpq_member *member_find(const struct mpq_queue *queue, uint64_t in
     for (uint32_t i = 0; i < queue->initial_options.max_members; i++)
         if (mpq_load(queue->members[i].incarnation) == incarnation)
             return &queue->members[i];
-    return NULL;
+    return nullptr;
 }
 
 int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation)
 {
     struct mpq_member *member = member_find(queue, incarnation);
-    return member == NULL ? -1 : (int64_t)mpq_load(member->pid);
+    return member == nullptr ? -1 : (int64_t)mpq_load(member->pid);
 }
 
 struct mpq_process_name mpq_member_name(struct mpq_queue *queue, uint64_t incarnation)
 {
     struct mpq_process_name name = {"another process"};
     /* A member is not listed while it opens or closes, or if the member table is full. */
-    const struct mpq_member *member = incarnation == 0 ? NULL : member_find(queue, incarnation);
-    if (member == NULL)
+    const struct mpq_member *member = incarnation == 0 ? nullptr : member_find(queue, incarnation);
+    if (member == nullptr)
         return name;
     const uint64_t theirs = mpq_load(member->pid_namespace);
     const uint64_t ours = mpq_load(queue->member->pid_namespace);
@@ -56,7 +56,7 @@ bool mpq_member_is_local(struct mpq_queue *queue, uint64_t incarnation)
 {
     struct mpq_member *member = member_find(queue, incarnation);
     struct mpq_member *own = member_find(queue, queue->incarnation);
-    return member != NULL && own != NULL && mpq_load(member->pid) == mpq_load(own->pid) &&
+    return member != nullptr && own != nullptr && mpq_load(member->pid) == mpq_load(own->pid) &&
            mpq_load(member->pid_namespace) == mpq_load(own->pid_namespace);
 }
 
@@ -150,7 +150,7 @@ bool mpq_weak_member_exists(struct mpq_queue *queue, uint32_t role)
 static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
 {
     struct mpq_member *member = member_find(queue, incarnation);
-    if (member == NULL || mpq_load(member->weak) == 0)
+    if (member == nullptr || mpq_load(member->weak) == 0)
         return false;
     const enum process_status status = find_process(queue, member);
     /* A process that has called exec() keeps its PID and start time, but no longer has the queue

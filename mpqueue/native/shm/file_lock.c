@@ -61,14 +61,14 @@ static void after_fork_in_parent(void)
 static void after_fork_in_child(void)
 {
     fork_lock = (pthread_rwlock_t)PTHREAD_RWLOCK_INITIALIZER;
-    for (struct mpq_weak_lock *weak = weak_locks; weak != NULL; weak = weak->next) {
+    for (struct mpq_weak_lock *weak = weak_locks; weak != nullptr; weak = weak->next) {
         mpq_descriptor_close(weak->io, &weak->file);
         mpq_marker_unmap(weak->marker);
-        weak->marker = NULL;
+        weak->marker = nullptr;
     }
 }
 
-__attribute__((constructor)) static void register_fork_handlers(void)
+[[gnu::constructor]] static void register_fork_handlers(void)
 {
     (void)pthread_atfork(before_fork, after_fork_in_parent, after_fork_in_child);
 }
@@ -113,11 +113,11 @@ static int record_held(struct mpq_queue *queue, uint64_t offset, struct mpq_file
 static struct mpq_weak_lock *weak_lock_new(mpq_io *io, int fd)
 {
     struct mpq_weak_lock *weak = io->alloc(io, sizeof *weak);
-    if (weak == NULL)
-        return NULL;
+    if (weak == nullptr)
+        return nullptr;
     weak->io = io;
     weak->holder = getpid();
-    weak->marker = NULL;
+    weak->marker = nullptr;
     mpq_descriptor_adopt(io, &weak->file, fd);
     pthread_mutex_lock(&weak_locks_mutex);
     weak->next = weak_locks;
@@ -146,7 +146,7 @@ static void weak_lock_release(struct mpq_file_lock *file_lock)
     *link = weak->next;
     pthread_mutex_unlock(&weak_locks_mutex);
     io->free(io, weak);
-    file_lock->weak = NULL;
+    file_lock->weak = nullptr;
     pthread_rwlock_unlock(&fork_lock);
 }
 
@@ -181,7 +181,7 @@ static int try_weak_lock(struct mpq_queue *queue, uint64_t offset, uint64_t byte
         io->close(io, fd);
         return 1;
     }
-    if ((file_lock->weak = weak_lock_new(io, fd)) == NULL)
+    if ((file_lock->weak = weak_lock_new(io, fd)) == nullptr)
         return close_and_fail(io, fd, ENOMEM);
     if (offset > MPQ_BYTE_MEMBERS)
         file_lock->weak->marker =
@@ -205,7 +205,7 @@ static int try_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
     if (tested != offset && io->lock(io, fd, F_WRLCK, tested, 1) != 0)
         return close_and_fail(io, fd, errno);
     void *map = io->map(io, fd, MPQ_PAGE, false);
-    if (map == NULL)
+    if (map == nullptr)
         return close_and_fail(io, fd, errno);
     mpq_exclude_from_fork(io, map, MPQ_PAGE);
     io->close(io, fd);
@@ -214,7 +214,7 @@ static int try_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
         return record_held(queue, offset, file_lock);
     /* The mapping did not keep the lock alive. Lock again and keep the descriptor open. */
     io->unmap(io, map, MPQ_PAGE);
-    file_lock->map = NULL;
+    file_lock->map = nullptr;
     return try_weak_lock(queue, offset, bytes, file_lock);
 }
 
@@ -231,10 +231,10 @@ void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_l
 {
     atomic_fetch_and(&queue->file_locks, ~file_lock->kind);
     file_lock->kind = 0;
-    if (file_lock->map != NULL)
+    if (file_lock->map != nullptr)
         queue->io->unmap(queue->io, file_lock->map, MPQ_PAGE);
-    file_lock->map = NULL;
-    if (file_lock->weak != NULL)
+    file_lock->map = nullptr;
+    if (file_lock->weak != nullptr)
         weak_lock_release(file_lock);
 }
 

@@ -19,7 +19,7 @@ struct mpq_file_lock { /* The lock is held for as long as `map` or `weak` exists
     uint32_t kind; /* the lock's mpq_file_lock_kind, or 0 if it has none or is not held */
 };
 
-#define MPQ_NO_FILE_LOCK ((struct mpq_file_lock){.map = NULL})
+#define MPQ_NO_FILE_LOCK ((struct mpq_file_lock){.map = nullptr})
 
 /* Tries to lock a byte range of the meta file without waiting. Returns 0 on success, 1 if the range
  * is already locked, or -1 with errno set. ESTALE means that the meta file was replaced. */

@@ -72,9 +72,9 @@ void mpq_members_snapshot_bytes(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
     const uint32_t max = queue->initial_options.max_members;
-    if (queue->member_bytes == NULL)
+    if (queue->member_bytes == nullptr)
         queue->member_bytes = io->alloc(io, max * sizeof *queue->member_bytes);
-    if (queue->member_bytes == NULL)
+    if (queue->member_bytes == nullptr)
         /* Out of memory. A later flush will update the members' unsynced_bytes statistics. */
         return;
     for (uint32_t i = 0; i < max; i++) {
@@ -105,7 +105,7 @@ void mpq_members_sum(struct mpq_queue *queue, uint64_t *full, uint64_t *dropped)
 void mpq_members_flushed(struct mpq_queue *queue)
 {
     const struct mpq_member_bytes *snapshots = queue->member_bytes;
-    for (uint32_t i = 0; snapshots != NULL && i < queue->initial_options.max_members; i++) {
+    for (uint32_t i = 0; snapshots != nullptr && i < queue->initial_options.max_members; i++) {
         struct mpq_member *member = &queue->members[i];
         if (snapshots[i].incarnation == 0)
             return;
@@ -117,17 +117,17 @@ void mpq_members_flushed(struct mpq_queue *queue)
 static void member_register(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
-    struct mpq_member *entry = NULL;
-    for (uint32_t i = 0; entry == NULL && i < queue->initial_options.max_members; i++)
+    struct mpq_member *entry = nullptr;
+    for (uint32_t i = 0; entry == nullptr && i < queue->initial_options.max_members; i++)
         if (mpq_load(queue->members[i].incarnation) == 0)
             entry = &queue->members[i];
-    for (uint32_t i = 0; entry == NULL && i < queue->initial_options.max_members; i++)
+    for (uint32_t i = 0; entry == nullptr && i < queue->initial_options.max_members; i++)
         if (mpq_member_is_dead(queue, mpq_load(queue->members[i].incarnation))) {
             entry = &queue->members[i];
             mpq_counter_add(control->members_dead, 1);
         }
-    queue->member_is_shared = entry == NULL;
-    if (entry == NULL) {
+    queue->member_is_shared = entry == nullptr;
+    if (entry == nullptr) {
         queue->member = &control->shared;
         return;
     }
@@ -184,7 +184,7 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
                      "%s: this filesystem does not support open-file-description locks; use a "
                      "local filesystem (ext4, XFS, btrfs, tmpfs)",
                      queue->path);
-            if (error != NULL)
+            if (error != nullptr)
                 error->os_errno = ENOLCK;
             return MPQ_FILESYSTEM;
         }
@@ -192,7 +192,7 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
                               queue->path);
     }
     queue->incarnation = incarnation;
-    queue->weak_lock = queue->member_lock.weak != NULL;
+    queue->weak_lock = queue->member_lock.weak != nullptr;
     member_register(queue);
     /* This store comes last, because it allows other threads to use the handle. */
     atomic_store_explicit(&queue->fork->incarnation, incarnation, memory_order_release);
@@ -201,7 +201,7 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
 
 void mpq_leave(struct mpq_queue *queue)
 {
-    if (queue->member != NULL && !queue->member_is_shared &&
+    if (queue->member != nullptr && !queue->member_is_shared &&
         mpq_load(queue->member->incarnation) == queue->incarnation) {
         mpq_store(queue->member->role, 0);
         /* Clear the `weak` flag. A member with that flag can count as alive for as long as its
@@ -236,7 +236,7 @@ static mpq_status check_same_control(struct mpq_queue *queue, struct mpq_error *
  * includes calls of threads that do not exist in the child. The child therefore replaces that value
  * with the forking thread's count from thread_calls. */
 #define MAX_NESTED_QUEUES 16
-static _Thread_local struct {
+static thread_local struct {
     const struct mpq_queue *queue;
     uint32_t calls;
 } thread_calls[MAX_NESTED_QUEUES];
@@ -284,7 +284,7 @@ static int check_during_join(void *arg)
     const uint64_t inherited = queue->incarnation;
     atomic_store(&queue->fork->joining, 0);
     const struct mpq_call *call = attempt->call;
-    attempt->interrupted = call->check != NULL && call->check(call->arg) != 0;
+    attempt->interrupted = call->check != nullptr && call->check(call->arg) != 0;
     return !claim_join(attempt) || attempt->interrupted || queue->incarnation != inherited ||
            atomic_load(&queue->fork->joins_stopped);
 }
@@ -323,20 +323,21 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
     /* Reset the mutexes, because another thread of the parent may have held them during the
      * fork. */
     mpq_mutex_init(&queue->mutex);
-    pthread_mutex_init(&queue->flush_mutex, NULL);
+    pthread_mutex_init(&queue->flush_mutex, nullptr);
     mpq_store(queue->active_calls, adjust_thread_calls(queue, 0));
     mpq_store(queue->events, 0);
-    queue->member_lock.map = NULL; /* A forked child does not inherit the mapping. */
+    queue->member_lock.map = nullptr; /* A forked child does not inherit the mapping. */
     /* In a forked child, this only discards the inherited copy of the lock. The parent keeps its
      * lock. */
     mpq_file_lock_release(queue, &queue->member_lock);
-    queue->consumer = NULL; /* The consumer role and any close in progress stay with the parent. */
+    queue->consumer =
+        nullptr; /* The consumer role and any close in progress stay with the parent. */
     atomic_store(&queue->close_started, 0);
     queue->published = false;
     queue->last_put_ticket = 0;
-    queue->member = NULL;
+    queue->member = nullptr;
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++)
-        if (queue->maps[i] != NULL) {
+        if (queue->maps[i] != nullptr) {
             queue->maps[i]->flushed_before = false;
             /* The child shares the parent's open file description, so an earlier write error may
              * have been reported only to the parent. Make the child's first flush rewrite all
@@ -440,7 +441,7 @@ mpq_status mpq_check_producer_path(struct mpq_queue *queue, struct mpq_error *er
     if (mpq_forked(queue))
         return MPQ_OK;
     mpq_mutex_lock(&queue->mutex);
-    const bool producer = queue->published && queue->consumer == NULL;
+    const bool producer = queue->published && queue->consumer == nullptr;
     mpq_mutex_unlock(&queue->mutex);
     return producer ? mpq_check_path(queue, error) : MPQ_OK;
 }
@@ -495,7 +496,7 @@ mpq_status mpq_call_check(struct mpq_queue *queue, const struct mpq_call *call,
 {
     MPQ_ASSERT_MAY_SLEEP(queue);
     const bool joined = !mpq_forked(queue);
-    if (call->check == NULL)
+    if (call->check == nullptr)
         return MPQ_OK;
     if (call->check(call->arg) != 0)
         return MPQ_INTERRUPTED;

@@ -157,7 +157,7 @@ mpq_status mpq_meta_read_durable(struct mpq_queue *queue, struct mpq_meta_slot *
  * unchanged meta, but gives the control file a new inode. */
 uint64_t mpq_files_stamp(struct mpq_queue *queue)
 {
-    if (queue->io->ctime_ns == NULL)
+    if (queue->io->ctime_ns == nullptr)
         return 0;
     const uint64_t changed = queue->io->ctime_ns(queue->io, mpq_meta_fd(queue));
     return changed == 0 ? 0 : mpq_xxh64(&changed, sizeof changed, queue->control_inode);
@@ -170,12 +170,12 @@ mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
     /* The write changes meta's ctime. Clear files_stamp first. Otherwise, if this process were
      * killed before updating the stamp, the next open would conclude that the files were restored
      * from a copy. */
-    if (queue->control != NULL)
+    if (queue->control != nullptr)
         mpq_store(queue->control->files_stamp, 0);
     const int fd = mpq_meta_fd(queue);
     if (sync_interrupted_write(queue->io, fd) == 0 && restore_invalid_slot(queue->io, fd) == 0 &&
         write_slots(queue, fd, meta) == 0) {
-        if (queue->control != NULL)
+        if (queue->control != nullptr)
             mpq_store(queue->control->files_stamp, mpq_files_stamp(queue));
         return MPQ_OK;
     }
@@ -320,8 +320,8 @@ void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage)
      * triggered by poison_errno in the control file or, after a reboot, by the changed boot id. The
      * wait for the meta lock is limited so that the caller can report its error promptly. */
     struct poison poison = {mpq_load(queue->control->poison_errno), stage};
-    struct mpq_call call = {queue->io->monotonic_ns(queue->io) + 1000 * MPQ_MS, NULL, NULL};
-    (void)mpq_meta_update(queue, set_poison, &poison, &call, NULL);
+    struct mpq_call call = {queue->io->monotonic_ns(queue->io) + 1000 * MPQ_MS, nullptr, nullptr};
+    (void)mpq_meta_update(queue, set_poison, &poison, &call, nullptr);
 }
 
 mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error)
@@ -337,7 +337,7 @@ mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error)
         "%s: the queue rejects puts because a %s flush failed earlier (%s). Items can still be "
         "read. Check the disk, close the queue in every process and open it again to run recovery",
         queue->path, stages[stage <= MPQ_STAGE_KEYS ? stage : 0], strerror(failed));
-    if (error != NULL)
+    if (error != nullptr)
         error->os_errno = failed;
     return MPQ_POISONED;
 }
@@ -349,7 +349,7 @@ mpq_status mpq_fail_flush(struct mpq_queue *queue, const char *what, int failed_
              "%s: flushing %s failed: %s. The outcome of this call is unknown, and the queue now "
              "rejects puts. Check the disk, close the queue in every process and open it again",
              queue->path, what, strerror(failed_errno));
-    if (error != NULL)
+    if (error != nullptr)
         error->os_errno = failed_errno;
     return MPQ_FLUSH_FAILED;
 }
@@ -361,7 +361,7 @@ mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,
              "%s: flushing acks to disk failed: %s. Recently acked items may be delivered again "
              "after a power cut. Close the queue in every process, then open it again",
              queue->path, strerror(failed_errno));
-    if (error != NULL)
+    if (error != nullptr)
         error->os_errno = failed_errno;
     return MPQ_FLUSH_FAILED;
 }

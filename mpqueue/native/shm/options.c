@@ -104,7 +104,7 @@ static bool load_options(struct mpq_queue *queue, struct mpq_options *options)
 {
     *options = queue->initial_options;
     struct mpq_control *control = queue->control;
-    if (control == NULL)
+    if (control == nullptr)
         return true;
     options->capacity = mpq_load(control->capacity);
     options->max_bytes = mpq_load(control->max_bytes);
@@ -123,7 +123,7 @@ static bool load_options(struct mpq_queue *queue, struct mpq_options *options)
     for (unsigned i = 0; i < MPQ_BACKOFF_MAX; i++)
         options->backoff_ns[i] = mpq_load(control->backoff_ns[i]);
     options->backoff_jitter = mpq_load(control->backoff_jitter);
-    return mpq_options_check(options, NULL) == MPQ_OK;
+    return mpq_options_check(options, nullptr) == MPQ_OK;
 }
 
 void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options)

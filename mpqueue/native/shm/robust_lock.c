@@ -48,7 +48,7 @@ bool mpq_lock_try(struct mpq_queue *queue, const struct mpq_lock_wait *wait)
 {
     MPQ_ASSERT_HEADER_UNLOCKED(queue);
     struct mpq_control *control = queue->control;
-    const bool contended = wait != NULL && wait->contended;
+    const bool contended = wait != nullptr && wait->contended;
     const uint64_t mine = queue->incarnation << 1 | (contended ? 1u : 0u);
     bool acquired = swap_owner(queue, 0, mine);
     if (MPQ_UNLIKELY(!acquired)) {
@@ -74,7 +74,7 @@ bool mpq_lock_try(struct mpq_queue *queue, const struct mpq_lock_wait *wait)
             acquired = true;
         }
     }
-    if (acquired && mpq_guard_top != NULL)
+    if (acquired && mpq_guard_top != nullptr)
         mpq_guard_top->locked = queue;
     return acquired;
 }
@@ -88,7 +88,7 @@ static _Atomic uint32_t *owner_half(struct mpq_queue *queue)
 
 static void wake_waiter(struct mpq_queue *queue)
 {
-    if (queue->semaphore != NULL)
+    if (queue->semaphore != nullptr)
         (void)queue->io->sem_post(queue->io, queue->semaphore);
     if (mpq_load(queue->control->futex_fallback) != 0)
         (void)queue->io->futex_wake(queue->io, owner_half(queue), 1);
@@ -98,8 +98,8 @@ void mpq_lock_release(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     uint64_t mine = queue->incarnation << 1;
-    if (mpq_guard_top != NULL)
-        mpq_guard_top->locked = NULL;
+    if (mpq_guard_top != nullptr)
+        mpq_guard_top->locked = nullptr;
     /* Memory ordering (owner): this release pairs with the acquire in swap_owner. Compare-and-swap
      * is used because a plain store would release the lock even if another member had taken it
      * over. */
@@ -118,7 +118,7 @@ void mpq_lock_release(struct mpq_queue *queue)
 static void sleep_on_lock(struct mpq_queue *queue, uint64_t owner, uint64_t timeout_ns)
 {
     mpq_io *io = queue->io;
-    if (queue->semaphore != NULL) {
+    if (queue->semaphore != nullptr) {
         if (io->sem_wait(io, queue->semaphore, timeout_ns) != 0 && errno == EINVAL)
             io->pause(io, mpq_min64(timeout_ns, MPQ_MS));
     } else {
@@ -133,7 +133,7 @@ static mpq_status timed_out(struct mpq_queue *queue, uint64_t owner, struct mpq_
              "%s: timed out waiting for the header lock; nothing was changed. The lock is held by "
              "%s, which may be stopped, frozen or in a debugger; resume or kill it",
              queue->path, mpq_member_name(queue, owner >> 1).text);
-    if (error != NULL)
+    if (error != nullptr)
         error->pid = pid;
     return MPQ_LOCK_TIMEOUT;
 }
@@ -180,7 +180,7 @@ mpq_status mpq_lock_sleep(struct mpq_queue *queue, struct mpq_lock_wait *wait,
 mpq_status mpq_lock_acquire(struct mpq_queue *queue, const struct mpq_call *call,
                             struct mpq_error *error)
 {
-    struct mpq_lock_wait wait = {0};
+    struct mpq_lock_wait wait = {};
     mpq_status status = MPQ_OK;
     while (status == MPQ_OK && !mpq_lock_try(queue, &wait)) {
         status = mpq_lock_sleep(queue, &wait, call, error);

@@ -34,20 +34,20 @@ static bool semaphore_is_shared(struct mpq_queue *queue)
 
 void mpq_semaphore_verify(struct mpq_queue *queue)
 {
-    if (queue->semaphore != NULL && !semaphore_is_shared(queue)) {
+    if (queue->semaphore != nullptr && !semaphore_is_shared(queue)) {
         queue->io->sem_close(queue->io, queue->semaphore);
-        queue->semaphore = NULL;
+        queue->semaphore = nullptr;
         mpq_event_post(queue, MPQ_EVENT_NO_SEMAPHORE);
     }
-    if (queue->semaphore == NULL)
+    if (queue->semaphore == nullptr)
         mpq_store(queue->control->futex_fallback, 1);
 }
 
 void mpq_semaphore_open(struct mpq_queue *queue, const char *semaphore_name)
 {
-    if (semaphore_name != NULL && queue->semaphore == NULL)
+    if (semaphore_name != nullptr && queue->semaphore == nullptr)
         queue->semaphore = queue->io->sem_open(queue->io, semaphore_name);
-    if (queue->semaphore == NULL)
+    if (queue->semaphore == nullptr)
         mpq_event_post(queue, MPQ_EVENT_NO_SEMAPHORE);
     mpq_semaphore_verify(queue);
 }

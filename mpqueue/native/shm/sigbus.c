@@ -66,7 +66,7 @@ static struct entry {
 
 static struct region *region_new(void)
 {
-    for (struct region *region = atomic_load(&regions); region != NULL; region = region->next) {
+    for (struct region *region = atomic_load(&regions); region != nullptr; region = region->next) {
         uintptr_t none = 0;
         if (atomic_compare_exchange_strong(&region->base, &none, 1))
             return region;
@@ -74,8 +74,8 @@ static struct region *region_new(void)
     struct region *created = calloc(1, sizeof *created);
     /* If the allocation fails, the mapping stays unregistered. The SIGBUS handler then cannot
      * recognize it, so truncating the control file can kill the process. */
-    if (created == NULL)
-        return NULL;
+    if (created == nullptr)
+        return nullptr;
     atomic_store(&created->base, 1);
     created->next = atomic_load(&regions);
     while (!atomic_compare_exchange_weak(&regions, &created->next, created))
@@ -86,7 +86,7 @@ static struct region *region_new(void)
 void mpq_guard_register(struct mpq_queue *queue)
 {
     struct region *region = region_new();
-    if (region == NULL)
+    if (region == nullptr)
         return;
     atomic_store(&region->bytes, queue->control_bytes);
     atomic_store(&region->queue, queue);
@@ -95,7 +95,7 @@ void mpq_guard_register(struct mpq_queue *queue)
 
 void mpq_guard_unregister(struct mpq_queue *queue)
 {
-    for (struct region *region = atomic_load(&regions); region != NULL; region = region->next)
+    for (struct region *region = atomic_load(&regions); region != nullptr; region = region->next)
         if (atomic_load(&region->queue) == queue &&
             atomic_load(&region->base) == (uintptr_t)queue->control)
             atomic_store(&region->base, 0);
@@ -116,7 +116,7 @@ static void init_replacement(struct mpq_queue *queue)
 
 static bool replace_truncated_pages(uintptr_t address)
 {
-    for (struct region *region = atomic_load(&regions); region != NULL; region = region->next) {
+    for (struct region *region = atomic_load(&regions); region != nullptr; region = region->next) {
         const uintptr_t base = atomic_load(&region->base);
         const uintptr_t end = base + atomic_load(&region->bytes);
         if (base <= 1 || address < base || address >= end)
@@ -184,7 +184,7 @@ static void chain_to(const struct sigaction *outer, int signal_number, siginfo_t
         outer->sa_sigaction(signal_number, info, context);
     else
         outer->sa_handler(signal_number);
-    (void)pthread_sigmask(SIG_SETMASK, &before, NULL);
+    (void)pthread_sigmask(SIG_SETMASK, &before, nullptr);
     chain.frame = 0;
 }
 
@@ -196,14 +196,14 @@ static void on_bus(const struct entry *entry, int signal_number, siginfo_t *info
      * raise(). Such a signal has no fault address, so the truncated pages of a control file cannot
      * be replaced with private memory now. Only jump to the guard. The pages are replaced when a
      * later fault reaches our handler directly. */
-    const bool reraised = guard != NULL && mpq_signal_is_from_raise(info);
+    const bool reraised = guard != nullptr && mpq_signal_is_from_raise(info);
     const bool replaced = fault && replace_truncated_pages((uintptr_t)info->si_addr);
-    if (guard != NULL && (fault || reraised)) {
+    if (guard != nullptr && (fault || reraised)) {
         sigset_t bus;
         sigemptyset(&bus);
         sigaddset(&bus, signal_number);
         /* Unblock SIGBUS before jumping, because a handler that called ours may have blocked it. */
-        (void)pthread_sigmask(SIG_UNBLOCK, &bus, NULL);
+        (void)pthread_sigmask(SIG_UNBLOCK, &bus, nullptr);
         siglongjmp(guard->jump, 1);
     }
     if (!replaced)
@@ -266,7 +266,7 @@ void mpq_guard_install(void)
 {
     struct sigaction now;
     mpq_store(host_page, (uintptr_t)sysconf(_SC_PAGESIZE));
-    if (sigaction(SIGBUS, NULL, &now) != 0)
+    if (sigaction(SIGBUS, nullptr, &now) != 0)
         return;
     while (!is_ours(&now)) {
         struct sigaction ours, found;
@@ -302,7 +302,7 @@ bool mpq_fail_copy_on_write(struct mpq_queue *queue, mpq_status status, struct m
              "it shares blocks with a snapshot or a reflink copy. Unacked items stay queued; free "
              "space on the disk, close the queue in every process and open it again",
              queue->path, strerror(ENOSPC));
-    if (error != NULL)
+    if (error != nullptr)
         error->os_errno = ENOSPC;
     return true;
 }

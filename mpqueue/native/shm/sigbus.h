@@ -31,9 +31,9 @@ mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
 static inline void mpq_guard_init(struct mpq_guard *guard)
 {
     guard->outer = mpq_guard_top;
-    guard->locked = NULL;
-    guard->mutex = NULL;
-    guard->claimed = NULL;
+    guard->locked = nullptr;
+    guard->mutex = nullptr;
+    guard->claimed = nullptr;
 }
 
 #define MPQ_GUARD_ARM(guard) (mpq_guard_top = (guard))
@@ -52,14 +52,14 @@ static inline void mpq_guard_init(struct mpq_guard *guard)
 static inline void mpq_guarded_lock(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);
-    if (mpq_guard_top != NULL)
+    if (mpq_guard_top != nullptr)
         mpq_guard_top->mutex = &queue->mutex;
 }
 
 static inline void mpq_guarded_unlock(struct mpq_queue *queue)
 {
-    if (mpq_guard_top != NULL)
-        mpq_guard_top->mutex = NULL;
+    if (mpq_guard_top != nullptr)
+        mpq_guard_top->mutex = nullptr;
     mpq_mutex_unlock(&queue->mutex);
 }
 
@@ -79,13 +79,13 @@ bool mpq_fail_copy_on_write(struct mpq_queue *queue, mpq_status status, struct m
  * thread's SIGBUS guard rather than the owner word, because the owner word is in shared memory that
  * another program may overwrite. */
 #define MPQ_ASSERT_HEADER_LOCKED(queue)                                                            \
-    assert(mpq_guard_top != NULL && mpq_guard_top->locked == (queue))
+    assert(mpq_guard_top != nullptr && mpq_guard_top->locked == (queue))
 #define MPQ_ASSERT_HEADER_UNLOCKED(queue)                                                          \
-    assert(mpq_guard_top == NULL || mpq_guard_top->locked != (queue))
+    assert(mpq_guard_top == nullptr || mpq_guard_top->locked != (queue))
 
 /* Like MPQ_ASSERT_HEADER_LOCKED, but also passes if the handle has exclusive access. */
 #define MPQ_ASSERT_HEADER_LOCKED_OR_EXCLUSIVE(queue)                                               \
-    assert((mpq_guard_top != NULL && mpq_guard_top->locked == (queue)) ||                          \
+    assert((mpq_guard_top != nullptr && mpq_guard_top->locked == (queue)) ||                       \
            (mpq_load((queue)->file_locks) & MPQ_LOCKED_EXCLUSIVE) != 0)
 
 /* Asserts that the caller holds neither queue->mutex nor the header lock. */

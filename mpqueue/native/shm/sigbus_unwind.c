@@ -19,7 +19,7 @@ static void abandon_claim(struct mpq_guard *guard, struct mpq_queue *queue)
     _Atomic uint64_t *claimed = guard->claimed;
     uint64_t state = guard->claimed_state;
     volatile uint32_t left = guard->claimed_count;
-    guard->claimed = NULL;
+    guard->claimed = nullptr;
     struct mpq_guard second;
     mpq_guard_init(&second);
     if (sigsetjmp(second.jump, 0) != 0) {
@@ -50,11 +50,11 @@ mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
                              struct mpq_error *error)
 {
     MPQ_GUARD_DISARM(guard);
-    if (guard->mutex != NULL)
+    if (guard->mutex != nullptr)
         mpq_mutex_unlock(guard->mutex);
-    if (guard->claimed != NULL)
+    if (guard->claimed != nullptr)
         abandon_claim(guard, queue);
-    if (guard->locked != NULL)
+    if (guard->locked != nullptr)
         mpq_lock_release(guard->locked);
     mpq_status status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK)
@@ -67,7 +67,7 @@ mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
              "was truncated, or its disk failed or is full); run `mpqueue verify`, then `mpqueue "
              "repair`",
              queue->path);
-    if (error != NULL)
+    if (error != nullptr)
         error->os_errno = EFAULT;
     return MPQ_SYSTEM;
 }

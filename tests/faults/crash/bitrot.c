@@ -209,7 +209,7 @@ static uint32_t side_regions(struct store *store, enum side side, struct region 
     n = add(regions, n, names[CONTROL], attempts, attempts + 64 * 8, dense);
     for (int i = 0; i < MEMORY_FILES; i++) {
         const struct memory_file *file = &world->files[i];
-        if (file->base != NULL && side_of(file->base_name) == side &&
+        if (file->base != nullptr && side_of(file->base_name) == side &&
             name_starts_with(file->base_name, "segment-"))
             n = segment_regions(regions, n, file, dense, stride);
     }
@@ -259,7 +259,7 @@ static uint32_t whole_files(struct store *store, struct region *regions)
     uint32_t n = 0;
     for (int i = 0; i < MEMORY_FILES; i++) {
         const struct memory_file *file = &store->world.files[i];
-        if (file->base != NULL)
+        if (file->base != nullptr)
             n = add(regions, n, file->base_name, 0, file->base_bytes, 1);
     }
     return n;
@@ -269,7 +269,7 @@ static void flip(struct store *store, const char *file, uint64_t offset, unsigne
 {
     memory_restore(&store->world);
     struct memory_file *hit = memory_find(&store->world, file);
-    if (hit == NULL || offset >= hit->bytes)
+    if (hit == nullptr || offset >= hit->bytes)
         exit(2);
     const enum side side = side_of(file);
     now = (struct where){.file = file, .offset = offset, .bit = bit, .file_fault = -1, .how = how};
@@ -288,7 +288,7 @@ static unsigned how_of(const struct store *store)
 /* Returns whether PART selects the named file, or the file faults, in this store. */
 static bool is_selected(const struct store *store, const char *name)
 {
-    return part == NULL || strcmp(part, store->held ? "held" : name) == 0;
+    return part == nullptr || strcmp(part, store->held ? "held" : name) == 0;
 }
 
 /* Zeroes the state code of each frame in the first segment, which no check bits can correct. */
@@ -352,7 +352,7 @@ static uint64_t flips(struct store *store, unsigned stride, unsigned worker)
 static struct store *store_new(unsigned how)
 {
     struct store *store = calloc(1, sizeof *store);
-    if (store == NULL)
+    if (store == nullptr)
         exit(2);
     store->keyed = (how & KEYED) != 0;
     store->held = (how & HELD) != 0;
@@ -364,7 +364,7 @@ static struct store *store_new(unsigned how)
 static struct store *foreign(bool keyed)
 {
     static struct store *others[2];
-    if (others[keyed] == NULL) {
+    if (others[keyed] == nullptr) {
         const uint64_t mine = run_seed;
         run_seed = mine + 1000003;
         others[keyed] = store_new(keyed ? KEYED : 0);
@@ -377,7 +377,7 @@ static bool corrupt_sector(struct memory *world, int number)
 {
     struct memory_file *file = memory_find(world, file_names[number / KINDS / SECTORS]);
     const uint64_t at = (uint64_t)(number / KINDS % SECTORS) * 512;
-    if (file == NULL || at >= file->bytes)
+    if (file == nullptr || at >= file->bytes)
         return false;
     file->dirty = true;
     if (number % KINDS == 0) {
@@ -396,7 +396,7 @@ static bool corrupt_pair(struct memory *world, int a, int b, bool copy)
 {
     struct memory_file *to = memory_find(world, file_names[a]);
     struct memory_file *from = memory_find(world, file_names[b]);
-    if (a == b || to == NULL || from == NULL || (!copy && a > b))
+    if (a == b || to == nullptr || from == nullptr || (!copy && a > b))
         return false;
     to->dirty = from->dirty = true;
     if (copy) {
@@ -411,13 +411,13 @@ static bool corrupt_pair(struct memory *world, int a, int b, bool copy)
 static bool corrupt_file(struct memory *world, int which, int kind)
 {
     struct memory_file *file = memory_find(world, file_names[which]);
-    if (file == NULL)
+    if (file == nullptr)
         return false;
     if (kind == 0) {
         memory_drop(world, file_names[which]);
     } else if (kind == 1) {
         struct memory_file *theirs = memory_find(&foreign(which == KEYS)->world, file_names[which]);
-        if (theirs == NULL)
+        if (theirs == nullptr)
             return false;
         (void)memory_put(world, file_names[which], theirs->data, theirs->bytes);
     } else {
@@ -502,14 +502,14 @@ static int replay(int argc, char **argv)
 {
     if (argc < 6)
         return 2;
-    run_seed = strtoull(argv[2], NULL, 10);
+    run_seed = strtoull(argv[2], nullptr, 10);
     const unsigned how = (unsigned)atoi(argv[3]);
     struct store *store = store_new(how);
     if (strcmp(argv[4], "files") == 0)
         return file_fault(store, atoi(argv[5]), how) ? 0 : 2;
     if (argc < 7)
         return 2;
-    flip(store, argv[4], strtoull(argv[5], NULL, 10), (unsigned)atoi(argv[6]), how);
+    flip(store, argv[4], strtoull(argv[5], nullptr, 10), (unsigned)atoi(argv[6]), how);
     return 0;
 }
 
@@ -540,11 +540,11 @@ int main(int argc, char **argv)
     memory_on_fatal = on_fatal;
     if (strcmp(argv[1], "replay") == 0)
         return replay(argc, argv);
-    run_seed = strtoull(argv[1], NULL, 10);
+    run_seed = strtoull(argv[1], nullptr, 10);
     every = strcmp(argv[2], "every") == 0;
     stride = every ? 1 : (unsigned)atoi(argv[2]);
     keep_going = argc > 3 && strcmp(argv[3], "all") == 0;
-    part = argc > 3 && !keep_going ? argv[3] : NULL;
+    part = argc > 3 && !keep_going ? argv[3] : nullptr;
     struct counters total;
     if (stride == 0)
         return 2;

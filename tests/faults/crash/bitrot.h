@@ -56,7 +56,7 @@ struct where { /* the injected corruption and its allowed effects */
     bool unknown[SIDES]; /* The record of acks is gone, so losses cannot be counted exactly. */
 };
 
-static const struct mpq_call no_wait = {0, NULL, NULL};
+static const struct mpq_call no_wait = {0, nullptr, nullptr};
 extern uint64_t run_seed;
 extern struct where now;
 

@@ -4,7 +4,7 @@
 
 #include "bitrot.h"
 
-static const struct mpq_call forever = {UINT64_MAX, NULL, NULL};
+static const struct mpq_call forever = {UINT64_MAX, nullptr, nullptr};
 
 static uint64_t counted(const struct mpq_stats *stats)
 {
@@ -141,7 +141,7 @@ static void check_reopen(struct store *store, enum side side, const struct mpq_s
     struct mpq_stats stats;
     mpq_status status;
     struct mpq_queue *queue = attach(store, side, &status, &error);
-    if (queue == NULL || mpq_consumer_open(queue, &no_wait, &consumer, &error) != MPQ_OK)
+    if (queue == nullptr || mpq_consumer_open(queue, &no_wait, &consumer, &error) != MPQ_OK)
         failed(error.message, status, 1);
     status = mpq_reserve_try(consumer, &item, &error);
     /* An idle consumer first leaves the segment of an oversized item. */
@@ -210,7 +210,7 @@ static void exercise_queue(struct store *store, enum side side, struct seen *see
     mpq_status status;
     const uint64_t was = now.file_fault >= 0 ? digest(world) : 0;
     struct mpq_queue *queue = attach(store, side, &status, &error);
-    if (queue == NULL) {
+    if (queue == nullptr) {
         now.refused = true;
         if (now.file_fault < 0 || !now.hit[side] || !refusal(status))
             failed(error.message, status, 0);
@@ -282,7 +282,7 @@ static void check_counts(struct store *store, enum side side, const struct seen 
 /* Checks each queue that the corruption, a repair or dead-lettering may have affected. */
 void check_store(struct store *store)
 {
-    struct seen seen[SIDES] = {{0}};
+    struct seen seen[SIDES] = {};
     struct sums sums = {0, 0};
     uint64_t reported = 0;
     snprintf(store->world.boot_id, sizeof store->world.boot_id, "boot-%s",

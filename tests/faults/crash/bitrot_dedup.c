@@ -17,7 +17,7 @@ static uint64_t put_key(struct mpq_queue *queue, uint32_t key)
 
 static void take(struct mpq_queue *queue, struct mpq_consumer *consumer, uint64_t count)
 {
-    const struct mpq_call forever = {UINT64_MAX, NULL, NULL};
+    const struct mpq_call forever = {UINT64_MAX, nullptr, nullptr};
     struct mpq_error error;
     struct mpq_item item;
     while (count > 0) {

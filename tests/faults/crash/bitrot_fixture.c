@@ -43,7 +43,7 @@ struct mpq_queue *attach(struct store *store, enum side side, mpq_status *status
     struct mpq_open_args args = {.path = side == QUEUE ? MEMORY_ROOT : MEMORY_ROOT "/dead",
                                  .create = side == QUEUE,
                                  .io = &store->world.io};
-    struct mpq_queue *queue = NULL;
+    struct mpq_queue *queue = nullptr;
     mpq_options_default(&args.options);
     args.options.segment_size = 65536;
     args.options.max_segments = 16;
@@ -54,7 +54,7 @@ struct mpq_queue *attach(struct store *store, enum side side, mpq_status *status
     *status = mpq_open(&args, &no_wait, &queue, error);
     if (*status == MPQ_OK)
         mpq_semaphore_open(queue, "/semaphore");
-    return *status == MPQ_OK ? queue : NULL;
+    return *status == MPQ_OK ? queue : nullptr;
 }
 
 static void must(mpq_status status, const struct mpq_error *error)
@@ -101,7 +101,7 @@ static void put_with(struct store *store, struct mpq_queue *queue, uint32_t coun
                      const uint8_t *ext)
 {
     static uint8_t bodies[4][LENGTH_MAX];
-    struct mpq_item_in in[4] = {{0}};
+    struct mpq_item_in in[4] = {};
     struct mpq_error error;
     uint64_t seq;
     for (uint32_t i = 0; i < count; i++) {
@@ -109,8 +109,8 @@ static void put_with(struct store *store, struct mpq_queue *queue, uint32_t coun
         in[i] = (struct mpq_item_in){.body = bodies[i],
                                      .length = length,
                                      .ext = ext,
-                                     .ext_length = ext != NULL ? 16 : 0,
-                                     .delayed = ext != NULL};
+                                     .ext_length = ext != nullptr ? 16 : 0,
+                                     .delayed = ext != nullptr};
     }
     must(store->keyed ? put_keyed(queue, in, count, store->count, &seq, &error)
                       : put_all(queue, in, count, &seq, &error),
@@ -129,14 +129,14 @@ static void put_with(struct store *store, struct mpq_queue *queue, uint32_t coun
 
 static void put(struct store *store, struct mpq_queue *queue, uint32_t count, uint32_t length)
 {
-    put_with(store, queue, count, length, NULL);
+    put_with(store, queue, count, length, nullptr);
 }
 
 static void put_delayed(struct store *store, struct mpq_queue *queue)
 {
     const uint16_t head[2] = {MPQ_EXT_NOT_BEFORE, 8};
     const uint64_t due = queue->io->wall_ns(queue->io) + HOUR_NS;
-    uint8_t ext[16] = {0};
+    uint8_t ext[16] = {};
     memcpy(ext, head, sizeof head);
     memcpy(ext + sizeof head, &due, sizeof due);
     put_with(store, queue, 1, 20, ext);
@@ -148,7 +148,7 @@ static void put_gap(struct store *store, enum side side, struct mpq_queue *queue
     struct mpq_error error;
     uint64_t seq;
     int fd = memfd_create("empty", MFD_CLOEXEC);
-    void *nothing = mmap(NULL, 4096, PROT_READ, MAP_SHARED, fd, 0);
+    void *nothing = mmap(nullptr, 4096, PROT_READ, MAP_SHARED, fd, 0);
     if (fd < 0 || nothing == MAP_FAILED)
         exit(2);
     struct mpq_item_in in = {.body = nothing, .length = 100};

@@ -5,7 +5,6 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <ftw.h>
-#include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -51,7 +50,7 @@ void copied_table(struct mpq_io *io)
 {
     io->stat = copied_stat;
     io->fstat = copied_fstat;
-    io->ctime_ns = NULL;
+    io->ctime_ns = nullptr;
 }
 
 static int remove_entry(const char *path, const struct stat *info, int kind, struct FTW *where)
@@ -115,7 +114,7 @@ static void forget(struct watched *file)
 
 static struct watched *watch(int directory, const char *name, const struct stat *info)
 {
-    struct watched *spare = NULL;
+    struct watched *spare = nullptr;
     for (int i = 0; i < FILES; i++) {
         struct watched *file = &watched[i];
         if (file->bytes != 0 && file->inode == info->st_ino) {
@@ -127,14 +126,14 @@ static struct watched *watch(int directory, const char *name, const struct stat 
             spare = file;
     }
     const int fd = openat(directory, name, O_RDONLY | O_CLOEXEC);
-    if (spare == NULL || fd < 0)
+    if (spare == nullptr || fd < 0)
         die(name);
     spare->inode = info->st_ino;
     spare->bytes = (size_t)info->st_size;
-    spare->live = mmap(NULL, spare->bytes, PROT_READ, MAP_SHARED | MAP_POPULATE, fd, 0);
+    spare->live = mmap(nullptr, spare->bytes, PROT_READ, MAP_SHARED | MAP_POPULATE, fd, 0);
     spare->known = calloc(1, spare->bytes);
     spare->pages = calloc(spare->bytes / UNIT + 1, sizeof *spare->pages);
-    if (spare->live == MAP_FAILED || spare->known == NULL || spare->pages == NULL)
+    if (spare->live == MAP_FAILED || spare->known == nullptr || spare->pages == nullptr)
         die(name);
     close(fd);
     return spare;
@@ -161,9 +160,9 @@ static uint64_t names_sum(int fd, uint64_t seed)
 {
     uint64_t sum = 0; /* A sum does not depend on the listing order. */
     DIR *directory = fdopendir(fd);
-    if (directory == NULL)
+    if (directory == nullptr)
         die("fdopendir");
-    for (struct dirent *entry; (entry = readdir(directory)) != NULL;) {
+    for (struct dirent *entry; (entry = readdir(directory)) != nullptr;) {
         struct stat info;
         uint64_t inside = 0;
         if (strcmp(entry->d_name, ".") == 0 || strcmp(entry->d_name, "..") == 0)
@@ -202,11 +201,11 @@ static void copy_directory(const char *from, const char *to, int level)
     copied_remove(to);
     metas[level].copy = 0;
     DIR *directory = opendir(from);
-    if (directory == NULL && errno == ENOENT)
+    if (directory == nullptr && errno == ENOENT)
         return; /* The child has not created the directory yet. */
-    if (directory == NULL || mkdir(to, 0700) != 0)
+    if (directory == nullptr || mkdir(to, 0700) != 0)
         die(to);
-    for (struct dirent *entry; (entry = readdir(directory)) != NULL;) {
+    for (struct dirent *entry; (entry = readdir(directory)) != nullptr;) {
         if (strcmp(entry->d_name, ".") == 0 || strcmp(entry->d_name, "..") == 0)
             continue;
         snprintf(path, sizeof path, "%s/%s", from, entry->d_name);

@@ -52,8 +52,8 @@ static bool trip(mpq_io *io, enum kind kind, const struct memory_file *file)
     if (f->calls < f->at || (f->calls > f->at && !f->always))
         return false;
     f->fired++;
-    f->hit_temporary |= file != NULL && (strncmp(file->name, "preparing-", 10) == 0 ||
-                                         strncmp(file->name, "making-", 7) == 0);
+    f->hit_temporary |= file != nullptr && (strncmp(file->name, "preparing-", 10) == 0 ||
+                                            strncmp(file->name, "making-", 7) == 0);
     errno = f->error;
     return true;
 }
@@ -67,7 +67,7 @@ static const struct memory_file *file_of(mpq_io *io, int fd)
 #define PASS(type, name, parameters, arguments, failure)                                           \
     static type faulty_##name parameters                                                           \
     {                                                                                              \
-        if (trip(io, KIND_##name, NULL))                                                           \
+        if (trip(io, KIND_##name, nullptr))                                                        \
             return failure;                                                                        \
         return UNDER(io)->name arguments;                                                          \
     }
@@ -90,16 +90,16 @@ PASS(int, allocate, (mpq_io * io, int fd, uint64_t bytes), (UNDER(io), fd, bytes
 PASS(ssize_t, pread, (mpq_io * io, int fd, void *data, size_t bytes, uint64_t at),
      (UNDER(io), fd, data, bytes, at), -1)
 PASS(void *, map, (mpq_io * io, int fd, size_t bytes, bool writable),
-     (UNDER(io), fd, bytes, writable), NULL)
+     (UNDER(io), fd, bytes, writable), nullptr)
 PASS(int, lock, (mpq_io * io, int fd, short type, uint64_t at, uint64_t bytes),
      (UNDER(io), fd, type, at, bytes), -1)
 PASS(int, locked, (mpq_io * io, int fd, uint64_t at), (UNDER(io), fd, at), -1)
-PASS(void *, sem_open, (mpq_io * io, const char *name), (UNDER(io), name), NULL)
+PASS(void *, sem_open, (mpq_io * io, const char *name), (UNDER(io), name), nullptr)
 PASS(int, sem_wait, (mpq_io * io, void *sem, uint64_t ns), (UNDER(io), sem, ns), -1)
 PASS(int, sem_post, (mpq_io * io, void *sem), (UNDER(io), sem), -1)
 PASS(int, random, (mpq_io * io, void *data, size_t bytes), (UNDER(io), data, bytes), -1)
 PASS(int, boot_id, (mpq_io * io, char out[40]), (UNDER(io), out), -1)
-PASS(void *, alloc, (mpq_io * io, size_t bytes), (UNDER(io), bytes), NULL)
+PASS(void *, alloc, (mpq_io * io, size_t bytes), (UNDER(io), bytes), nullptr)
 
 /* A failing write stores half of the data, unless the error is EINTR. */
 static ssize_t faulty_pwrite(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t at)
@@ -126,10 +126,10 @@ static int faulty_sync(mpq_io *io, int fd)
 static int faulty_msync(mpq_io *io, void *address, size_t bytes)
 {
     const struct memory *world = &self(io)->world;
-    const struct memory_file *file = NULL;
+    const struct memory_file *file = nullptr;
     for (int i = 0; i < MEMORY_SLOTS; i++) {
         const uint8_t *base = world->maps[i].address;
-        if (base != NULL && (uint8_t *)address >= base &&
+        if (base != nullptr && (uint8_t *)address >= base &&
             (uint8_t *)address < base + world->maps[i].file->capacity)
             file = world->maps[i].file;
     }

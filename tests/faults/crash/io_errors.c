@@ -45,11 +45,11 @@ static uint64_t violations;
 void failed(const char *what, const char *detail, uint64_t a, uint64_t b)
 {
     fprintf(stderr, "FAILED at %s: %s%s%s (%llu, %llu)\n",
-            current != NULL ? current->step : "the end", what, detail[0] != '\0' ? ": " : "",
+            current != nullptr ? current->step : "the end", what, detail[0] != '\0' ? ": " : "",
             detail, (unsigned long long)a, (unsigned long long)b);
     workers_print_replay();
     violations++;
-    if (keep_going && current != NULL)
+    if (keep_going && current != nullptr)
         longjmp(next_one, 1);
     exit(1);
 }
@@ -76,7 +76,8 @@ static bool documented(const struct faulty *f, mpq_status status)
 
 bool is_poisoned(const struct mpq_queue *queue)
 {
-    return queue != NULL && queue->control != NULL && mpq_load(queue->control->poison_errno) != 0;
+    return queue != nullptr && queue->control != nullptr &&
+           mpq_load(queue->control->poison_errno) != 0;
 }
 
 /* Returns whether the poison is recorded in the meta file `name` or in shared memory. */
@@ -84,7 +85,7 @@ static bool is_latched(const struct run *run, const char *name)
 {
     struct memory *world = &run->f->world;
     const struct memory_file *meta = memory_find(world, name);
-    for (uint64_t i = 0; meta != NULL && (i + 1) * MPQ_PAGE <= meta->bytes; i++) {
+    for (uint64_t i = 0; meta != nullptr && (i + 1) * MPQ_PAGE <= meta->bytes; i++) {
         const struct mpq_meta_slot *slot = (const void *)(meta->data + i * MPQ_PAGE);
         if (slot->poison_errno != 0)
             return true;
@@ -96,7 +97,7 @@ static bool is_latched(const struct run *run, const char *name)
 static bool dead_control_is_poisoned(const struct run *run)
 {
     const struct memory_file *file = memory_find(&run->f->world, "dead/control");
-    return file != NULL &&
+    return file != nullptr &&
            mpq_load(((const struct mpq_control *)(const void *)file->data)->poison_errno) != 0;
 }
 
@@ -175,7 +176,7 @@ static const struct step life[] = {
     {"reopen", open_a},
     {"put", put_a},
     {"close", close_a},
-    {NULL, NULL},
+    {nullptr, nullptr},
 };
 
 static const struct step dead_letters[] = {
@@ -186,7 +187,7 @@ static const struct step dead_letters[] = {
     {"dead-letter", dead_letter}, {"close consumer", close_consumer},
     {"close", close_a},           {"reboot", reboot},
     {"rebuild", open_a},          {"redrive", redrive_all},
-    {"close", close_a},           {NULL, NULL},
+    {"close", close_a},           {nullptr, nullptr},
 };
 
 static const struct step held[] = {
@@ -224,7 +225,7 @@ static const struct step held[] = {
     {"rebuild", open_a},
     {"close", close_a},
     {"repair", repair},
-    {NULL, NULL},
+    {nullptr, nullptr},
 };
 
 static const struct step *const scripts[] = {life, dead_letters, held};
@@ -322,7 +323,7 @@ static void must(mpq_status status, const struct mpq_error *error, const char *w
 static void check_poisoned(struct run *run)
 {
     struct mpq_error error;
-    struct mpq_queue *newcomer = NULL;
+    struct mpq_queue *newcomer = nullptr;
     struct mpq_item_in in = {.body = "poisoned", .length = 8};
     uint64_t seq, ticket;
     must(attach(run, &newcomer, &error), &error, "opening a poisoned queue that has a live member");
@@ -332,7 +333,7 @@ static void check_poisoned(struct run *run)
     if (mpq_flush(newcomer, &no_timeout, &error) != MPQ_POISONED)
         failed("a flush did not report the poison", "", 0, 0);
     must(close_handle(&newcomer, &error), &error, "close");
-    if (run->consumer == NULL)
+    if (run->consumer == nullptr)
         return;
     status = mpq_consumer_sync(run->consumer, &error);
     if (status != MPQ_POISONED && status != MPQ_OK)
@@ -425,7 +426,7 @@ static bool run_case(unsigned script, uint32_t policy, enum kind kind, int error
 {
     struct faulty *f = calloc(1, sizeof *f);
     struct run *run = calloc(1, sizeof *run);
-    if (f == NULL || run == NULL)
+    if (f == nullptr || run == nullptr)
         exit(2);
     faulty_start(f);
     f->kind = kind;
@@ -441,14 +442,14 @@ static bool run_case(unsigned script, uint32_t policy, enum kind kind, int error
     alarm(120);
     if (setjmp(next_one) != 0)
         return true;
-    for (const struct step *step = scripts[script]; step->name != NULL && !run->over; step++)
+    for (const struct step *step = scripts[script]; step->name != nullptr && !run->over; step++)
         perform(run, step);
     const bool triggered = f->fired != 0;
     check_recovery(run);
     memory_end(&f->world);
     free(f);
     free(run);
-    current = NULL;
+    current = nullptr;
     return triggered;
 }
 
@@ -478,7 +479,7 @@ static uint64_t all_of(unsigned script, uint32_t policy, unsigned worker, uint64
     for (int kind = 0; kind < KIND_COUNT; kind++)
         for (int i = 0; faulty_errnos[kind][i] != 0; i++)
             for (int always = 0; always < 2; always++) {
-                if ((only != NULL && strcmp(only, faulty_names[kind]) != 0) ||
+                if ((only != nullptr && strcmp(only, faulty_names[kind]) != 0) ||
                     job++ % WORKERS != worker)
                     continue;
                 /* The core retries on EINTR, so a permanent EINTR would loop forever. */
@@ -508,7 +509,7 @@ static int replay(char **argv)
     if (kind == KIND_COUNT || script >= SCRIPTS)
         return 2;
     bool triggered = run_case(script, (uint32_t)atoi(argv[1]), (enum kind)kind, atoi(argv[3]),
-                              strtoull(argv[4], NULL, 10), strcmp(argv[5], "always") == 0);
+                              strtoull(argv[4], nullptr, 10), strcmp(argv[5], "always") == 0);
     printf("io_errors: the fault was %s, 0 violations\n",
            triggered ? "triggered" : "not triggered");
     return 0;
@@ -532,7 +533,7 @@ int main(int argc, char **argv)
     all = argc > 1 && strcmp(argv[1], "all") == 0;
     quick = argc > 1 && strcmp(argv[1], "quick") == 0;
     sample = quick || (argc > 1 && strcmp(argv[1], "sample") == 0);
-    only = argc > 1 && !all && !sample && strcmp(argv[1], "group") != 0 ? argv[1] : NULL;
+    only = argc > 1 && !all && !sample && strcmp(argv[1], "group") != 0 ? argv[1] : nullptr;
     struct counters total;
     const int rc = workers_run(work, &total);
     workers_report_short_run(total.sum[0], 3000, "runs");

@@ -31,7 +31,7 @@ struct run {
     uint64_t due; /* of the next put, in ns since 1970, or 0 */
 };
 
-static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
+static const struct mpq_call no_timeout = {UINT64_MAX, nullptr, nullptr};
 
 /* io_errors.c */
 void failed(const char *what, const char *detail, uint64_t a, uint64_t b);

@@ -51,12 +51,12 @@ mpq_status redrive_all(struct run *run, struct mpq_error *error)
     struct mpq_queue *dead;
     struct mpq_consumer *consumer;
     struct mpq_error closing; /* Ignored: lost acks only duplicate dead letters. */
-    if (memory_find(&run->f->world, "dead/meta") == NULL)
+    if (memory_find(&run->f->world, "dead/meta") == nullptr)
         return MPQ_OK;
     mpq_status status = mpq_open(&args, &no_timeout, &dead, error);
     if (status != MPQ_OK)
         return status;
-    mpq_semaphore_open(dead, NULL);
+    mpq_semaphore_open(dead, nullptr);
     status = mpq_consumer_open(dead, &no_timeout, &consumer, error);
     if (status == MPQ_OK) {
         status = send_all(run, consumer, error);

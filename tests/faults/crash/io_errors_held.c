@@ -84,7 +84,7 @@ mpq_status ack_ready(struct run *run, struct mpq_error *error)
 /* A compaction does not report its failure, because the consumer retries it later. */
 mpq_status compact(struct run *run, struct mpq_error *error)
 {
-    static const struct mpq_call no_wait = {0, NULL, NULL};
+    static const struct mpq_call no_wait = {0, nullptr, nullptr};
     const mpq_status status = mpq_reserve_wait(run->consumer, &no_wait, error);
     if (run->f->fired == 0 && mpq_load(run->a->control->moved_items) == 0)
         failed("nothing was compacted", "", status, 0);

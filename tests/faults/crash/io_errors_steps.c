@@ -40,7 +40,7 @@ static mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uin
                             uint32_t first, uint64_t *ticket, struct mpq_error *error)
 {
     struct mpq_dedup_batch keyed;
-    uint16_t exts[4][4] = {0}; /* type, length, id */
+    uint16_t exts[4][4] = {}; /* type, length, id */
     for (uint32_t i = 0; i < count; i++) {
         exts[i][0] = MPQ_EXT_KEY;
         exts[i][1] = 2;
@@ -173,7 +173,7 @@ mpq_status flush(struct run *run, struct mpq_error *error)
     const uint64_t fired = run->f->fired;
     mpq_status status = mpq_flush(run->a, &no_timeout, error);
     check_reported(run, status, fired);
-    if (status == MPQ_OK && run->consumer != NULL)
+    if (status == MPQ_OK && run->consumer != nullptr)
         all_kept(run);
     return status;
 }
@@ -324,7 +324,7 @@ mpq_status add_key(struct run *run, struct mpq_error *error)
         return status;
     const struct mpq_encryption_key *newest =
         info.encryption_key_count != 0 ? &info.encryption_keys[info.encryption_key_count - 1]
-                                       : NULL;
+                                       : nullptr;
     const struct mpq_encryption_key key = {.id = info.encryption_key_count + 1};
     return mpq_encryption_key_add(run->a, newest, &key, info.dedup_mask, &no_timeout, error);
 }
@@ -339,11 +339,11 @@ static void drop_items(struct run *run)
 mpq_status close_consumer(struct run *run, struct mpq_error *error)
 {
     drop_items(run);
-    if (run->consumer == NULL)
+    if (run->consumer == nullptr)
         return MPQ_OK;
     mpq_status status = mpq_consumer_close(run->consumer, error);
     mpq_consumer_free(run->consumer);
-    run->consumer = NULL;
+    run->consumer = nullptr;
     if (status == MPQ_OK && !is_poisoned(run->a))
         all_kept(run);
     return status;
@@ -351,11 +351,11 @@ mpq_status close_consumer(struct run *run, struct mpq_error *error)
 
 mpq_status close_handle(struct mpq_queue **queue, struct mpq_error *error)
 {
-    if (*queue == NULL)
+    if (*queue == nullptr)
         return MPQ_OK;
     mpq_status status = mpq_close(*queue, &no_timeout, error);
     mpq_free(*queue);
-    *queue = NULL;
+    *queue = nullptr;
     return status;
 }
 

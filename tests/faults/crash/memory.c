@@ -23,7 +23,7 @@ void (*memory_on_fatal)(const char *what);
 
 static void die(const char *what)
 {
-    if (memory_on_fatal != NULL)
+    if (memory_on_fatal != nullptr)
         memory_on_fatal(what);
     fprintf(stderr, "in-memory filesystem: %s\n", what);
     abort();
@@ -59,15 +59,15 @@ static uint8_t *block_new(uint64_t bytes, uint64_t *capacity)
     *capacity = (bytes + PAGE - 1) & ~(uint64_t)(PAGE - 1);
     if (*capacity == 0)
         *capacity = PAGE;
-    uint8_t *data = NULL;
-    for (int i = 0; data == NULL && i < SPARES; i++)
-        if (spares[i].data != NULL && spares[i].capacity == *capacity) {
+    uint8_t *data = nullptr;
+    for (int i = 0; data == nullptr && i < SPARES; i++)
+        if (spares[i].data != nullptr && spares[i].capacity == *capacity) {
             data = spares[i].data;
-            spares[i].data = NULL;
+            spares[i].data = nullptr;
         }
-    if (data == NULL)
+    if (data == nullptr)
         data = aligned_alloc(PAGE, *capacity);
-    if (data == NULL)
+    if (data == nullptr)
         die("out of memory");
     memset(data, 0, *capacity);
     return data;
@@ -76,7 +76,7 @@ static uint8_t *block_new(uint64_t bytes, uint64_t *capacity)
 static void block_free(uint8_t *data, uint64_t capacity)
 {
     for (int i = 0; capacity >= SPARE_BYTES && i < SPARES; i++)
-        if (spares[i].data == NULL) {
+        if (spares[i].data == nullptr) {
             spares[i].data = data;
             spares[i].capacity = capacity;
             return;
@@ -89,7 +89,7 @@ static void block_free(uint8_t *data, uint64_t capacity)
 static struct memory_file *file_new(struct memory *w)
 {
     for (int i = 0; i < MEMORY_FILES; i++)
-        if (!w->files[i].used && w->files[i].base == NULL) {
+        if (!w->files[i].used && w->files[i].base == nullptr) {
             struct memory_file *file = &w->files[i];
             memset(file, 0, sizeof *file);
             file->used = true;
@@ -98,16 +98,16 @@ static struct memory_file *file_new(struct memory *w)
             return file;
         }
     die("too many files");
-    return NULL;
+    return nullptr;
 }
 
 static void file_gone(struct memory_file *file)
 {
     if (!file->used || file->holds != 0 || file->links != 0)
         return;
-    if (file->data != NULL)
+    if (file->data != nullptr)
         block_free(file->data, file->capacity);
-    file->data = NULL;
+    file->data = nullptr;
     file->bytes = file->capacity = 0;
     file->used = false;
     file->dirty = true;
@@ -116,7 +116,7 @@ static void file_gone(struct memory_file *file)
 static bool mapped(const struct memory *w, const struct memory_file *file)
 {
     for (int i = 0; i < MEMORY_SLOTS; i++)
-        if (w->maps[i].address != NULL && w->maps[i].file == file)
+        if (w->maps[i].address != nullptr && w->maps[i].file == file)
             return true;
     return false;
 }
@@ -129,7 +129,7 @@ void memory_resize(struct memory *w, struct memory_file *file, uint64_t bytes)
         if (mapped(w, file))
             die("a mapped file cannot grow");
         uint8_t *data = block_new(bytes, &capacity);
-        if (file->data != NULL) {
+        if (file->data != nullptr) {
             memcpy(data, file->data, file->bytes);
             block_free(file->data, file->capacity);
         }
@@ -152,13 +152,13 @@ struct memory_file *memory_find(struct memory *w, const char *name)
     for (int i = 0; i < MEMORY_FILES; i++)
         if (w->files[i].used && w->files[i].links != 0 && strcmp(w->files[i].name, name) == 0)
             return &w->files[i];
-    return NULL;
+    return nullptr;
 }
 
 void memory_drop(struct memory *w, const char *name)
 {
     struct memory_file *file = memory_find(w, name);
-    if (file == NULL)
+    if (file == nullptr)
         return;
     file->links = 0;
     file->dirty = true;
@@ -188,7 +188,7 @@ static const char *full(struct memory *w, int dirfd, const char *name, char out[
     const char *prefix = "";
     if (name[0] == '/') {
         if (strncmp(name, MEMORY_ROOT, root) != 0 || (name[root] != '/' && name[root] != '\0'))
-            return NULL;
+            return nullptr;
         name += root + (name[root] == '/');
     } else if (dirfd >= 0 && dirfd < MEMORY_SLOTS) {
         prefix = prefixes[w->fds[dirfd].directory];
@@ -210,7 +210,7 @@ static enum memory_directory directory_of(const char *path, size_t length)
 static enum memory_directory parent_of(const char *path)
 {
     const char *slash = strrchr(path, '/');
-    return directory_of(path, slash == NULL ? 0 : (size_t)(slash - path));
+    return directory_of(path, slash == nullptr ? 0 : (size_t)(slash - path));
 }
 
 static bool directory_exists(const struct memory *w, enum memory_directory directory)
@@ -222,7 +222,7 @@ static bool directory_exists(const struct memory *w, enum memory_directory direc
 static bool is_child_of(const char *path, enum memory_directory directory)
 {
     const size_t length = strlen(prefixes[directory]);
-    return strncmp(path, prefixes[directory], length) == 0 && strchr(path + length, '/') == NULL;
+    return strncmp(path, prefixes[directory], length) == 0 && strchr(path + length, '/') == nullptr;
 }
 
 static int fd_new(struct memory *w, struct memory_file *file, enum memory_directory directory)
@@ -232,7 +232,7 @@ static int fd_new(struct memory *w, struct memory_file *file, enum memory_direct
             w->fds[i].file = file;
             w->fds[i].description = ++w->descriptions;
             w->fds[i].directory = directory;
-            if (file != NULL)
+            if (file != nullptr)
                 file->holds++;
             return i;
         }
@@ -245,14 +245,14 @@ static int memory_open(mpq_io *io, int dirfd, const char *name, int flags, mode_
     char path[MEMORY_NAME];
     (void)mode;
     if (strcmp(name, "..") == 0)
-        return fd_new(w, NULL, above[w->fds[dirfd].directory]);
-    if (full(w, dirfd, name, path) == NULL)
+        return fd_new(w, nullptr, above[w->fds[dirfd].directory]);
+    if (full(w, dirfd, name, path) == nullptr)
         return fail(ENOENT);
     struct memory_file *file = memory_find(w, path);
-    if (file == NULL) {
+    if (file == nullptr) {
         const enum memory_directory directory = directory_of(path, strlen(path));
         if (directory_exists(w, directory))
-            return fd_new(w, NULL, directory);
+            return fd_new(w, nullptr, directory);
         if ((flags & O_CREAT) == 0 || !directory_exists(w, parent_of(path)))
             return fail(ENOENT);
         file = file_new(w);
@@ -269,7 +269,7 @@ static void description_end(struct memory *w, uint64_t description)
 {
     for (int i = 0; i < MEMORY_SLOTS; i++)
         if (w->fds[i].description == description ||
-            (w->maps[i].address != NULL && w->maps[i].description == description))
+            (w->maps[i].address != nullptr && w->maps[i].description == description))
             return;
     for (int i = 0; i < MEMORY_SLOTS; i++)
         if (w->locks[i].owner == description)
@@ -284,8 +284,8 @@ static int memory_close(mpq_io *io, int fd)
     uint64_t description = w->fds[fd].description;
     struct memory_file *file = w->fds[fd].file;
     w->fds[fd].description = 0;
-    w->fds[fd].file = NULL;
-    if (file != NULL) {
+    w->fds[fd].file = nullptr;
+    if (file != nullptr) {
         file->holds--;
         file_gone(file);
     }
@@ -298,12 +298,12 @@ static int memory_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
     struct memory *w = self(io);
     char path[MEMORY_NAME];
     (void)mode;
-    if (full(w, dirfd, name, path) == NULL)
+    if (full(w, dirfd, name, path) == nullptr)
         return fail(ENOENT);
     const enum memory_directory directory = directory_of(path, strlen(path));
     if (directory == MEMORY_DIRECTORIES)
         die("mkdir of an unexpected directory");
-    if (directory_exists(w, directory) || memory_find(w, path) != NULL)
+    if (directory_exists(w, directory) || memory_find(w, path) != nullptr)
         return fail(EEXIST);
     if (directory != MEMORY_TOP && !directory_exists(w, parent_of(path)))
         return fail(ENOENT);
@@ -315,7 +315,7 @@ static int memory_rmdir(mpq_io *io, int dirfd, const char *name)
 {
     struct memory *w = self(io);
     char path[MEMORY_NAME];
-    if (full(w, dirfd, name, path) == NULL)
+    if (full(w, dirfd, name, path) == nullptr)
         return fail(ENOENT);
     const enum memory_directory directory = directory_of(path, strlen(path));
     if (!directory_exists(w, directory))
@@ -335,7 +335,7 @@ static int memory_rename(mpq_io *io, int dirfd, const char *from, const char *to
     struct memory *w = self(io);
     char a[MEMORY_NAME], b[MEMORY_NAME];
     struct memory_file *file = memory_find(w, full(w, dirfd, from, a));
-    if (file == NULL || !directory_exists(w, parent_of(full(w, dirfd, to, b))))
+    if (file == nullptr || !directory_exists(w, parent_of(full(w, dirfd, to, b))))
         return fail(ENOENT);
     memory_drop(w, b);
     link_name(file, b);
@@ -348,7 +348,7 @@ static int memory_link(mpq_io *io, int dirfd, const char *from, const char *to)
 {
     struct memory *w = self(io);
     char path[MEMORY_NAME];
-    if (memory_find(w, full(w, dirfd, to, path)) != NULL)
+    if (memory_find(w, full(w, dirfd, to, path)) != nullptr)
         return fail(EEXIST);
     return memory_rename(io, dirfd, from, to);
 }
@@ -357,7 +357,7 @@ static int memory_unlink(mpq_io *io, int dirfd, const char *name)
 {
     struct memory *w = self(io);
     char path[MEMORY_NAME];
-    if (memory_find(w, full(w, dirfd, name, path)) == NULL)
+    if (memory_find(w, full(w, dirfd, name, path)) == nullptr)
         return fail(ENOENT);
     memory_drop(w, path);
     return 0;
@@ -391,10 +391,10 @@ static void describe(const struct memory *w, const struct memory_file *file,
 {
     memset(out, 0, sizeof *out);
     out->st_dev = 7;
-    out->st_ino = file == NULL ? (ino_t)directory + 1 : file->inode + MEMORY_DIRECTORIES;
-    out->st_mode = file == NULL ? S_IFDIR | 0700 : S_IFREG | 0600;
-    out->st_nlink = file == NULL ? w->directories[directory] * 2u : file->links;
-    if (file != NULL) {
+    out->st_ino = file == nullptr ? (ino_t)directory + 1 : file->inode + MEMORY_DIRECTORIES;
+    out->st_mode = file == nullptr ? S_IFDIR | 0700 : S_IFREG | 0600;
+    out->st_nlink = file == nullptr ? w->directories[directory] * 2u : file->links;
+    if (file != nullptr) {
         out->st_size = (off_t)file->bytes;
         out->st_blocks = (blkcnt_t)((file->bytes + 511) / 512);
     }
@@ -404,11 +404,11 @@ static int memory_stat(mpq_io *io, int dirfd, const char *name, struct stat *out
 {
     struct memory *w = self(io);
     char path[MEMORY_NAME];
-    if (full(w, dirfd, name, path) == NULL)
+    if (full(w, dirfd, name, path) == nullptr)
         return fail(ENOENT);
     const struct memory_file *file = memory_find(w, path);
     const enum memory_directory directory = directory_of(path, strlen(path));
-    if (file == NULL && !directory_exists(w, directory))
+    if (file == nullptr && !directory_exists(w, directory))
         return fail(ENOENT);
     describe(w, file, directory, out);
     return 0;
@@ -482,7 +482,7 @@ static int memory_msync(mpq_io *io, void *address, size_t bytes)
     struct memory *w = self(io);
     for (int i = 0; i < MEMORY_SLOTS; i++) {
         const uint8_t *base = w->maps[i].address;
-        if (base != NULL && (uint8_t *)address >= base &&
+        if (base != nullptr && (uint8_t *)address >= base &&
             (uint8_t *)address + bytes <= base + w->maps[i].file->capacity) {
             w->syncs++;
             return 0;
@@ -497,10 +497,10 @@ static void *memory_map(mpq_io *io, int fd, size_t bytes, bool writable)
     struct memory_file *file = w->fds[fd].file;
     if (bytes > file->capacity) {
         errno = EINVAL; /* Linux would map it and raise SIGBUS on access. */
-        return NULL;
+        return nullptr;
     }
     for (int i = 0; i < MEMORY_SLOTS; i++)
-        if (w->maps[i].address == NULL) {
+        if (w->maps[i].address == nullptr) {
             /* Read-only mappings only keep file locks alive and are never read. Each needs a unique
              * address so that unmap can identify it. */
             w->maps[i].address = writable ? (void *)file->data : (void *)&w->maps[i];
@@ -511,7 +511,7 @@ static void *memory_map(mpq_io *io, int fd, size_t bytes, bool writable)
             return w->maps[i].address;
         }
     errno = ENOMEM;
-    return NULL;
+    return nullptr;
 }
 
 static int memory_unmap(mpq_io *io, void *address, size_t bytes)
@@ -521,7 +521,7 @@ static int memory_unmap(mpq_io *io, void *address, size_t bytes)
         if (w->maps[i].address == address) {
             struct memory_file *file = w->maps[i].file;
             uint64_t description = w->maps[i].description;
-            w->maps[i].address = NULL;
+            w->maps[i].address = nullptr;
             description_end(w, description);
             file->holds--;
             file_gone(file);
@@ -665,7 +665,7 @@ static void *memory_alloc(mpq_io *io, size_t bytes)
 
 static void memory_free(mpq_io *io, void *memory)
 {
-    if (memory == NULL)
+    if (memory == nullptr)
         return;
     self(io)->blocks--;
     free(memory);
@@ -739,11 +739,11 @@ void memory_snapshot(struct memory *w)
     for (int i = 0; i < MEMORY_FILES; i++) {
         struct memory_file *file = &w->files[i];
         free(file->base);
-        file->base = NULL;
+        file->base = nullptr;
         if (!file->used || file->links == 0)
             continue;
         file->base = malloc(file->bytes + 1);
-        if (file->base == NULL)
+        if (file->base == nullptr)
             die("out of memory");
         memcpy(file->base, file->data, file->bytes);
         file->base_bytes = file->bytes;
@@ -760,7 +760,7 @@ void memory_restore(struct memory *w)
         struct memory_file *file = &w->files[i];
         if (file->holds != 0)
             die("restore with open files");
-        if (file->base == NULL) {
+        if (file->base == nullptr) {
             file->links = 0;
             file_gone(file);
         } else if (file->dirty) {
@@ -779,7 +779,7 @@ void memory_end(struct memory *w)
 {
     for (int i = 0; i < MEMORY_FILES; i++) {
         free(w->files[i].base);
-        if (w->files[i].data != NULL)
+        if (w->files[i].data != nullptr)
             free(w->files[i].data);
     }
     memset(w->files, 0, sizeof w->files);
@@ -790,7 +790,7 @@ uint64_t memory_leaks(const struct memory *w)
     uint64_t leaks = w->blocks;
     for (int i = 0; i < MEMORY_SLOTS; i++) {
         leaks += w->fds[i].description != 0;
-        leaks += w->maps[i].address != NULL;
+        leaks += w->maps[i].address != nullptr;
     }
     return leaks;
 }

@@ -42,7 +42,7 @@
 
 #define SEEDS_PER_CHILD 25
 
-static const struct mpq_call no_wait = {0, NULL, NULL};
+static const struct mpq_call no_wait = {0, nullptr, nullptr};
 static char base[200];
 static int verbose, images; /* images: crash states per seed */
 static uint64_t first_seed, seeds;
@@ -77,14 +77,14 @@ void fail(const struct run *run, int state, const char *what, uint64_t a, uint64
 static void empty(int fd)
 {
     DIR *directory = fdopendir(fd);
-    for (struct dirent *entry; directory != NULL && (entry = readdir(directory)) != NULL;)
+    for (struct dirent *entry; directory != nullptr && (entry = readdir(directory)) != nullptr;)
         if (entry->d_name[0] != '.' && unlinkat(fd, entry->d_name, 0) != 0) {
             int inner = openat(fd, entry->d_name, O_RDONLY | O_DIRECTORY);
             if (inner >= 0)
                 empty(inner);
             (void)unlinkat(fd, entry->d_name, AT_REMOVEDIR);
         }
-    if (directory != NULL)
+    if (directory != nullptr)
         closedir(directory);
 }
 
@@ -137,12 +137,12 @@ struct mpq_queue *attach(struct shadow *world, const struct mpq_options *options
                          mpq_status *status, struct mpq_error *error)
 {
     struct mpq_open_args args = {.path = world->root, .create = create, .io = &world->io};
-    struct mpq_queue *queue = NULL;
+    struct mpq_queue *queue = nullptr;
     args.options = *options;
     *status = mpq_open(&args, &no_timeout, &queue, error);
     if (*status == MPQ_OK)
-        mpq_semaphore_open(queue, NULL);
-    return *status == MPQ_OK ? queue : NULL;
+        mpq_semaphore_open(queue, nullptr);
+    return *status == MPQ_OK ? queue : nullptr;
 }
 
 static void begin(struct run *run)
@@ -151,7 +151,7 @@ static void begin(struct run *run)
     mpq_status status;
     for (int i = 0; i < 2; i++) {
         run->producers[i] = attach(run->world, &run->options, 1, &status, &error);
-        if (run->producers[i] == NULL)
+        if (run->producers[i] == nullptr)
             fail(run, -1, error.message, status, 0);
     }
 }
@@ -172,7 +172,7 @@ static mpq_status put_items(const struct run *run, struct mpq_queue *queue,
                             struct mpq_error *error)
 {
     struct mpq_dedup_batch keyed;
-    if (run->options.key_window == 0 && call == NULL)
+    if (run->options.key_window == 0 && call == nullptr)
         return mpq_put_batch_try(queue, items, count, seqs, ticket, error);
     if (run->options.key_window == 0)
         return mpq_put_batch(queue, items, count, call, seqs, ticket, error);
@@ -231,7 +231,7 @@ static void put_some(struct run *run, struct mpq_queue *queue, uint32_t count)
     struct mpq_error error;
     uint64_t seq, ticket, seqs[8];
     static uint8_t bodies[8][110000];
-    uint8_t exts[8][24] = {0};
+    uint8_t exts[8][24] = {};
     const uint64_t delay = consumer_delay(run);
     if (oracle->items + count > ITEMS_MAX)
         return;
@@ -255,7 +255,7 @@ static void put_some(struct run *run, struct mpq_queue *queue, uint32_t count)
         oracle->batch_first[first + i] = first;
         oracle->batch_count[first + i] = count;
     }
-    mpq_status status = put_items(run, queue, items, count, NULL, seqs, &ticket, &error);
+    mpq_status status = put_items(run, queue, items, count, nullptr, seqs, &ticket, &error);
     if (status == MPQ_AGAIN) {
         /* From here on, a crash may or may not preserve the items. */
         oracle->items = first + count;
@@ -324,7 +324,7 @@ static void play(struct run *run)
         struct mpq_queue *queue = run->producers[shadow_random(world) % 2];
         uint64_t choice = shadow_random(world) % 100;
         uint32_t items = run->oracle.items;
-        const bool no_consumer = run->consumer == NULL;
+        const bool no_consumer = run->consumer == nullptr;
         if (run->options.key_window != 0 && shadow_random(world) % 4 == 0)
             retry_some(run, queue);
         if (no_consumer && ((choice >= 55 && choice < 85) || (choice >= 90 && choice < 97)))
@@ -608,7 +608,7 @@ static void count_distinct(const struct run *run, uint64_t hash)
     for (size_t i = 0; i < count; i++)
         if (hashes[i] == hash)
             return;
-    if ((hashes = realloc(hashes, (count + 1) * sizeof *hashes)) == NULL)
+    if ((hashes = realloc(hashes, (count + 1) * sizeof *hashes)) == nullptr)
         exit(2);
     hashes[count++] = hash;
     counted.sum[DISTINCT] += hash != 0; /* all runs share the empty directory */
@@ -635,7 +635,7 @@ static void verify(struct run *run, int state, char path[256])
 {
     for (volatile int depth = 0;; depth = depth + 1) {
         struct shadow *after = calloc(1, sizeof *after);
-        if (after == NULL)
+        if (after == nullptr)
             exit(2);
         shadow_start(after, path, run->seed * 7919 + (uint64_t)state * 31 + (uint64_t)depth);
         /* Each boot has a later time, because quarantined files are named by it. */
@@ -652,7 +652,7 @@ static void verify(struct run *run, int state, char path[256])
             free(after);
             return;
         }
-        mpq_guard_top = NULL;
+        mpq_guard_top = nullptr;
         counted.sum[RECUTS]++;
         char name[32], next[256];
         snprintf(name, sizeof name, "again%d", depth);
@@ -671,7 +671,7 @@ static void run_seed(uint64_t seed)
     struct run *run = calloc(1, sizeof *run);
     struct shadow *world = calloc(1, sizeof *world);
     char path[256], image[256];
-    if (run == NULL || world == NULL)
+    if (run == nullptr || world == nullptr)
         exit(2);
     workers_replay("power %llu 1 %d v", (unsigned long long)seed, images);
     wipe("live", path);
@@ -696,7 +696,7 @@ static void run_seed(uint64_t seed)
     world->crash_at = 20 + shadow_random(world) % 900;
     if (setjmp(world->crash) == 0)
         play(run);
-    mpq_guard_top = NULL;
+    mpq_guard_top = nullptr;
     world->crash_at = 0;
     consumer_interrupted(run);
     counted.sum[SMALL_SEGMENTS] += world->limited_files;
@@ -751,7 +751,7 @@ static int run_seeds(uint64_t from, uint64_t to, struct counters *counters)
 static int work(unsigned worker, struct counters *counters)
 {
     const char *root = getenv("MPQ_CRASH_DIR");
-    snprintf(base, sizeof base, "%s/mpq-power-%d", root != NULL ? root : "/dev/shm", getpid());
+    snprintf(base, sizeof base, "%s/mpq-power-%d", root != nullptr ? root : "/dev/shm", getpid());
     if (mkdir(base, 0700) != 0)
         return 2;
     for (uint64_t seed = first_seed + worker * SEEDS_PER_CHILD; seed < first_seed + seeds;
@@ -774,8 +774,8 @@ int main(int argc, char **argv)
         fprintf(stderr, "usage: power FIRST_SEED RUNS STATES [v]\n");
         return 2;
     }
-    first_seed = strtoull(argv[1], NULL, 10);
-    seeds = strtoull(argv[2], NULL, 10);
+    first_seed = strtoull(argv[1], nullptr, 10);
+    seeds = strtoull(argv[2], nullptr, 10);
     images = atoi(argv[3]);
     verbose = argc > 4;
     struct counters total;

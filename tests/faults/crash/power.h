@@ -77,10 +77,9 @@ struct run {
     uint64_t dead_letters_random;
 };
 
-static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
+static const struct mpq_call no_timeout = {UINT64_MAX, nullptr, nullptr};
 
-__attribute__((noreturn)) void fail(const struct run *run, int state, const char *what, uint64_t a,
-                                    uint64_t b);
+[[noreturn]] void fail(const struct run *run, int state, const char *what, uint64_t a, uint64_t b);
 uint32_t id_of(const struct mpq_item *item);
 uint32_t length_of(uint64_t seed, uint32_t item);
 int body_matches(uint64_t seed, uint32_t item, const uint8_t *body, uint32_t length);

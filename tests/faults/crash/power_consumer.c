@@ -113,7 +113,7 @@ void consumer_open(struct run *run)
 {
     struct mpq_error error;
     mpq_status status = MPQ_OK;
-    if (run->home == NULL)
+    if (run->home == nullptr)
         run->home = attach(run->world, &run->options, 0, &status, &error);
     must(run, status, &error);
     must(run, mpq_consumer_open(run->home, &no_timeout, &run->consumer, &error), &error);
@@ -150,7 +150,7 @@ static void sync_acks(struct run *run)
 void consumer_perform(struct run *run, void (*operation)(struct run *run))
 {
     struct shadow *world = run->world;
-    const bool will_be_killed = run->has_kills && run->consumer != NULL && one_in(run, 16);
+    const bool will_be_killed = run->has_kills && run->consumer != nullptr && one_in(run, 16);
     world->process = 1;
     run->acked_marked = false;
     if (will_be_killed)
@@ -158,12 +158,12 @@ void consumer_perform(struct run *run, void (*operation)(struct run *run))
     if (setjmp(world->kill) == 0)
         operation(run);
     if (world->kill_at != 0) { /* If the operation has returned, the process dies after it. */
-        mpq_guard_top = NULL;
+        mpq_guard_top = nullptr;
         shadow_kill(world);
         consumer_interrupted(run);
         for (uint32_t id = 0; id < run->oracle.items; id++) /* It may have died in a reserve. */
             run->oracle.separable[id] |= ++run->oracle.attempts[id] >= 3;
-        run->home = NULL;
+        run->home = nullptr;
         run->kills++;
         consumer_open(run);
         const bool at_once = run->acked_marked && one_in(run, 2);
@@ -317,7 +317,7 @@ void consumer_consume(struct run *run)
         run->acked_marked |= run->has_slow_items && is_marked(run, &batch[i]);
         run->oracle.ack[batch[i].id] = ATTEMPTED;
     }
-    must(run, mpq_ack_many(run->consumer, seqs, tokens, acks, NULL, &error), &error);
+    must(run, mpq_ack_many(run->consumer, seqs, tokens, acks, nullptr, &error), &error);
     if (mpq_ack_needs_sync(run->consumer) || one_in(run, 6))
         sync_acks(run);
 }

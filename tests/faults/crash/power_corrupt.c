@@ -32,7 +32,7 @@ static bool is_intact(const struct run *run, const char *image, uint32_t id)
     struct {
         struct mpq_frame header;
         uint8_t data[4096]; /* items of batches are smaller */
-    } frame = {0};
+    } frame = {};
     const int fd = open_segment(run, image, id);
     if (fd < 0)
         return false;
@@ -85,9 +85,9 @@ static bool is_quarantined(const struct run *run, const char *path, uint32_t id)
     const uint32_t length = length_of(run->seed, id);
     char pattern[512];
     snprintf(pattern, sizeof pattern, "%.400s/corrupt/*", path);
-    glob_t files = {0};
+    glob_t files = {};
     bool found = false;
-    (void)glob(pattern, 0, NULL, &files);
+    (void)glob(pattern, 0, nullptr, &files);
     for (size_t i = 0; i < files.gl_pathc && !found; i++) {
         const int fd = open(files.gl_pathv[i], O_RDONLY);
         const ssize_t size = read(fd, data, sizeof data);

@@ -63,10 +63,10 @@ static struct mpq_queue *open_dead_letters(const struct run *run, struct shadow 
     mpq_options_default(&args.options);
     mpq_status status = mpq_open(&args, &no_timeout, &queue, &error);
     if (status == MPQ_NOT_A_QUEUE)
-        return NULL;
+        return nullptr;
     if (status != MPQ_OK)
         fail(run, state, error.message, status, 0);
-    mpq_semaphore_open(queue, NULL);
+    mpq_semaphore_open(queue, nullptr);
     return queue;
 }
 
@@ -82,7 +82,7 @@ static void close_dead_letters(const struct run *run, int state, struct mpq_queu
 static mpq_status redrive(struct run *run, struct mpq_consumer *consumer,
                           const struct mpq_item *item, uint32_t id, struct mpq_error *error)
 {
-    static const struct mpq_call no_wait = {0, NULL, NULL};
+    static const struct mpq_call no_wait = {0, nullptr, nullptr};
     uint32_t moved;
     run->oracle.put[id] = DURABLE;
     run->oracle.dead[id] = ATTEMPTED;
@@ -100,7 +100,7 @@ void dead_letters_drop(struct run *run)
     if (!run->has_dead_letters || roll(run) % 4 != 0)
         return;
     struct mpq_queue *queue = open_dead_letters(run, run->world, -1);
-    if (queue == NULL)
+    if (queue == nullptr)
         return;
     if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
         fail(run, -1, error.message, 0, 0);
@@ -219,12 +219,12 @@ void dead_letters_drain(const struct run *run, struct shadow *after, int state,
         return;
     const bool moved = move_one(run, state, queue, consumer);
     struct mpq_queue *dead = open_dead_letters(run, after, state);
-    if (dead != NULL) {
+    if (dead != nullptr) {
         read_dead_letters(run, state, dead, moved, dead_letters);
         const uint64_t recoveries = check_counters(run, state, dead);
         close_dead_letters(run, state, dead);
         dead = open_dead_letters(run, after, state);
-        if (dead == NULL || check_counters(run, state, dead) != recoveries)
+        if (dead == nullptr || check_counters(run, state, dead) != recoveries)
             fail(run, state, "the second open of the dead-letter queue found a different state", 0,
                  0);
         close_dead_letters(run, state, dead);

@@ -104,8 +104,8 @@ static void on_call(enum shadow_call call)
 }
 
 /* These steps make no system call, so the linker redirects them here (see Makefile). */
-__typeof__(mpq_claim_write) __real_mpq_claim_write, __wrap_mpq_claim_write;
-__typeof__(mpq_redirty) __real_mpq_redirty, __wrap_mpq_redirty;
+typeof(mpq_claim_write) __real_mpq_claim_write, __wrap_mpq_claim_write;
+typeof(mpq_redirty) __real_mpq_redirty, __wrap_mpq_redirty;
 
 void __wrap_mpq_claim_write(struct mpq_queue *queue, const struct mpq_item_in *batch,
                             uint32_t count, const struct mpq_claim *claim)
@@ -130,9 +130,9 @@ static void *run_task(void *argument)
     operation_begin();
     if (setjmp(task->abandon) == 0)
         task->operation();
-    task->operation = NULL;
+    task->operation = nullptr;
     sem_post(&scheduler_turn);
-    return NULL;
+    return nullptr;
 }
 
 /* Lets a process run until its operation ends or stops in on_call(). */
@@ -140,12 +140,12 @@ static void switch_to(unsigned actor)
 {
     process = actor;
     world.process = 1 + actor;
-    if (tasks[actor].operation == NULL)
+    if (tasks[actor].operation == nullptr)
         return;
     sem_post(&tasks[actor].turn);
     sem_wait(&scheduler_turn);
-    if (tasks[actor].operation == NULL)
-        pthread_join(tasks[actor].thread, NULL);
+    if (tasks[actor].operation == nullptr)
+        pthread_join(tasks[actor].thread, nullptr);
 }
 
 static void kill_process(unsigned victim)
@@ -163,7 +163,7 @@ static void resume(unsigned actor)
     switch_to(actor);
     if (calls_until_cut == 0)
         longjmp(world.crash, 1);
-    if (!tasks[actor].killed && (tasks[actor].operation != NULL || !chance(KILLS, 30)))
+    if (!tasks[actor].killed && (tasks[actor].operation != nullptr || !chance(KILLS, 30)))
         return;
     const bool all = below(2) == 0;
     TRACE(all ? "  all are killed\n" : "  killed\n");
@@ -180,7 +180,7 @@ static void finish_operations(void)
     for (bool busy = true; busy;) {
         busy = false;
         for (unsigned actor = 0; actor < PROCESSES; actor++)
-            if (tasks[actor].operation != NULL) {
+            if (tasks[actor].operation != nullptr) {
                 busy = true;
                 resume(actor);
             }
@@ -196,14 +196,14 @@ static void perform(unsigned actor, void (*operation)(void), const char *name, b
     struct task *task = &tasks[actor];
     if (alone)
         finish_operations();
-    if (task->operation == NULL) {
+    if (task->operation == nullptr) {
         TRACE("process %u: %s\n", actor, name);
         process = actor;
         *task = (struct task){.operation = operation, .calls_left = UINT64_MAX};
         if (chance(KILLS, kill_before == DIRECTORY_SYNC ? 2 : 4))
             task->calls_left = 1 + below(1 + below(!is_open() ? 40 : 12));
         if (sem_init(&task->turn, 0, 0) != 0 ||
-            pthread_create(&task->thread, NULL, run_task, task) != 0)
+            pthread_create(&task->thread, nullptr, run_task, task) != 0)
             fail("cannot start a thread", 0, 0);
     }
     if (task->suspended != 0)
@@ -333,8 +333,8 @@ static void run(void)
     PERFORM_ALONE(CONSUMER, audit);
 }
 
-static int remove_entry(const char *path, MPQ_UNUSED const struct stat *status, MPQ_UNUSED int type,
-                        MPQ_UNUSED struct FTW *walk)
+static int remove_entry(const char *path, [[maybe_unused]] const struct stat *status,
+                        [[maybe_unused]] int type, [[maybe_unused]] struct FTW *walk)
 {
     return remove(path);
 }
@@ -342,9 +342,9 @@ static int remove_entry(const char *path, MPQ_UNUSED const struct stat *status, 
 static int work(unsigned worker, struct counters *counters)
 {
     const char *root = getenv("MPQ_CRASH_DIR");
-    snprintf(base, sizeof base, "%s/mpq-reboots-%d", root != NULL ? root : "/dev/shm", getpid());
+    snprintf(base, sizeof base, "%s/mpq-reboots-%d", root != nullptr ? root : "/dev/shm", getpid());
     counted =
-        mmap(NULL, sizeof *counted, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+        mmap(nullptr, sizeof *counted, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     for (seed = first_seed + worker; seed < first_seed + seeds; seed += WORKERS) {
         workers_replay("reboots %llu 1 v", (unsigned long long)seed);
         if (counted == MAP_FAILED || mkdir(base, 0700) != 0)
@@ -374,8 +374,8 @@ int main(int argc, char **argv)
         fprintf(stderr, "usage: reboots FIRST_SEED RUNS [v]\n");
         return 2;
     }
-    first_seed = strtoull(argv[1], NULL, 10);
-    seeds = strtoull(argv[2], NULL, 10);
+    first_seed = strtoull(argv[1], nullptr, 10);
+    seeds = strtoull(argv[2], nullptr, 10);
     verbose = argc > 3;
     struct counters total;
     const int rc = workers_run(work, &total);

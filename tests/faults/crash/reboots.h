@@ -57,7 +57,7 @@ extern unsigned boot; /* the number of power cuts so far */
 extern unsigned process; /* the simulated process that is running */
 extern bool may_be_poisoned; /* A flush may have failed since all handles were last closed. */
 
-__attribute__((noreturn)) void fail(const char *what, uint64_t a, uint64_t b);
+[[noreturn]] void fail(const char *what, uint64_t a, uint64_t b);
 /* Returns a random number that is less than `limit`. */
 uint32_t below(uint32_t limit);
 /* Returns the simulated time. Unlike the clock, it never goes back. */

@@ -86,7 +86,7 @@ static void corrupt(enum feature kind, const char *root, const char *pattern,
     struct file file;
     glob_t found;
     snprintf(file.path, sizeof file.path, "%s/%s", root, pattern);
-    if (!chance(kind, 3) || glob(file.path, GLOB_BRACE, NULL, &found) != 0)
+    if (!chance(kind, 3) || glob(file.path, GLOB_BRACE, nullptr, &found) != 0)
         return;
     const uint32_t index = below((uint32_t)found.gl_pathc);
     file.later_files = (uint32_t)found.gl_pathc - index - 1;
@@ -94,7 +94,7 @@ static void corrupt(enum feature kind, const char *root, const char *pattern,
     globfree(&found);
     const int fd = open(file.path, O_RDWR);
     file.length = (uint32_t)lseek(fd, 0, SEEK_END);
-    file.bytes = mmap(NULL, file.length, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    file.bytes = mmap(nullptr, file.length, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     close(fd);
     if (file.bytes == MAP_FAILED) /* The file is empty. */
         return;

@@ -25,9 +25,9 @@ static bool fails(unsigned kind, const char *name, int error)
       (io, dir, name, flags, mode)) \
     X(int, list, -1, EMFILE, (mpq_io *io, int dir, int (*each)(void *, const char *), void *arg), \
       (io, dir, each, arg)) \
-    X(void *, map, NULL, ENOMEM, (mpq_io *io, int fd, size_t bytes, bool writable), \
+    X(void *, map, nullptr, ENOMEM, (mpq_io *io, int fd, size_t bytes, bool writable), \
       (io, fd, bytes, writable)) \
-    X(void *, alloc, NULL, ENOMEM, (mpq_io *io, size_t bytes), (io, bytes)) \
+    X(void *, alloc, nullptr, ENOMEM, (mpq_io *io, size_t bytes), (io, bytes)) \
     X(int, stat, -1, ENOMEM, (mpq_io *io, int dir, const char *name, struct stat *out), \
       (io, dir, name, out)) \
     X(int, fstat, -1, ENOMEM, (mpq_io *io, int fd, struct stat *out), (io, fd, out)) \

@@ -64,9 +64,10 @@ struct delivery {
     uint32_t id, attempts;
 };
 
-static const struct mpq_call no_wait = {0, NULL, NULL}, no_timeout = {UINT64_MAX, NULL, NULL};
-static _Thread_local struct mpq_error error;
-static _Thread_local uint64_t began_at; /* the value of `accepted` when the operation began */
+static const struct mpq_call no_wait = {0, nullptr, nullptr},
+                             no_timeout = {UINT64_MAX, nullptr, nullptr};
+static thread_local struct mpq_error error;
+static thread_local uint64_t began_at; /* the value of `accepted` when the operation began */
 static uint64_t put_count, accepted; /* items in attempted puts and in successful puts */
 static uint64_t max_seq;
 static struct mpq_options options;
@@ -90,7 +91,7 @@ bool was_created(void)
 
 bool is_open(void)
 {
-    return handles[process] != NULL;
+    return handles[process] != nullptr;
 }
 
 /* Returns how many items the corruption so far may have cost. */
@@ -174,14 +175,14 @@ void expose_items(const uint8_t *bytes, size_t length)
     static uint8_t body[BODY_MAX];
     for (uint32_t id = 0; id < item_count; id++)
         items[id].exposed |=
-            memmem(bytes, length, body, mpq_min64(make_body(id, body), 32)) != NULL;
+            memmem(bytes, length, body, mpq_min64(make_body(id, body), 32)) != nullptr;
 }
 
 /* ---- Opening and closing */
 
 static bool open_queue(void)
 {
-    if (handles[process] != NULL)
+    if (handles[process] != nullptr)
         return true;
     const struct mpq_open_args args = {
         .path = world.root, .create = !created, .options = options, .io = &world.io};
@@ -189,7 +190,7 @@ static bool open_queue(void)
     TRACE("  open\n");
     if (!ok(mpq_open(&args, &no_timeout, &queue, &error)))
         return false;
-    mpq_semaphore_open(queue, NULL);
+    mpq_semaphore_open(queue, nullptr);
     struct mpq_event_info info;
     if ((mpq_events_take(queue, &info) & MPQ_EVENT_END_UNKNOWN) != 0 && loss_limit() == 0)
         fail("the newest segment was reported as missing", 0, 0);
@@ -205,27 +206,27 @@ static bool open_queue(void)
 
 static bool open_consumer(void)
 {
-    return open_queue() && (consumer != NULL ||
+    return open_queue() && (consumer != nullptr ||
                             ok(mpq_consumer_open(handles[CONSUMER], &no_wait, &consumer, &error)));
 }
 
 void forget_handles(void)
 {
-    handles[process] = NULL;
+    handles[process] = nullptr;
     if (process == CONSUMER) {
-        consumer = NULL;
+        consumer = nullptr;
         slow_count = 0;
     }
 }
 
 void close_queue(void)
 {
-    if (process == CONSUMER && consumer != NULL) {
+    if (process == CONSUMER && consumer != nullptr) {
         if (ok(mpq_consumer_close(consumer, &error)) && !may_be_poisoned)
             settle_acks(DURABLE);
         mpq_consumer_free(consumer);
     }
-    if (handles[process] != NULL) {
+    if (handles[process] != nullptr) {
         (void)ok(mpq_close(handles[process], &no_timeout, &error));
         mpq_free(handles[process]);
     }
@@ -266,7 +267,7 @@ static mpq_status put_batch(const struct mpq_item_in *batch, uint32_t count, uin
 static bool put_items(uint32_t first, uint32_t count)
 {
     uint8_t bodies[BATCH_MAX][BODY_MAX];
-    uint8_t exts[BATCH_MAX][32] = {0};
+    uint8_t exts[BATCH_MAX][32] = {};
     struct mpq_item_in batch[BATCH_MAX];
     const bool is_new = first == item_count, delayed = chance(DELAYS, 8);
     if (first + count > ITEMS_MAX)
@@ -293,7 +294,7 @@ static bool put_items(uint32_t first, uint32_t count)
     const struct item before = items[first];
     const uint64_t used_seq = max_seq;
     const bool durable = mpq_visible_is_durable(handles[process]);
-    uint64_t seqs[BATCH_MAX] = {0};
+    uint64_t seqs[BATCH_MAX] = {};
     const mpq_status status = put_batch(batch, count, seqs);
     TRACE("  put item %u count %u seq %llu delayed %d\n", first, count, (unsigned long long)seqs[0],
           delayed);
@@ -566,7 +567,7 @@ static void consume_batch(void)
         while (count != 0)
             mpq_segment_release(batch[--count].segment);
     unfinished_reserves++;
-    status = mpq_reserve_many_into(consumer, NULL, batch, BATCH_MAX, 0, false, &count, &error);
+    status = mpq_reserve_many_into(consumer, nullptr, batch, BATCH_MAX, 0, false, &count, &error);
     unfinished_reserves--;
     if (status == MPQ_EMPTY || status == MPQ_AGAIN || !ok(status))
         return;
@@ -624,7 +625,7 @@ void redrive(void)
     const mpq_status status = mpq_open(&args, &no_timeout, &dead, &error);
     if (status == MPQ_NOT_A_QUEUE || !ok(status))
         return;
-    mpq_semaphore_open(dead, NULL);
+    mpq_semaphore_open(dead, nullptr);
     if (ok(mpq_flush(dead, &no_timeout, &error)) &&
         ok(mpq_consumer_open(dead, &no_wait, &reader, &error))) {
         while (reserve(reader, &item) &&
@@ -664,9 +665,9 @@ static void check_absent_items(const struct mpq_stats *stats)
 static size_t count_segment_files(void)
 {
     char pattern[300];
-    glob_t found = {0};
+    glob_t found = {};
     snprintf(pattern, sizeof pattern, "%s/{segment,making}-*", world.root);
-    const size_t count = glob(pattern, GLOB_BRACE, NULL, &found) == 0 ? found.gl_pathc : 0;
+    const size_t count = glob(pattern, GLOB_BRACE, nullptr, &found) == 0 ? found.gl_pathc : 0;
     globfree(&found);
     return count;
 }

@@ -39,13 +39,13 @@ static struct shadow_file *file_of(struct shadow *s, uint64_t inode)
     for (uint32_t i = s->file_count; i-- > 0;)
         if (s->files[i].inode == inode)
             return &s->files[i];
-    return NULL;
+    return nullptr;
 }
 
 static struct shadow_file *file_add(struct shadow *s, uint64_t inode, int fd)
 {
     struct shadow_file *file = file_of(s, inode);
-    if (file != NULL)
+    if (file != nullptr)
         return file;
     if (s->file_count == SHADOW_FILES)
         die("too many files");
@@ -65,7 +65,7 @@ static void file_grow(struct shadow_file *file, uint64_t bytes)
     if (bytes <= file->capacity)
         return;
     file->durable = realloc(file->durable, bytes);
-    if (file->durable == NULL)
+    if (file->durable == nullptr)
         die("realloc");
     memset(file->durable + file->capacity, 0, bytes - file->capacity);
     file->capacity = bytes;
@@ -81,7 +81,7 @@ static uint64_t size_of(int fd)
 
 static uint64_t page_hash(const struct shadow_file *file, uint64_t page)
 {
-    uint8_t data[4096] = {0};
+    uint8_t data[4096] = {};
     if (pread(file->keep, data, sizeof data, (off_t)(page * 4096)) < 0)
         die("pread");
     return mpq_xxh64(data, sizeof data, 0);
@@ -134,7 +134,7 @@ static void step(struct shadow *s, enum shadow_call call)
     s->calls++;
     if (s->writeback && s->file_count != 0 && shadow_random(s) % 4 == 0)
         write_back_some(s);
-    if (s->on_call != NULL)
+    if (s->on_call != nullptr)
         s->on_call(call);
     if (s->crash_at != 0 && s->calls >= s->crash_at)
         longjmp(s->crash, 1);
@@ -182,7 +182,7 @@ static void description_end(struct shadow *s, uint64_t description)
         if (s->fds[i].fd != 0 && s->fds[i].description == description)
             return;
     for (int i = 0; i < SHADOW_MAPS; i++)
-        if (s->maps[i].address != NULL && s->maps[i].description == description)
+        if (s->maps[i].address != nullptr && s->maps[i].description == description)
             return;
     for (int i = 0; i < SHADOW_LOCKS; i++)
         if (s->locks[i].owner == description)
@@ -255,11 +255,11 @@ static int shadow_advise(mpq_io *io, void *address, size_t bytes, int advice)
     struct shadow *s = self(io);
     for (int i = 0; advice == MADV_REMOVE && i < SHADOW_MAPS; i++) {
         const uint8_t *base = s->maps[i].address, *at = address;
-        if (base == NULL || at < base || at >= base + s->maps[i].bytes)
+        if (base == nullptr || at < base || at >= base + s->maps[i].bytes)
             continue;
         const struct shadow_file *file = file_of(s, s->maps[i].inode);
         struct stat now;
-        s->holes += file != NULL && fstat(file->keep, &now) == 0 && now.st_nlink != 0;
+        s->holes += file != nullptr && fstat(file->keep, &now) == 0 && now.st_nlink != 0;
         step(s, CHANGE);
     }
     return real->advise(real, address, bytes, advice);
@@ -311,7 +311,7 @@ static struct shadow_directory *directory_of(struct shadow *s, uint64_t inode)
     for (uint32_t i = 0; i < s->directory_count; i++)
         if (s->directories[i].inode == inode)
             return &s->directories[i];
-    return NULL;
+    return nullptr;
 }
 
 static const struct shadow_directory *names_durable(struct shadow *s, int dirfd)
@@ -320,7 +320,7 @@ static const struct shadow_directory *names_durable(struct shadow *s, int dirfd)
     if (fstat(dirfd, &now) != 0)
         die("fstat");
     struct shadow_directory *directory = directory_of(s, now.st_ino);
-    if (directory == NULL) {
+    if (directory == nullptr) {
         if (s->directory_count == SHADOW_DIRECTORIES)
             die("too many directories");
         directory = &s->directories[s->directory_count++];
@@ -379,13 +379,13 @@ static void *shadow_map(mpq_io *io, int fd, size_t bytes, bool writable)
     struct shadow *s = self(io);
     void *address = real->map(real, fd, bytes, writable);
     int slot = fd_slot(s, fd);
-    if (address == NULL || slot < 0)
+    if (address == nullptr || slot < 0)
         return address;
     for (int i = 0; i < SHADOW_MAPS; i++)
-        if (s->maps[i].address == NULL) {
+        if (s->maps[i].address == nullptr) {
             s->maps[i].address = address;
             const struct shadow_file *file = file_of(s, s->fds[slot].inode);
-            s->maps[i].errors_seen = file != NULL ? file->errors : 0;
+            s->maps[i].errors_seen = file != nullptr ? file->errors : 0;
             s->maps[i].bytes = bytes;
             s->maps[i].process = s->process;
             s->maps[i].inode = s->fds[slot].inode;
@@ -393,7 +393,7 @@ static void *shadow_map(mpq_io *io, int fd, size_t bytes, bool writable)
             return address;
         }
     die("too many maps");
-    return NULL;
+    return nullptr;
 }
 
 static int shadow_unmap(mpq_io *io, void *address, size_t bytes)
@@ -401,7 +401,7 @@ static int shadow_unmap(mpq_io *io, void *address, size_t bytes)
     struct shadow *s = self(io);
     for (int i = 0; i < SHADOW_MAPS; i++)
         if (s->maps[i].address == address) {
-            s->maps[i].address = NULL;
+            s->maps[i].address = nullptr;
             description_end(s, s->maps[i].description);
         }
     return munmap(address, bytes);
@@ -413,7 +413,7 @@ static int shadow_msync(mpq_io *io, void *address, size_t bytes)
     step(s, MAPPING_SYNC);
     for (int i = 0; i < SHADOW_MAPS; i++) {
         uint8_t *base = s->maps[i].address;
-        if (base == NULL || (uint8_t *)address < base ||
+        if (base == nullptr || (uint8_t *)address < base ||
             (uint8_t *)address >= base + s->maps[i].bytes)
             continue;
         if (s->crash_at == 0)
@@ -500,10 +500,10 @@ static void *shadow_alloc(mpq_io *io, size_t bytes)
 {
     struct shadow *s = self(io);
     struct block *block = calloc(1, sizeof *block + bytes);
-    if (block == NULL)
-        return NULL;
+    if (block == nullptr)
+        return nullptr;
     block->next = s->blocks;
-    if (block->next != NULL)
+    if (block->next != nullptr)
         block->next->before = block;
     s->blocks = block;
     return block + 1;
@@ -511,15 +511,15 @@ static void *shadow_alloc(mpq_io *io, size_t bytes)
 
 static void shadow_free(mpq_io *io, void *memory)
 {
-    if (memory == NULL)
+    if (memory == nullptr)
         return;
     struct shadow *s = self(io);
     struct block *block = (struct block *)memory - 1;
-    if (block->before != NULL)
+    if (block->before != nullptr)
         block->before->next = block->next;
     else
         s->blocks = block->next;
-    if (block->next != NULL)
+    if (block->next != nullptr)
         block->next->before = block->before;
     free(block);
 }
@@ -546,7 +546,7 @@ static uint64_t shadow_wall_ns(mpq_io *io)
 static void shadow_pause(mpq_io *io, uint64_t ns)
 {
     self(io)->clock_ns += ns;
-    if (self(io)->on_call != NULL)
+    if (self(io)->on_call != nullptr)
         self(io)->on_call(SLEEP);
 }
 
@@ -562,7 +562,7 @@ static int shadow_futex_wait(mpq_io *io, _Atomic uint32_t *word, uint32_t value,
 void shadow_kill(struct shadow *s)
 {
     for (int i = 0; i < SHADOW_MAPS; i++)
-        if (s->maps[i].address != NULL && s->maps[i].process == s->process)
+        if (s->maps[i].address != nullptr && s->maps[i].process == s->process)
             (void)shadow_unmap(&s->io, s->maps[i].address, s->maps[i].bytes);
     for (int i = 0; i < SHADOW_FDS; i++)
         if (s->fds[i].fd != 0 && s->fds[i].process == s->process)
@@ -626,11 +626,11 @@ static int from_live(struct shadow *s, unsigned percent)
 
 static void read_live(struct shadow_file *file)
 {
-    if (file->live != NULL)
+    if (file->live != nullptr)
         return;
     file->live_bytes = size_of(file->keep);
     file->live = malloc(file->live_bytes + 1);
-    if (file->live == NULL ||
+    if (file->live == nullptr ||
         pread(file->keep, file->live, file->live_bytes, 0) != (ssize_t)file->live_bytes)
         die("reading the live file");
 }
@@ -649,7 +649,7 @@ static uint64_t write_file(struct shadow *s, const char *root, const char *name,
     static uint8_t *image;
     static uint64_t capacity;
     struct shadow_file *file = file_of(s, inode);
-    if (file == NULL)
+    if (file == nullptr)
         die("unknown inode");
     read_live(file);
     char path[512];
@@ -664,7 +664,7 @@ static uint64_t write_file(struct shadow *s, const char *root, const char *name,
         capacity = bytes;
         image = realloc(image, capacity);
     }
-    if ((image == NULL && bytes != 0) || ftruncate(fd, (off_t)bytes) != 0)
+    if ((image == nullptr && bytes != 0) || ftruncate(fd, (off_t)bytes) != 0)
         die(path);
     uint64_t from = 0; /* start of the range that is still to be written */
     for (uint64_t at = 0; at < bytes; at += unit) {
@@ -694,7 +694,7 @@ static const struct shadow_name *find(const struct shadow_directory *directory, 
     for (uint32_t i = 0; i < directory->count; i++)
         if (strcmp(directory->names[i].name, name) == 0)
             return &directory->names[i];
-    return NULL;
+    return nullptr;
 }
 
 static uint64_t write_directory(struct shadow *s, const char *from, uint64_t inode,
@@ -724,7 +724,7 @@ static uint64_t write_directory(struct shadow *s, const char *from, uint64_t ino
     const struct shadow_directory *durable = directory_of(s, inode);
     uint64_t hash = 0;
     int fd = open(from, O_RDONLY | O_DIRECTORY);
-    if (live == NULL)
+    if (live == nullptr)
         die("crash");
     if (fd >= 0) {
         list_names(fd, live);
@@ -732,16 +732,16 @@ static uint64_t write_directory(struct shadow *s, const char *from, uint64_t ino
         if (live->inode != inode)
             live->count = 0;
     }
-    for (uint32_t i = 0; durable != NULL && i < durable->count; i++) {
+    for (uint32_t i = 0; durable != nullptr && i < durable->count; i++) {
         const struct shadow_name *entry = &durable->names[i], *now = find(live, entry->name);
-        const bool same = now != NULL && now->inode == entry->inode;
+        const bool same = now != nullptr && now->inode == entry->inode;
         if (!same && from_live(s, percent))
             entry = now;
-        if (entry != NULL)
+        if (entry != nullptr)
             hash += write_entry(s, from, entry, root, percent, unit);
     }
     for (uint32_t i = 0; i < live->count; i++)
-        if ((durable == NULL || find(durable, live->names[i].name) == NULL) &&
+        if ((durable == nullptr || find(durable, live->names[i].name) == nullptr) &&
             from_live(s, percent))
             hash += write_entry(s, from, &live->names[i], root, percent, unit);
     free(live);
@@ -759,7 +759,7 @@ uint64_t shadow_crash(struct shadow *s, const char *root, unsigned percent, unsi
 void shadow_end(struct shadow *s)
 {
     for (int i = 0; i < SHADOW_MAPS; i++)
-        if (s->maps[i].address != NULL)
+        if (s->maps[i].address != nullptr)
             munmap(s->maps[i].address, s->maps[i].bytes);
     for (int i = 0; i < SHADOW_FDS; i++)
         if (s->fds[i].fd != 0)
@@ -769,7 +769,7 @@ void shadow_end(struct shadow *s)
         free(s->files[i].durable);
         free(s->files[i].live);
     }
-    for (struct block *block = s->blocks; block != NULL;) {
+    for (struct block *block = s->blocks; block != nullptr;) {
         struct block *next = block->next;
         free(block);
         block = next;

@@ -12,7 +12,6 @@
 #define SHADOW_H
 
 #include <setjmp.h>
-#include <stdbool.h>
 #include <stdint.h>
 
 #include "base/io.h"

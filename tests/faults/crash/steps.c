@@ -63,7 +63,7 @@ static uint64_t next_random(void)
     return z ^ (z >> 31);
 }
 
-__attribute__((format(printf, 1, 2), noreturn)) void failed(const char *format, ...)
+[[noreturn, gnu::format(printf, 1, 2)]] void failed(const char *format, ...)
 {
     va_list arguments;
     va_start(arguments, format);
@@ -103,7 +103,7 @@ void survivor_put(struct run *run, uint32_t count, uint32_t length)
 static void survivor_open(struct run *run)
 {
     struct mpq_error error;
-    if (run->home != NULL)
+    if (run->home != nullptr)
         return;
     mpq_status status = attach(run, &run->home, &error);
     if (status != MPQ_OK)
@@ -113,12 +113,12 @@ static void survivor_open(struct run *run)
 static void survivor_close(struct run *run)
 {
     struct mpq_error error;
-    if (run->home == NULL)
+    if (run->home == nullptr)
         return;
     if (mpq_close(run->home, &forever, &error) != MPQ_OK)
         failed("the survivor's close: %s", error.message);
     mpq_free(run->home);
-    run->home = NULL;
+    run->home = nullptr;
 }
 
 /* Checks and records a delivery. Returns false for the last item, which is the sentinel. */
@@ -213,9 +213,9 @@ static uint64_t kept_waiting_ns(void)
 {
     unsigned long long ran, waited = 0;
     FILE *file = fopen("/proc/thread-self/schedstat", "re");
-    if (file == NULL || fscanf(file, "%llu %llu", &ran, &waited) != 2)
+    if (file == nullptr || fscanf(file, "%llu %llu", &ran, &waited) != 2)
         waited = 0;
-    if (file != NULL)
+    if (file != nullptr)
         fclose(file);
     return waited;
 }
@@ -334,14 +334,14 @@ static const struct scenario scenarios[] = {
     {"role-held", 2, false, false, false, before_held, child_open, op_role},
     {"role", 2, false, false, false, before_few, child_open, op_role},
     {"close", 1, false, false, false, before_few, take_all, op_close},
-    {"join", 2, false, false, false, before_few, NULL, child_open},
-    {"recover", 2, true, false, false, before_consumed, NULL, child_open},
-    {"rebuild", 2, true, true, false, before_consumed, NULL, child_open},
-    {"rebuild-none", 0, true, true, false, before_few, NULL, child_open},
+    {"join", 2, false, false, false, before_few, nullptr, child_open},
+    {"recover", 2, true, false, false, before_consumed, nullptr, child_open},
+    {"rebuild", 2, true, true, false, before_consumed, nullptr, child_open},
+    {"rebuild-none", 0, true, true, false, before_few, nullptr, child_open},
     {"checkpoint-keys", 2, false, false, false, before_segments, ack_all, op_checkpoint},
-    {"recover-keys", 2, true, false, false, before_keys, NULL, child_open},
-    {"rebuild-keys", 2, true, true, false, before_keys, NULL, child_open},
-    {"create", 2, true, false, false, before_new_place, NULL, child_open},
+    {"recover-keys", 2, true, false, false, before_keys, nullptr, child_open},
+    {"rebuild-keys", 2, true, true, false, before_keys, nullptr, child_open},
+    {"create", 2, true, false, false, before_new_place, nullptr, child_open},
 };
 #define SCENARIOS (sizeof scenarios / sizeof *scenarios)
 
@@ -572,7 +572,7 @@ static bool is_new(const struct run *run, bool no_live_member)
 /* Runs the survivor's checks on a copy of the queue, as if the child had died now. */
 static void check_copy(struct run *run)
 {
-    const bool no_live_member = run->home == NULL || next_random() % 4 == 0;
+    const bool no_live_member = run->home == nullptr || next_random() % 4 == 0;
     if (!is_new(run, no_live_member)) {
         run->same++;
         return;
@@ -582,7 +582,7 @@ static void check_copy(struct run *run)
     snprintf(name, sizeof run->path - (size_t)(name - run->path), "/copy");
     copied_make(before.path, run->path);
     const int held = no_live_member ? -1 : copied_hold(run->path, before.home->incarnation);
-    run->home = NULL;
+    run->home = nullptr;
     survive(run);
     survivor_close(run);
     if (held >= 0)
@@ -631,13 +631,14 @@ static void copies(struct run *run, const struct scenario *scenario, const char 
 static void play(struct run *run, const struct scenario *scenario, const char *base)
 {
     if (copying) {
-        copies(run, scenario, base, rest_given[0] == NULL ? 0 : strtoull(rest_given[0], NULL, 10));
-    } else if (rest_given[0] == NULL) {
+        copies(run, scenario, base,
+               rest_given[0] == nullptr ? 0 : strtoull(rest_given[0], nullptr, 10));
+    } else if (rest_given[0] == nullptr) {
         run_kill_points(run, scenario, base);
     } else {
         begin(run, scenario, base);
         record_trace(run);
-        run->at = strtoull(rest_given[0], NULL, 10);
+        run->at = strtoull(rest_given[0], nullptr, 10);
         point(run);
         end(run, base);
     }
@@ -650,11 +651,11 @@ static bool is_wanted(const struct scenario *scenario)
     char list[512], name[64];
     if (copying && scenario->stops)
         return false; /* A copy can simulate only a dead process. */
-    if (scenario_given == NULL)
+    if (scenario_given == nullptr)
         return true;
     snprintf(list, sizeof list, ",%s,", scenario_given);
     snprintf(name, sizeof name, ",%s,", scenario->name);
-    return strstr(list, name) != NULL;
+    return strstr(list, name) != nullptr;
 }
 
 static int work(unsigned worker, struct counters *counters)
@@ -662,9 +663,9 @@ static int work(unsigned worker, struct counters *counters)
     static struct run run;
     char base[128];
     const char *root = getenv("MPQ_CRASH_DIR");
-    snprintf(base, sizeof base, "%s/mpq-steps-%d", root != NULL ? root : "/dev/shm", getpid());
-    run.shared =
-        mmap(NULL, sizeof *run.shared, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    snprintf(base, sizeof base, "%s/mpq-steps-%d", root != nullptr ? root : "/dev/shm", getpid());
+    run.shared = mmap(nullptr, sizeof *run.shared, PROT_READ | PROT_WRITE,
+                      MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (mkdir(base, 0700) != 0 || run.shared == MAP_FAILED)
         return 2;
     tracer_pin(worker);
@@ -688,19 +689,19 @@ static int work(unsigned worker, struct counters *counters)
 int main(int argc, char **argv)
 {
     tracer_init(argv);
-    if (argc < 4 || strtoull(argv[2], NULL, 10) == 0) {
+    if (argc < 4 || strtoull(argv[2], nullptr, 10) == 0) {
         fprintf(stderr, "usage: steps SEED STRIDE POINTS|copies|sample [SCENARIO [INSTRUCTION]]\n");
         return 2;
     }
-    seed_given = strtoull(argv[1], NULL, 10);
-    stride = strtoull(argv[2], NULL, 10);
+    seed_given = strtoull(argv[1], nullptr, 10);
+    stride = strtoull(argv[2], nullptr, 10);
     sampling = strcmp(argv[3], "sample") == 0;
     copying = sampling || strcmp(argv[3], "copies") == 0;
-    points = strtoull(argv[3], NULL, 10);
+    points = strtoull(argv[3], nullptr, 10);
     points_given = argv[3];
     scenario_given = argv[4];
     rest_given = argc > 4 ? argv + 5 : argv + argc;
-    next_scenario = mmap(NULL, sizeof *next_scenario, PROT_READ | PROT_WRITE,
+    next_scenario = mmap(nullptr, sizeof *next_scenario, PROT_READ | PROT_WRITE,
                          MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (next_scenario == MAP_FAILED)
         return 2;

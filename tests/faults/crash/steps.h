@@ -60,7 +60,7 @@ struct run {
 bool is_keyed(const struct scenario *scenario);
 /* Sets up an I/O table without threads, which would interfere with stepping and forking. */
 void steps_begin(void);
-static const struct mpq_call forever = {UINT64_MAX, NULL, NULL};
+static const struct mpq_call forever = {UINT64_MAX, nullptr, nullptr};
 /* Returns a deadline WATCHDOG_NS from now. */
 struct mpq_call soon(void);
 uint32_t length_of(uint32_t id);
@@ -74,7 +74,7 @@ mpq_status put(const struct run *run, struct mpq_queue *queue, uint32_t first, u
                uint32_t length, struct mpq_error *error);
 
 /* Reports a violation in the survivor and exits. */
-__attribute__((format(printf, 1, 2), noreturn)) void failed(const char *format, ...);
+[[noreturn, gnu::format(printf, 1, 2)]] void failed(const char *format, ...);
 void survivor_put(struct run *run, uint32_t count, uint32_t length);
 /* steps_prepare.c */
 void before_few(struct run *run);

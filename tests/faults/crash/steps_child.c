@@ -29,12 +29,12 @@ void steps_begin(void)
 
 struct mpq_call soon(void)
 {
-    return (struct mpq_call){mpq_monotonic_ns() + WATCHDOG_NS, NULL, NULL};
+    return (struct mpq_call){mpq_monotonic_ns() + WATCHDOG_NS, nullptr, nullptr};
 }
 
 bool is_keyed(const struct scenario *scenario)
 {
-    return strstr(scenario->name, "key") != NULL;
+    return strstr(scenario->name, "key") != nullptr;
 }
 
 /* ---- Items */
@@ -90,7 +90,7 @@ mpq_status attach(const struct run *run, struct mpq_queue **queue, struct mpq_er
     const struct mpq_call call = soon();
     mpq_status status = mpq_open(&args, &call, queue, error);
     if (status == MPQ_OK)
-        mpq_semaphore_open(*queue, NULL);
+        mpq_semaphore_open(*queue, nullptr);
     return status;
 }
 
@@ -114,7 +114,7 @@ static mpq_status put_keyed(struct mpq_queue *queue, const struct mpq_item_in *i
     mpq_status status = mpq_dedup_batch_init(queue, &keyed, in, count, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_put_dedup(queue, &keyed, NULL, ticket, error);
+    status = mpq_put_dedup(queue, &keyed, nullptr, ticket, error);
     if (status == MPQ_AGAIN)
         status = mpq_put_dedup(queue, &keyed, &call, ticket, error);
     mpq_dedup_batch_free(queue, &keyed);
@@ -299,7 +299,7 @@ void op_ack_many(void *argument)
         run->shared->attempts[id_of(&run->items[i])] = (uint8_t)run->items[i].attempts;
         run->shared->ack[id_of(&run->items[i])] = ATTEMPTED;
     }
-    mpq_status status = mpq_ack_many(run->consumer, seqs, tokens, run->taken, NULL, &error);
+    mpq_status status = mpq_ack_many(run->consumer, seqs, tokens, run->taken, nullptr, &error);
     if (status != MPQ_OK)
         report_failure(run, status, &error);
     for (uint32_t i = 0; i < run->taken; i++)
@@ -423,7 +423,7 @@ void op_last_nack(void *argument)
     const uint64_t depth = mpq_depth(run->queue);
     const mpq_status status =
         mpq_nack_delayed(run->consumer, item->seq, item->token, true, 0, &error);
-    mpq_dead_letter_if_exhausted(run->consumer, item->seq, NULL);
+    mpq_dead_letter_if_exhausted(run->consumer, item->seq, nullptr);
     if (status != MPQ_OK || mpq_depth(run->queue) >= depth)
         report_failure(run, MPQ_INTERNAL, &error);
     run->shared->dead[id] = RETURNED;

@@ -20,7 +20,7 @@ void drain_dead(struct run *run, uint8_t *seen)
         return;
     if (status != MPQ_OK || mpq_consumer_open(queue, &forever, &consumer, &error) != MPQ_OK)
         failed("dead-letter queue: %s", error.message);
-    mpq_semaphore_open(queue, NULL);
+    mpq_semaphore_open(queue, nullptr);
     for (;;) {
         status = mpq_reserve_try(consumer, &item, &error);
         if (status == MPQ_AGAIN)
@@ -106,7 +106,7 @@ void take_dead_letters(void *argument)
         status = mpq_consumer_open(dead, &forever, &run->consumer, &error);
     if (status != MPQ_OK)
         report_failure(run, status, &error);
-    mpq_semaphore_open(dead, NULL);
+    mpq_semaphore_open(dead, nullptr);
     while ((status = mpq_reserve_many_try(run->consumer, run->items, 64, 0, &run->taken, &error)) ==
            MPQ_AGAIN)
         if ((status = mpq_reserve_wait(run->consumer, &forever, &error)) != MPQ_OK)

@@ -50,7 +50,7 @@ void delay_begin(struct mpq_io *table, const struct shared *shared)
 void delay_entry(struct mpq_item_in *in, uint8_t ext[16])
 {
     const uint16_t head[2] = {MPQ_EXT_NOT_BEFORE, 8};
-    const uint64_t due = shifted_wall(NULL) + DELAY_NS;
+    const uint64_t due = shifted_wall(nullptr) + DELAY_NS;
     memset(ext, 0, 16);
     memcpy(ext, head, sizeof head);
     memcpy(ext + sizeof head, &due, sizeof due);
@@ -103,7 +103,7 @@ static bool reserve(struct run *run, struct mpq_item *item)
 static void consume(struct run *run, uint32_t slow, bool (*stop)(const struct mpq_consumer *))
 {
     struct mpq_item item;
-    for (run->taken = 0; (stop == NULL || !stop(run->consumer)) && reserve(run, &item);)
+    for (run->taken = 0; (stop == nullptr || !stop(run->consumer)) && reserve(run, &item);)
         if (run->taken < slow)
             run->items[run->taken++] = item;
         else
@@ -117,7 +117,7 @@ static bool survivor_consume(struct run *run, uint32_t slow)
     struct mpq_error error;
     if (mpq_consumer_open(run->home, &forever, &run->consumer, &error) != MPQ_OK)
         failed("the survivor cannot consume: %s", error.message);
-    consume(run, slow, NULL);
+    consume(run, slow, nullptr);
     if (mpq_checkpoint(run->consumer, &forever, &error) != MPQ_OK)
         failed("the survivor's checkpoint: %s", error.message);
     mpq_mutex_lock(&run->consumer->mutex);
@@ -191,7 +191,7 @@ void take_held(void *argument)
 {
     struct run *run = argument;
     child_consume(run);
-    consume(run, 2, NULL);
+    consume(run, 2, nullptr);
 }
 
 void take_held_on_full_disk(void *argument)
@@ -253,7 +253,7 @@ static void moved(struct run *run, uint32_t id, uint8_t before)
 /* Compacts a segment, unless an earlier child has already done so. */
 void op_compact(void *argument)
 {
-    static const struct mpq_call no_wait = {0, NULL, NULL};
+    static const struct mpq_call no_wait = {0, nullptr, nullptr};
     struct run *run = argument;
     struct mpq_error error;
     const uint32_t count = run->next - run->base;

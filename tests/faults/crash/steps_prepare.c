@@ -104,7 +104,7 @@ void before_lost(struct run *run)
     mpq_mutex_lock(&run->home->mutex);
     struct mpq_segment *segment = mpq_segment_map(run->home, MPQ_POSITION_GEN(from), &error);
     mpq_mutex_unlock(&run->home->mutex);
-    if (segment == NULL || MPQ_POSITION_GEN(to) != MPQ_POSITION_GEN(from))
+    if (segment == nullptr || MPQ_POSITION_GEN(to) != MPQ_POSITION_GEN(from))
         failed("the survivor cannot destroy items in one segment");
     memset(segment->base + MPQ_POSITION_OFF(from), 0, (to - from) << 5);
     memset(&run->shared->put[first], CORRUPTED, run->next - first);

@@ -18,7 +18,7 @@
 
 void tracer_init(char **argv)
 {
-    if (getenv("GLIBC_TUNABLES") != NULL)
+    if (getenv("GLIBC_TUNABLES") != nullptr)
         return;
     setenv("GLIBC_TUNABLES",
            "glibc.cpu.x86_rep_stosb_threshold=0x1000000:"
@@ -27,7 +27,7 @@ void tracer_init(char **argv)
     execv("/proc/self/exe", argv);
 }
 
-__attribute__((noinline)) void tracer_perform(void (*op)(void *arg), void *arg)
+[[gnu::noinline]] void tracer_perform(void (*op)(void *arg), void *arg)
 {
     op(arg);
     raise(SIGSTOP);
@@ -37,13 +37,13 @@ __attribute__((noinline)) void tracer_perform(void (*op)(void *arg), void *arg)
 pid_t tracer_start(void (*setup)(void *arg), void (*op)(void *arg), void *arg)
 {
     int status;
-    fflush(NULL);
+    fflush(nullptr);
     pid_t child = fork();
     if (child == 0) {
         prctl(PR_SET_PDEATHSIG, SIGKILL);
-        if (setup != NULL)
+        if (setup != nullptr)
             setup(arg);
-        if (ptrace(PTRACE_TRACEME, 0, NULL, NULL) != 0)
+        if (ptrace(PTRACE_TRACEME, 0, nullptr, nullptr) != 0)
             _exit(UNTRACEABLE);
         raise(SIGSTOP);
         tracer_perform(op, arg);
@@ -54,7 +54,7 @@ pid_t tracer_start(void (*setup)(void *arg), void (*op)(void *arg), void *arg)
         tracer_failed("ptrace is not permitted here: wait status", status);
     if (!WIFSTOPPED(status))
         tracer_failed("a child failed to start: wait status", status);
-    if (ptrace(PTRACE_SETOPTIONS, child, NULL, PTRACE_O_TRACESYSGOOD | PTRACE_O_EXITKILL) != 0)
+    if (ptrace(PTRACE_SETOPTIONS, child, nullptr, PTRACE_O_TRACESYSGOOD | PTRACE_O_EXITKILL) != 0)
         tracer_failed("ptrace is not permitted here: errno", errno);
     return child;
 }
@@ -72,7 +72,7 @@ void tracer_kill(pid_t child)
 static bool resume(pid_t child, int how)
 {
     int status;
-    if (ptrace(how, child, NULL, NULL) != 0 || waitpid(child, &status, 0) != child)
+    if (ptrace(how, child, nullptr, nullptr) != 0 || waitpid(child, &status, 0) != child)
         tracer_failed("a child cannot be resumed: errno", errno);
     if (!WIFSTOPPED(status))
         tracer_failed("a child ended: wait status", status);
@@ -115,7 +115,7 @@ uint64_t tracer_where(pid_t child)
 
 bool tracer_at_call(pid_t child)
 {
-    const long word = ptrace(PTRACE_PEEKTEXT, child, tracer_where(child), NULL);
+    const long word = ptrace(PTRACE_PEEKTEXT, child, tracer_where(child), nullptr);
 #if defined(__x86_64__)
     return (word & 0xFFFF) == 0x050F;
 #else

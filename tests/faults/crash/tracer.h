@@ -2,12 +2,11 @@
 #ifndef TRACER_H
 #define TRACER_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include <sys/types.h>
 
 /* Reports a failure and exits. The program that uses the tracer defines this function. */
-__attribute__((noreturn)) void tracer_failed(const char *what, int detail);
+[[noreturn]] void tracer_failed(const char *what, int detail);
 
 /* Restarts the program so that glibc does not use repeated string instructions for memset() and
  * memcpy(), which take one step per byte. Call it first in main(). */
@@ -15,7 +14,7 @@ void tracer_init(char **argv);
 /* Forks a child that runs setup(arg) and stops. When resumed, it calls tracer_perform(). */
 pid_t tracer_start(void (*setup)(void *arg), void (*op)(void *arg), void *arg);
 /* Runs op(arg) in the child, then raises SIGSTOP. */
-__attribute__((noreturn)) void tracer_perform(void (*op)(void *arg), void *arg);
+[[noreturn]] void tracer_perform(void (*op)(void *arg), void *arg);
 /* Sends SIGKILL and reaps the child. */
 void tracer_kill(pid_t child);
 /* Executes one instruction. Returns false if the child stopped itself with SIGSTOP. */

@@ -141,13 +141,13 @@ static void make_code_writable(void)
     static bool is_open;
     char line[512], rights[5];
     uint64_t from, to;
-    FILE *maps = is_open ? NULL : fopen("/proc/self/maps", "re");
-    while (maps != NULL && fgets(line, sizeof line, maps) != NULL)
+    FILE *maps = is_open ? nullptr : fopen("/proc/self/maps", "re");
+    while (maps != nullptr && fgets(line, sizeof line, maps) != nullptr)
         if (sscanf(line, "%lx-%lx %4s", &from, &to, rights) == 3 && strcmp(rights, "r-xp") == 0 &&
-            strstr(line, "[vsyscall]") == NULL &&
+            strstr(line, "[vsyscall]") == nullptr &&
             mprotect((void *)(uintptr_t)from, to - from, PROT_READ | PROT_WRITE | PROT_EXEC) != 0)
             tracer_failed("changing code is not permitted here: errno", errno);
-    if (maps != NULL)
+    if (maps != nullptr)
         fclose(maps);
     is_open = true;
 }
@@ -176,14 +176,14 @@ bool trail_kill_at(void (*setup)(void *arg), void (*op)(void *arg), void *arg, u
     int status;
     make_code_writable();
     plan((uint32_t)instruction);
-    fflush(NULL);
+    fflush(nullptr);
     pid_t child = fork();
     if (child == 0) {
         const struct sigaction action = {.sa_sigaction = on_break, .sa_flags = SA_SIGINFO};
         prctl(PR_SET_PDEATHSIG, SIGKILL);
-        if (setup != NULL)
+        if (setup != nullptr)
             setup(arg);
-        sigaction(SIGTRAP, &action, NULL);
+        sigaction(SIGTRAP, &action, nullptr);
         break_next();
         tracer_perform(op, arg);
     }

@@ -7,7 +7,6 @@
 #ifndef TRAIL_H
 #define TRAIL_H
 
-#include <stdbool.h>
 #include <stdint.h>
 #include <sys/types.h>
 

@@ -39,7 +39,7 @@ void workers_report_short_run(uint64_t count, uint64_t least, const char *unit)
 
 static void child(int (*work)(unsigned, struct counters *), unsigned worker, int out)
 {
-    struct counters mine = {{0}, 0};
+    struct counters mine = {};
     prctl(PR_SET_PDEATHSIG, SIGKILL);
     const int rc = work(worker, &mine);
     exit(write(out, &mine, sizeof mine) == sizeof mine ? rc : 2);
@@ -49,9 +49,9 @@ int workers_run(int (*work)(unsigned worker, struct counters *counters), struct 
 {
     pid_t pids[WORKERS];
     int pipes[2], rc = 0;
-    *total = (struct counters){{0}, 0};
+    *total = (struct counters){};
     char *lines =
-        mmap(NULL, WORKERS * LINE, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+        mmap(nullptr, WORKERS * LINE, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (lines == MAP_FAILED || pipe(pipes) != 0)
         return 2;
     for (unsigned worker = 0; worker < WORKERS; worker++) {

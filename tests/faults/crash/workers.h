@@ -19,7 +19,7 @@ int workers_run(int (*work)(unsigned worker, struct counters *counters), struct 
 
 /* Sets the command that reproduces the current case. The parent prints it if the worker fails, even
  * through a signal or a sanitizer. */
-__attribute__((format(printf, 1, 2))) void workers_replay(const char *format, ...);
+[[gnu::format(printf, 1, 2)]] void workers_replay(const char *format, ...);
 /* Prints the replay command and clears it. */
 void workers_print_replay(void);
 

@@ -20,9 +20,9 @@
 static _Atomic int64_t *settings(void)
 {
     static _Atomic int64_t *mapped;
-    if (mapped == NULL) {
+    if (mapped == nullptr) {
         int fd = open(getenv("MPQ_SHIM"), O_RDWR | O_CLOEXEC);
-        void *base = mmap(NULL, 32, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+        void *base = mmap(nullptr, 32, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
         if (fd < 0 || base == MAP_FAILED)
             abort();
         close(fd);

@@ -4,21 +4,22 @@
 #   make replay INPUT=FILE          replay a crash-* file from BUILD, or the decoded Base64 input
 #                                   from a crash report
 #
-# The build uses libFuzzer if clang is installed, and a simple random loop otherwise.
+# The build uses libFuzzer if the compiler named by CLANG is installed, and a simple random loop
+# otherwise.
 NATIVE := ../../../mpqueue/native
 BUILD ?= ../../../build/fuzz
 PYTHON ?= python3
-CLANG := $(shell command -v clang)
+CLANG ?= clang-22
 RUNS ?= 6000
 SEED ?= 1
 DEBUG_INFO ?= -g
 CORE := $(filter-out $(NATIVE)/python/%,$(wildcard $(NATIVE)/*/*.c))
 $(if $(CORE),,$(error no C sources found in $(NATIVE)))
 HEADERS := $(wildcard $(NATIVE)/*/*.h) $(wildcard ../crash/*.h)
-FLAGS := -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wshadow -I$(NATIVE) -I../crash -pthread \
+FLAGS := -std=c23 -D_GNU_SOURCE -Wall -Wextra -Wshadow -I$(NATIVE) -I../crash -pthread \
          -O1 $(DEBUG_INFO) -fno-omit-frame-pointer -fno-sanitize-recover=all \
          -DIMAGES='"$(abspath $(BUILD))/images"'
-ifneq ($(CLANG),)
+ifneq ($(shell command -v $(CLANG)),)
 CC := $(CLANG)
 FLAGS += -fsanitize=fuzzer-no-link,address,undefined
 LINK := -fsanitize=fuzzer,address,undefined

@@ -69,7 +69,7 @@ static void load_file(struct image *image, const char *folder, const char *name)
     snprintf(path, sizeof path, "%s/%s", folder, name);
     FILE *file = fopen(path, "rb");
     struct stat info;
-    if (file == NULL || fstat(fileno(file), &info) != 0 || image->count == 32)
+    if (file == nullptr || fstat(fileno(file), &info) != 0 || image->count == 32)
         fail(path, 0);
     snprintf(image->files[image->count].name, 64, "%.63s", name);
     image->files[image->count].bytes = (uint64_t)info.st_size;
@@ -121,22 +121,22 @@ static int allocate(mpq_io *io, int fd, uint64_t bytes)
 static uint64_t hash_seed(void)
 {
     const struct memory_file *meta = memory_find(&memory_world, "meta");
-    const struct mpq_meta_slot *slot = meta == NULL ? NULL : (const void *)meta->data;
-    return slot == NULL || meta->bytes < MPQ_PAGE ? 0 : slot->hash_seed;
+    const struct mpq_meta_slot *slot = meta == nullptr ? nullptr : (const void *)meta->data;
+    return slot == nullptr || meta->bytes < MPQ_PAGE ? 0 : slot->hash_seed;
 }
 
 static uint64_t window_bytes(void)
 {
     const struct memory_file *meta = memory_find(&memory_world, "meta");
-    const struct mpq_meta_slot *slot = meta == NULL ? NULL : (const void *)meta->data;
+    const struct mpq_meta_slot *slot = meta == nullptr ? nullptr : (const void *)meta->data;
     const uint64_t window =
-        slot == NULL || meta->bytes < MPQ_PAGE ? 64 : slot->options.window_items;
+        slot == nullptr || meta->bytes < MPQ_PAGE ? 64 : slot->options.window_items;
     return MPQ_CURSOR_SLOT_BYTES(window);
 }
 
 static uint64_t generation_of(const struct memory_file *file)
 {
-    return strncmp(file->name, "segment-", 8) == 0 ? strtoull(file->name + 8, NULL, 10) : 0;
+    return strncmp(file->name, "segment-", 8) == 0 ? strtoull(file->name + 8, nullptr, 10) : 0;
 }
 
 /* Returns whether a frame header with a valid checksum starts at `at`. */
@@ -242,7 +242,7 @@ static void edit(const struct image *image, const uint8_t *bytes)
     struct memory_file *file =
         memory_find(&memory_world, image->files[bytes[1] % image->count].name);
     const unsigned kind = bytes[0] % 16;
-    if (file == NULL || file->bytes == 0)
+    if (file == nullptr || file->bytes == 0)
         return;
     if (kind == 14) {
         memory_drop(&memory_world, file->name);
@@ -271,7 +271,7 @@ static void edit(const struct image *image, const uint8_t *bytes)
 
 static struct mpq_call soon(void)
 {
-    return (struct mpq_call){memory_world.clock_ns + 1000 * MPQ_MS, NULL, NULL};
+    return (struct mpq_call){memory_world.clock_ns + 1000 * MPQ_MS, nullptr, nullptr};
 }
 
 static void expect(mpq_status status, const char *what, const struct mpq_error *error)
@@ -337,8 +337,8 @@ static void drain(struct mpq_consumer *consumer, bool hold)
 static void use(bool hold)
 {
     struct mpq_open_args args = {.path = MEMORY_ROOT, .io = &memory_world.io};
-    struct mpq_queue *queue = NULL;
-    struct mpq_consumer *consumer = NULL;
+    struct mpq_queue *queue = nullptr;
+    struct mpq_consumer *consumer = nullptr;
     struct mpq_error error;
     mpq_options_default(&args.options);
     struct mpq_call call = soon();
@@ -382,7 +382,7 @@ int LLVMFuzzerInitialize(int *argc, char ***argv)
     const char *root = getenv("MPQ_FUZZ_IMAGES");
     memory_on_fatal = on_fatal;
     atexit(print_summary);
-    load(root != NULL ? root : IMAGES);
+    load(root != nullptr ? root : IMAGES);
     return 0;
 }
 
@@ -443,7 +443,7 @@ static int replay(const char *path)
 {
     uint8_t input[1 + EDITS * EDIT];
     FILE *file = fopen(path, "rb");
-    if (file == NULL)
+    if (file == nullptr)
         return 2;
     const size_t size = fread(input, 1, sizeof input, file);
     fclose(file);
@@ -459,7 +459,7 @@ int main(int argc, char **argv)
                 return 2;
         return 0;
     }
-    const uint64_t seed = strtoull(argv[1], NULL, 10), runs = strtoull(argv[2], NULL, 10);
+    const uint64_t seed = strtoull(argv[1], nullptr, 10), runs = strtoull(argv[2], nullptr, 10);
     char left[64]; /* This file keeps the input if the program crashes. */
     snprintf(left, sizeof left, "crash-%llu", (unsigned long long)seed);
     for (uint64_t run = 0; run < runs; run++) {
@@ -469,7 +469,7 @@ int main(int argc, char **argv)
         for (size_t i = 0; i < size; i++)
             input[i] = (uint8_t)(next_random() >> 24);
         FILE *file = fopen(left, "wb");
-        if (file == NULL || fwrite(input, 1, size, file) != size || fclose(file) != 0)
+        if (file == nullptr || fwrite(input, 1, size, file) != size || fclose(file) != 0)
             return 2;
         (void)LLVMFuzzerTestOneInput(input, size);
     }

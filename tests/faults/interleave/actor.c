@@ -21,7 +21,7 @@ static void simulate_sleep(uint64_t ns)
 {
     atomic_fetch_add(&common->clock_ns, ns);
     sleeps++;
-    if (self != NULL)
+    if (self != nullptr)
         raise(SIGSTOP);
 }
 
@@ -71,19 +71,20 @@ static int no_threads(mpq_io *io, pthread_t *thread, void *(*run)(void *), void 
 /* Returns the mapped segment that contains `address`, or NULL. */
 static struct mpq_segment *segment_at(const uint8_t *address)
 {
-    for (unsigned i = 0; self->queue != NULL && i < MPQ_MAX_MAPPINGS; i++) {
+    for (unsigned i = 0; self->queue != nullptr && i < MPQ_MAX_MAPPINGS; i++) {
         struct mpq_segment *segment = self->queue->maps[i];
-        if (segment != NULL && address >= segment->base && address < segment->base + segment->bytes)
+        if (segment != nullptr && address >= segment->base &&
+            address < segment->base + segment->bytes)
             return segment;
     }
-    return NULL;
+    return nullptr;
 }
 
 static int msync_(mpq_io *io, void *address, size_t bytes)
 {
     (void)io;
-    const struct mpq_segment *segment = self != NULL ? segment_at(address) : NULL;
-    if (segment != NULL) {
+    const struct mpq_segment *segment = self != nullptr ? segment_at(address) : nullptr;
+    if (segment != nullptr) {
         struct writing *writing = &common->actor[self->index].writing;
         writing->generation = segment->generation;
         writing->from = (uint64_t)((const uint8_t *)address - segment->base);
@@ -164,7 +165,7 @@ mpq_status actor_attach(const struct actor *actor, struct mpq_queue **queue,
     args.options.durability = actor->durability;
     mpq_status status = mpq_open(&args, &forever, queue, error);
     if (status == MPQ_OK)
-        mpq_semaphore_open(*queue, NULL);
+        mpq_semaphore_open(*queue, nullptr);
     return status;
 }
 
@@ -214,7 +215,7 @@ static mpq_status reserve(struct actor *actor, struct mpq_error *error)
     struct shared *shared = actor->shared;
     uint32_t got = 0;
     struct mpq_item *slots = actor->items + actor->taken;
-    const struct mpq_call soon = {mpq_load(shared->clock_ns) + 300 * MPQ_MS, NULL, NULL};
+    const struct mpq_call soon = {mpq_load(shared->clock_ns) + 300 * MPQ_MS, nullptr, nullptr};
     mpq_status status = mpq_reserve_many_try(actor->consumer, slots, 4, 0, &got, error);
     while (status == MPQ_EMPTY || status == MPQ_AGAIN) {
         status = mpq_reserve_wait(actor->consumer, &soon, error);
@@ -277,7 +278,7 @@ static mpq_status run_command(struct actor *actor, char what, struct mpq_error *
         mpq_status status = mpq_close(actor->queue, &forever, error);
         if (status == MPQ_OK)
             mpq_free(actor->queue); /* File locks are released at exit. */
-        actor->queue = NULL;
+        actor->queue = nullptr;
         return status;
     }
     default: return mpq_fail(error, MPQ_INTERNAL, "unknown operation");
@@ -297,7 +298,7 @@ static void run(struct actor *actor, const char *from, const char *to)
 void actor_setup(void *argument)
 {
     struct actor *actor = argument;
-    (void)actor_io(actor->shared, NULL); /* Not traced yet, so sleeps must not raise SIGSTOP. */
+    (void)actor_io(actor->shared, nullptr); /* Not traced yet, so sleeps must not raise SIGSTOP. */
     run(actor, actor->program, strchr(actor->program, '|'));
     (void)actor_io(actor->shared, actor);
 }

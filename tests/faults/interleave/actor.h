@@ -57,7 +57,7 @@ void actor_op(void *actor);
 const struct mpq_io *actor_io(struct shared *shared, struct actor *actor);
 mpq_status actor_attach(const struct actor *actor, struct mpq_queue **queue,
                         struct mpq_error *error);
-static const struct mpq_call forever = {UINT64_MAX, NULL, NULL};
+static const struct mpq_call forever = {UINT64_MAX, nullptr, nullptr};
 uint32_t item_length(uint32_t id);
 /* Returns the item's id, or IDS if its body was altered. */
 uint32_t item_id(const struct mpq_item *item);

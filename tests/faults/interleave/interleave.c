@@ -346,20 +346,21 @@ static int work(unsigned worker, struct counters *counters)
 {
     const char *root = getenv("MPQ_CRASH_DIR");
     snprintf(referee.base, sizeof referee.base, "%s/mpq-interleave-%d",
-             root != NULL ? root : "/dev/shm", getpid());
-    referee.shared = mmap(NULL, sizeof *referee.shared, PROT_READ | PROT_WRITE,
+             root != nullptr ? root : "/dev/shm", getpid());
+    referee.shared = mmap(nullptr, sizeof *referee.shared, PROT_READ | PROT_WRITE,
                           MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (mkdir(referee.base, 0700) != 0 || referee.shared == MAP_FAILED)
         return 2;
     tracer_pin(worker);
-    const uint64_t rounds = strtoull(words[2], NULL, 10), points = strtoull(words[3], NULL, 10);
+    const uint64_t rounds = strtoull(words[2], nullptr, 10),
+                   points = strtoull(words[3], nullptr, 10);
     const bool named = word_count > 5;
     if (named && worker == 0 && strcmp(words[4], "random") == 0)
-        round_of(strtoull(words[5], NULL, 10));
+        round_of(strtoull(words[5], nullptr, 10));
     for (size_t i = 0; i < PAIRS; i++) {
         if (named && word_count > 6 && worker == 0 && strcmp(words[4], pairs[i].name) == 0)
-            pair_at(&pairs[i], (uint32_t)strtoul(words[5], NULL, 10),
-                    (uint32_t)strtoul(words[6], NULL, 10));
+            pair_at(&pairs[i], (uint32_t)strtoul(words[5], nullptr, 10),
+                    (uint32_t)strtoul(words[6], nullptr, 10));
         else if (!named && i % WORKERS == worker)
             explore_pair(&pairs[i], points);
         fflush(stdout);
@@ -367,8 +368,8 @@ static int work(unsigned worker, struct counters *counters)
     for (uint64_t round = worker; !named && round < rounds; round += WORKERS)
         round_of(round);
     (void)rmdir(referee.base);
-    _Static_assert(sizeof referee.counters <= sizeof counters->sum,
-                   "struct tally must fit in the worker counters");
+    static_assert(sizeof referee.counters <= sizeof counters->sum,
+                  "struct tally must fit in the worker counters");
     memcpy(counters->sum, &referee.counters, sizeof referee.counters);
     return 0;
 }
@@ -380,7 +381,7 @@ int main(int argc, char **argv)
         fprintf(stderr, "usage: interleave SEED ROUNDS POINTS [random ROUND | PAIR CALLS STEPS]\n");
         return 2;
     }
-    seed_given = strtoull(argv[1], NULL, 10);
+    seed_given = strtoull(argv[1], nullptr, 10);
     word_count = argc;
     words = argv;
     struct counters total;

@@ -127,7 +127,7 @@ void referee_start(struct referee *referee, unsigned index, const char *program)
 {
     struct traced *traced = &referee->traced[index];
     struct shared *shared = referee->shared;
-    uint8_t *copy = traced->copy != NULL ? traced->copy : malloc(SEGMENT);
+    uint8_t *copy = traced->copy != nullptr ? traced->copy : malloc(SEGMENT);
     memset(&shared->actor[index], 0, sizeof shared->actor[index]);
     memset(traced, 0, sizeof *traced);
     traced->copy = copy;
@@ -216,7 +216,7 @@ static void boot(struct referee *referee)
 void referee_begin(struct referee *referee, uint32_t durability)
 {
     memset(referee->shared, 0, sizeof *referee->shared);
-    (void)actor_io(referee->shared, NULL);
+    (void)actor_io(referee->shared, nullptr);
     boot(referee);
     snprintf(referee->path, sizeof referee->path, "%s/q%llu", referee->base,
              (unsigned long long)referee->serial);
@@ -229,18 +229,18 @@ void referee_open(struct referee *referee)
 {
     struct mpq_error error;
     const struct actor like = {.path = referee->path, .durability = referee->durability};
-    if (referee->home == NULL)
+    if (referee->home == nullptr)
         must(actor_attach(&like, &referee->home, &error), "open", &error);
 }
 
 void referee_close(struct referee *referee)
 {
     struct mpq_error error;
-    if (referee->home == NULL)
+    if (referee->home == nullptr)
         return;
     must(mpq_close(referee->home, &forever, &error), "close", &error);
     mpq_free(referee->home);
-    referee->home = NULL;
+    referee->home = nullptr;
 }
 
 void referee_put(struct referee *referee, uint32_t count, uint32_t length)

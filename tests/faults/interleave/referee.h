@@ -28,7 +28,7 @@ struct referee {
 };
 
 /* Reports a violation and exits. Defined in interleave.c. */
-__attribute__((format(printf, 1, 2), noreturn)) void failed(const char *format, ...);
+[[noreturn, gnu::format(printf, 1, 2)]] void failed(const char *format, ...);
 
 void referee_begin(struct referee *referee, uint32_t durability);
 void referee_open(struct referee *referee);

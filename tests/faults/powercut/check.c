@@ -25,9 +25,9 @@
 
 enum { ORIGINAL = 1, COPY = 2 }; /* bits that record how an item was found */
 
-static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
+static const struct mpq_call no_timeout = {UINT64_MAX, nullptr, nullptr};
 
-static _Noreturn void fail(struct check *check, const char *format, ...)
+[[noreturn]] static void fail(struct check *check, const char *format, ...)
 {
     va_list arguments;
     va_start(arguments, format);
@@ -60,7 +60,7 @@ static struct mpq_queue *attach(struct check *check)
     io.wall_ns = later_wall_ns;
     struct mpq_open_args args = {.path = check->path, .create = false, .io = &io};
     struct mpq_error error;
-    struct mpq_queue *queue = NULL;
+    struct mpq_queue *queue = nullptr;
     mpq_options_default(&args.options);
     const mpq_status status = mpq_open(&args, &no_timeout, &queue, &error);
     if (status == MPQ_NOT_A_QUEUE && !check->state->exists) {
@@ -69,7 +69,7 @@ static struct mpq_queue *attach(struct check *check)
     }
     if (status != MPQ_OK)
         fail(check, "open: %s (%s)", error.message, mpq_status_name(status));
-    mpq_semaphore_open(queue, NULL);
+    mpq_semaphore_open(queue, nullptr);
     return queue;
 }
 
@@ -95,7 +95,7 @@ static void check_no_recovery(struct check *check, struct mpq_queue *queue)
 static bool next(struct check *check, struct mpq_queue *queue, struct mpq_consumer *consumer,
                  struct mpq_item *item)
 {
-    const struct mpq_call soon = {mpq_monotonic_ns() + 30 * SECOND, NULL, NULL};
+    const struct mpq_call soon = {mpq_monotonic_ns() + 30 * SECOND, nullptr, nullptr};
     struct mpq_error error;
     for (;;) {
         mpq_status status = mpq_reserve_try(consumer, item, &error);
@@ -182,7 +182,7 @@ static void compare(struct check *check, const uint8_t *seen)
 static void drain(struct check *check, struct mpq_queue *queue, struct mpq_consumer *consumer,
                   uint8_t *seen, bool dead)
 {
-    uint64_t acked[ITEMS] = {0};
+    uint64_t acked[ITEMS] = {};
     struct mpq_error error;
     struct mpq_item item;
     uint64_t last = 0;
@@ -221,10 +221,10 @@ static struct mpq_queue *open_dead_letters(struct check *check)
     mpq_options_default(&args.options);
     const mpq_status status = mpq_open(&args, &no_timeout, &queue, &error);
     if (status == MPQ_NOT_A_QUEUE)
-        return NULL;
+        return nullptr;
     if (status != MPQ_OK)
         fail(check, "open of the dead letters: %s", error.message);
-    mpq_semaphore_open(queue, NULL);
+    mpq_semaphore_open(queue, nullptr);
     return queue;
 }
 
@@ -233,7 +233,7 @@ static void drain_dead_letters(struct check *check, uint8_t *seen)
     struct mpq_queue *queue = open_dead_letters(check);
     struct mpq_consumer *consumer;
     struct mpq_error error;
-    if (queue == NULL)
+    if (queue == nullptr)
         return;
     if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
         fail(check, "consumer of the dead letters: %s", error.message);
@@ -251,7 +251,7 @@ static void repeat_keys(struct check *check, struct mpq_queue *queue, const uint
         struct mpq_item_in in = {.body = &id, .length = sizeof id};
         struct mpq_dedup_batch keyed;
         struct mpq_error error;
-        uint8_t ext[8] = {0};
+        uint8_t ext[8] = {};
         uint64_t ticket;
         if ((seen[id] & ORIGINAL) == 0 || check->ledger->items[id].count == 0)
             continue;
@@ -276,8 +276,8 @@ static uint32_t put(struct check *check, struct mpq_queue *queue, struct mpq_con
     /* The workload never uses this id. */
     const uint32_t id = check->level * ITEMS_EACH + ITEMS_EACH - 1;
     const struct mpq_item_in in = {.body = body, .length = payload_length(check->ledger->seed, id)};
-    const struct mpq_call soon = {mpq_monotonic_ns() + 30 * SECOND, NULL, NULL};
-    const struct mpq_call now = {0, NULL, NULL};
+    const struct mpq_call soon = {mpq_monotonic_ns() + 30 * SECOND, nullptr, nullptr};
+    const struct mpq_call now = {0, nullptr, nullptr};
     struct mpq_error error;
     uint64_t seq, ticket;
     payload_fill(check->ledger->seed, id, body);
@@ -326,7 +326,7 @@ void check_open(struct check *check)
 {
     leave(check, first_open(check));
     struct mpq_queue *dead = open_dead_letters(check);
-    if (dead != NULL)
+    if (dead != nullptr)
         leave(check, dead);
     _exit(0);
 }
@@ -335,7 +335,7 @@ void check_drain(struct check *check, bool was_open)
 {
     struct mpq_consumer *consumer;
     struct mpq_error error;
-    uint8_t seen[ITEMS] = {0};
+    uint8_t seen[ITEMS] = {};
     struct mpq_item item;
     struct mpq_queue *queue;
     if (was_open) {

@@ -26,9 +26,9 @@ struct check {
 };
 
 /* Opens the queue, which runs recovery, closes it and exits. Call this in a child process. */
-_Noreturn void check_open(struct check *check);
+[[noreturn]] void check_open(struct check *check);
 /* Opens, drains, puts, reopens and exits. If `was_open`, check_open() has already run, and the open
  * must not need recovery. */
-_Noreturn void check_drain(struct check *check, bool was_open);
+[[noreturn]] void check_drain(struct check *check, bool was_open);
 
 #endif

@@ -27,7 +27,7 @@
 #define REQUEST_BYTES ((1u << 20) + PAGE)
 #define DISK_NODE 2u
 
-static _Noreturn void cannot(const char *what)
+[[noreturn]] static void cannot(const char *what)
 {
     printf("cannot %s: %s\n", what, strerror(errno));
     exit(3);
@@ -120,7 +120,7 @@ static void serve_one(const struct server *server, const struct fuse_in_header *
     }
     case FUSE_FSYNC:
         store_flush(store);
-        answer(server, unique, 0, NULL, 0);
+        answer(server, unique, 0, nullptr, 0);
         break;
     case FUSE_STATFS: {
         struct fuse_statfs_out out = {.st = {.bsize = PAGE, .frsize = PAGE, .namelen = 255}};
@@ -130,14 +130,14 @@ static void serve_one(const struct server *server, const struct fuse_in_header *
     case FUSE_FORGET:
     case FUSE_BATCH_FORGET:
     case FUSE_INTERRUPT: break; /* These take no reply. */
-    case FUSE_RELEASE: answer(server, unique, 0, NULL, 0); break;
-    default: answer(server, unique, ENOSYS, NULL, 0);
+    case FUSE_RELEASE: answer(server, unique, 0, nullptr, 0); break;
+    default: answer(server, unique, ENOSYS, nullptr, 0);
     }
 }
 
-static _Noreturn void serve(const struct server *server)
+[[noreturn]] static void serve(const struct server *server)
 {
-    static _Alignas(64) uint8_t request[REQUEST_BYTES];
+    static alignas(64) uint8_t request[REQUEST_BYTES];
     for (;;) {
         const ssize_t got = read(server->fd, request, sizeof request);
         if (got < 0 && (errno == EINTR || errno == EAGAIN || errno == ENOENT))
@@ -156,7 +156,7 @@ static void check_write_cache(const char *loop)
     char path[128], text[32] = "";
     snprintf(path, sizeof path, "/sys/block/%s/queue/write_cache", strrchr(loop, '/') + 1);
     FILE *file = fopen(path, "r");
-    if (file == NULL || fgets(text, sizeof text, file) == NULL ||
+    if (file == nullptr || fgets(text, sizeof text, file) == nullptr ||
         strcmp(text, "write back\n") != 0) {
         fprintf(stderr, "%s contains \"%s\", so flushes would not reach the journal\n", path, text);
         exit(2);
@@ -227,7 +227,7 @@ void device_start(struct device *device, struct store *store, const char *folder
             _exit(1);
         serve(&server);
     }
-    if (unshare(CLONE_NEWNS) != 0 || mount("", "/", NULL, MS_REC | MS_PRIVATE, NULL) != 0)
+    if (unshare(CLONE_NEWNS) != 0 || mount("", "/", nullptr, MS_REC | MS_PRIVATE, nullptr) != 0)
         cannot("create a private mount namespace");
     if (mount("powercut", folder, "fuse", MS_NOSUID | MS_NODEV, options) != 0)
         cannot("mount a FUSE filesystem");
@@ -249,7 +249,7 @@ void device_stop(struct device *device)
     if (umount2(device->folder, 0) != 0)
         (void)umount2(device->folder, MNT_DETACH);
     kill(device->server, SIGKILL);
-    waitpid(device->server, NULL, 0);
+    waitpid(device->server, nullptr, 0);
 }
 
 int device_mount(const struct device *device, const char *folder, const char *type,

@@ -116,7 +116,7 @@ void payload_fill(uint64_t seed, uint32_t id, uint8_t *body)
 
 bool payload_matches(uint64_t seed, const uint8_t *body, uint32_t length, uint32_t *id)
 {
-    static _Thread_local uint8_t right[128 * 1024];
+    static thread_local uint8_t right[128 * 1024];
     if (length < sizeof *id)
         return false;
     memcpy(id, body, sizeof *id);

@@ -74,7 +74,7 @@ struct world {
 
 static void *shared(size_t bytes)
 {
-    void *memory = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    void *memory = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (memory == MAP_FAILED) {
         perror("powercut: mmap");
         exit(2);
@@ -82,7 +82,7 @@ static void *shared(size_t bytes)
     return memory;
 }
 
-static _Noreturn void give_up(const char *what, int error)
+[[noreturn]] static void give_up(const char *what, int error)
 {
     fprintf(stderr, "powercut: %s: %s\n", what, strerror(error));
     exit(2);
@@ -137,7 +137,7 @@ static void save_recording(const struct world *world)
     snprintf(path, sizeof path, "%s/recording", world->folder);
     FILE *file = fopen(path, "wb");
     const uint32_t kind = (uint32_t)(world->kind - kinds);
-    if (file == NULL || fwrite(&kind, sizeof kind, 1, file) != 1 ||
+    if (file == nullptr || fwrite(&kind, sizeof kind, 1, file) != 1 ||
         fwrite(&world->points, sizeof world->points, 1, file) != 1 ||
         fwrite(world->ledger, sizeof *world->ledger, 1, file) != 1)
         give_up(path, errno);
@@ -150,7 +150,7 @@ static void load_recording(struct world *world, const char *path)
 {
     FILE *file = fopen(path, "rb");
     uint32_t kind;
-    if (file == NULL || fread(&kind, sizeof kind, 1, file) != 1 ||
+    if (file == nullptr || fread(&kind, sizeof kind, 1, file) != 1 ||
         fread(&world->points, sizeof world->points, 1, file) != 1 ||
         fread(world->ledger, sizeof *world->ledger, 1, file) != 1 ||
         store_load(world->store, file) != 0)
@@ -199,7 +199,7 @@ static struct point *plan(struct world *world)
     uint32_t *flushes = calloc(ledger->ended + 1, sizeof *flushes), count = 0;
     uint64_t random = ledger->seed * 77;
     static const uint32_t percents[] = {10, 50, 90};
-    if (flushes == NULL)
+    if (flushes == nullptr)
         give_up("plan", ENOMEM);
     for (uint32_t i = ledger->mounted; i < ledger->ended; i++)
         if (entries[i].kind == FLUSH)
@@ -209,7 +209,7 @@ static struct point *plan(struct world *world)
     if (world->points == 0)
         world->points = count + count / 2;
     struct point *points = calloc(world->points, sizeof *points);
-    if (points == NULL)
+    if (points == nullptr)
         give_up("plan", ENOMEM);
     for (uint32_t i = 0; i < world->points; i++) {
         struct point *point = &points[i];
@@ -241,12 +241,12 @@ static int run_tool(const struct world *world, const char *const *words)
 {
     const char *command[7];
     size_t count = 0;
-    while (words[count] != NULL) {
+    while (words[count] != nullptr) {
         command[count] = words[count];
         count++;
     }
     command[count] = world->device.loop;
-    command[count + 1] = NULL;
+    command[count + 1] = nullptr;
     const pid_t child = fork();
     if (child == 0) {
         const int nowhere = open("/dev/null", O_RDWR);
@@ -294,7 +294,7 @@ static bool verify(struct world *world)
     char answer[400];
     fprintf(world->ask, "%s\n", world->path);
     fflush(world->ask);
-    if (fgets(answer, sizeof answer, world->answer) == NULL)
+    if (fgets(answer, sizeof answer, world->answer) == nullptr)
         return report_failure(world, "the verifier did not reply", 0);
     world->counters.verified++;
     if (strcmp(answer, "clean\n") == 0)
@@ -476,22 +476,22 @@ static double seconds(void)
 static int run(struct world *world, char **arguments)
 {
     static const char *const policies[] = {"none", "interval", "group", "sync"};
-    const uint64_t seed = strtoull(arguments[3], NULL, 10);
+    const uint64_t seed = strtoull(arguments[3], nullptr, 10);
     uint32_t durability = 0;
     while (durability < 3 && strcmp(policies[durability], arguments[2]) != 0)
         durability++;
-    world->points = (uint32_t)strtoul(arguments[4], NULL, 10);
-    world->verify_every = (uint32_t)strtoul(arguments[6], NULL, 10);
+    world->points = (uint32_t)strtoul(arguments[4], nullptr, 10);
+    world->verify_every = (uint32_t)strtoul(arguments[6], nullptr, 10);
     signal(SIGPIPE, SIG_IGN);
     prepare(world, arguments[0], arguments[5]);
     for (size_t i = 0; i < sizeof kinds / sizeof *kinds; i++)
         if (strcmp(kinds[i].name, arguments[1]) == 0)
             choose(world, i);
-    if (world->kind == NULL)
+    if (world->kind == nullptr)
         give_up(arguments[1], EINVAL);
     start_verifier(world, arguments + 8);
     const double started = seconds();
-    record(world, seed, durability, (uint32_t)strtoul(arguments[7], NULL, 10));
+    record(world, seed, durability, (uint32_t)strtoul(arguments[7], nullptr, 10));
     const double recorded = seconds();
     struct point *points = plan(world);
     bool good = true;
@@ -507,7 +507,7 @@ static int run(struct world *world, char **arguments)
 
 static int replay(struct world *world, char **arguments)
 {
-    const uint32_t number = (uint32_t)strtoul(arguments[2], NULL, 10);
+    const uint32_t number = (uint32_t)strtoul(arguments[2], nullptr, 10);
     prepare(world, arguments[0], arguments[3]);
     load_recording(world, arguments[1]);
     start_verifier(world, arguments + 4);

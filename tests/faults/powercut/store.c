@@ -18,7 +18,7 @@ uint64_t mix(uint64_t *state)
 
 static void *shared(size_t bytes)
 {
-    void *memory = mmap(NULL, bytes, PROT_READ | PROT_WRITE,
+    void *memory = mmap(nullptr, bytes, PROT_READ | PROT_WRITE,
                         MAP_SHARED | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
     if (memory == MAP_FAILED) {
         perror("powercut: mmap");
@@ -78,7 +78,7 @@ void store_write(struct store *store, uint64_t offset, const void *bytes, uint32
 
 void store_flush(struct store *store)
 {
-    append(store, FLUSH, 0, NULL, 0);
+    append(store, FLUSH, 0, nullptr, 0);
 }
 
 /* ---- The checker's side */

@@ -13,7 +13,6 @@
 #ifndef STORE_H
 #define STORE_H
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>

@@ -35,14 +35,14 @@ struct worker {
     uint64_t acked[ITEMS]; /* the seq that this process acked, by item; 0 if none */
 };
 
-static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
+static const struct mpq_call no_timeout = {UINT64_MAX, nullptr, nullptr};
 
 static struct mpq_call within(uint64_t ns)
 {
-    return (struct mpq_call){mpq_monotonic_ns() + ns, NULL, NULL};
+    return (struct mpq_call){mpq_monotonic_ns() + ns, nullptr, nullptr};
 }
 
-static _Noreturn void fail(const struct worker *worker, const char *what, mpq_status status)
+[[noreturn]] static void fail(const struct worker *worker, const char *what, mpq_status status)
 {
     fprintf(stderr, "powercut: recording of seed %llu, %s: %s (%s)\n",
             (unsigned long long)worker->ledger->seed, worker->name, what, mpq_status_name(status));
@@ -102,7 +102,7 @@ static void attach(struct worker *worker)
     while (disk_is_full(worker, status));
     if (status != MPQ_OK)
         fail(worker, error.message, status);
-    mpq_semaphore_open(worker->queue, NULL);
+    mpq_semaphore_open(worker->queue, nullptr);
     lower(&worker->ledger->created, position(worker));
 }
 
@@ -172,7 +172,7 @@ static uint32_t put(struct worker *worker, uint32_t first, uint32_t count)
     struct mpq_item_in in[BATCH_MAX];
     struct item *items = &worker->ledger->items[first];
     struct mpq_error error;
-    uint8_t exts[BATCH_MAX][24] = {{0}};
+    uint8_t exts[BATCH_MAX][24] = {};
     uint64_t seq = 0, repeated = 0;
     const bool distant = uses(worker, LONG_DELAYS) && count == 1 && below(worker, 25) == 0;
     const bool delayed = distant || (uses(worker, DELAYS) && below(worker, 5) == 0);
@@ -361,7 +361,7 @@ static void take(struct worker *worker)
         }
     }
     if (acks != 0) {
-        status = mpq_ack_many(worker->consumer, seqs, tokens, acks, NULL, &error);
+        status = mpq_ack_many(worker->consumer, seqs, tokens, acks, nullptr, &error);
         if (status != MPQ_OK)
             fail(worker, error.message, status);
     }
@@ -406,7 +406,7 @@ static void consume(struct worker *worker)
             all_durable(worker, &published);
             acks_durable(worker);
         } else if (choice < 97) {
-            if ((status = mpq_rewind(worker->consumer, &items, &bytes, &(uint32_t){0}, &error)) !=
+            if ((status = mpq_rewind(worker->consumer, &items, &bytes, &(uint32_t){}, &error)) !=
                 MPQ_OK)
                 fail(worker, error.message, status);
         } else {
@@ -468,7 +468,7 @@ static void redrive(struct worker *worker)
     const mpq_status status = mpq_open(&args, &no_timeout, &dead, &error);
     if (status == MPQ_NOT_A_QUEUE || !succeeded(worker, status, &error))
         return;
-    mpq_semaphore_open(dead, NULL);
+    mpq_semaphore_open(dead, nullptr);
     if (succeeded(worker, mpq_consumer_open(dead, &no_timeout, &consumer, &error), &error)) {
         uint64_t seqs[4], tokens[4];
         uint32_t count = 0, moved = 0;
@@ -541,11 +541,11 @@ static void write_back(struct worker *worker)
 {
     while (atomic_load(&worker->ledger->finished) < PRODUCERS) {
         const int folder = open(worker->path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-        DIR *directory = folder < 0 ? NULL : fdopendir(folder);
-        for (struct dirent *entry; directory != NULL && (entry = readdir(directory)) != NULL;)
+        DIR *directory = folder < 0 ? nullptr : fdopendir(folder);
+        for (struct dirent *entry; directory != nullptr && (entry = readdir(directory)) != nullptr;)
             if (mix(&worker->random) % 2 == 0)
                 write_back_one(worker, folder, entry->d_name);
-        if (directory != NULL)
+        if (directory != nullptr)
             closedir(directory);
         usleep((useconds_t)(mix(&worker->random) % 2000));
     }

@@ -35,7 +35,7 @@ static void check_rewind(void)
 
 static void no_open_delivery_is_missed(void)
 {
-    struct delivery recent[4] = {{0}};
+    struct delivery recent[4] = {};
     const struct mpq_call call = FOREVER;
     const struct mpq_options options = {.lease_timeout_ns = SECOND / 2};
     put_items();

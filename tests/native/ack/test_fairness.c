@@ -27,7 +27,7 @@ static uint32_t next_of(struct mpq_range *range)
 {
     struct mpq_item item;
     uint32_t id;
-    if (mpq_reserve_into(consumer, range, NULL, &item, &error) != MPQ_OK)
+    if (mpq_reserve_into(consumer, range, nullptr, &item, &error) != MPQ_OK)
         return UINT32_MAX;
     memcpy(&id, item.body, sizeof id);
     mpq_segment_release(item.segment);
@@ -93,7 +93,7 @@ static void a_pass_delivers_every_ready_item_once(void)
     crash_with(0, 1);
     fail(1);
     fail(1);
-    struct mpq_range range = {0};
+    struct mpq_range range = {};
     CHECK_STATUS(mpq_end_seq(consumer, &range.end, &error), MPQ_OK, error);
     for (uint32_t id = 2; id < 6; id++)
         CHECK_EQ(next_of(&range), id % 4);

@@ -28,7 +28,7 @@ int main(void)
         CHECK(mpq_is_in_flight(consumer, item.seq, item.token));
         CHECK_STATUS(mpq_check_item_resolved(consumer, &error), MPQ_OK, error);
         struct mpq_segment *view = mpq_item_view(consumer, &item, &body);
-        CHECK(view != NULL && memcmp(body, "item", 4) == 0);
+        CHECK(view != nullptr && memcmp(body, "item", 4) == 0);
         mpq_segment_release(view);
         _exit(0);
     }

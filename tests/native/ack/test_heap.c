@@ -14,7 +14,7 @@ static void the_top_has_the_lowest_rank(void)
 {
     static struct mpq_entry entries[ENTRIES];
     uint64_t ranks[ENTRIES];
-    struct mpq_heap heap = {0};
+    struct mpq_heap heap = {};
     memset(ranks, 0xFF, sizeof ranks);
     for (unsigned round = 0; round < 10000; round++) {
         const bool growing = round / 1000 % 2 == 0;

@@ -65,7 +65,7 @@ static void test_a_failed_cursor_write_is_retried_without_another_ack(void)
         tokens[i] = item.token;
     }
     fail_write = true;
-    CHECK_STATUS(mpq_ack_many(consumer, seqs, tokens, 20, NULL, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_ack_many(consumer, seqs, tokens, 20, nullptr, &error), MPQ_OK, error);
     while (mpq_load(queue->control->oldest_generation) == first)
         sched_yield();
     CHECK(!fail_write);

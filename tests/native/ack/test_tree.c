@@ -14,9 +14,9 @@ static struct mpq_entry entries[MANY];
 
 static struct mpq_entry *linear_search(const uint64_t *ranks, uint64_t rank)
 {
-    struct mpq_entry *found = NULL;
+    struct mpq_entry *found = nullptr;
     for (unsigned i = 0; i < ENTRIES; i++)
-        if (ranks[i] >= rank && ranks[i] < (found != NULL ? ranks[found->seq] : ABSENT))
+        if (ranks[i] >= rank && ranks[i] < (found != nullptr ? ranks[found->seq] : ABSENT))
             found = &entries[i];
     return found;
 }
@@ -30,7 +30,7 @@ static void reset_entries(void)
 static void a_search_agrees_with_a_linear_search(void)
 {
     uint64_t ranks[ENTRIES], count = 0;
-    struct mpq_tree tree = {0};
+    struct mpq_tree tree = {};
     memset(ranks, 0xFF, sizeof ranks);
     reset_entries();
     for (unsigned round = 0; round < 10000; round++) {
@@ -52,8 +52,8 @@ static void a_search_agrees_with_a_linear_search(void)
         const struct mpq_entry *first = linear_search(ranks, 0);
         CHECK_EQ(tree.count, count);
         CHECK(mpq_tree_search(&tree, rank) == linear_search(ranks, rank));
-        CHECK_EQ(mpq_tree_min(&tree), first != NULL ? ranks[first->seq] : ABSENT);
-        CHECK(first == NULL || mpq_tree_first(&tree) == first);
+        CHECK_EQ(mpq_tree_min(&tree), first != nullptr ? ranks[first->seq] : ABSENT);
+        CHECK(first == nullptr || mpq_tree_first(&tree) == first);
     }
     mpq_tree_free(&mpq_io_system, &tree);
 }
@@ -69,7 +69,7 @@ static unsigned depth(const struct mpq_tree *tree, uint32_t index)
 
 static void ascending_ranks_keep_the_tree_balanced(void)
 {
-    struct mpq_tree tree = {0};
+    struct mpq_tree tree = {};
     reset_entries();
     for (unsigned rank = 0; rank < 3 * MANY; rank++) {
         CHECK(mpq_tree_reserve(&mpq_io_system, &tree));

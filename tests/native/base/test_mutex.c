@@ -58,8 +58,8 @@ int main(void)
     CHECK(aborts(require_locked) && !aborts(require_unlocked));
 
     pthread_t other;
-    CHECK(pthread_create(&other, NULL, lock_and_exit, NULL) == 0);
-    CHECK(pthread_join(other, NULL) == 0);
+    CHECK(pthread_create(&other, nullptr, lock_and_exit, nullptr) == 0);
+    CHECK(pthread_join(other, nullptr) == 0);
     CHECK(aborts(require_locked) && !aborts(require_unlocked));
     return 0;
 }

@@ -169,7 +169,7 @@ static void test_an_open_does_not_advance_the_watermark_without_a_flush(void)
 static void *no_memory(mpq_io *io, size_t bytes)
 {
     (void)io, (void)bytes;
-    return NULL;
+    return nullptr;
 }
 
 static void test_a_nack_without_memory_is_finished_by_the_next_reserve(void)
@@ -183,7 +183,7 @@ static void test_a_nack_without_memory_is_finished_by_the_next_reserve(void)
     table.alloc = no_memory;
     CHECK_STATUS(mpq_nack(consumer, failed.seq, failed.token, &error), MPQ_MEMORY, error);
     CHECK_STATUS(mpq_unreserve(consumer, released.seq, released.token, &error), MPQ_MEMORY, error);
-    CHECK_STATUS(try_take(&(struct delivery){0}), MPQ_MEMORY, error);
+    CHECK_STATUS(try_take(&(struct delivery){}), MPQ_MEMORY, error);
     table.alloc = mpq_io_system.alloc;
     CHECK_EQ(take(1).attempts, 1);
     CHECK_STATUS(mpq_ack(consumer, failed.seq, failed.token, &error), MPQ_STALE, error);
@@ -202,7 +202,7 @@ static void *run_writer(void *argument)
 {
     (void)writer_main(argument);
     writer_ended = true;
-    return NULL;
+    return nullptr;
 }
 
 static int spawn_and_start_closing(mpq_io *io, pthread_t *thread, void *(*run)(void *),
@@ -217,7 +217,7 @@ static int spawn_and_start_closing(mpq_io *io, pthread_t *thread, void *(*run)(v
 static void put_copy(uint64_t seq)
 {
     uint8_t ext[56] = {MPQ_EXT_NOT_BEFORE, 0, 8, [16] = MPQ_EXT_ORIGIN, 0, 32};
-    uint64_t due = fake_wall(NULL) + SECOND, epoch = queue->control->epoch, ticket;
+    uint64_t due = fake_wall(nullptr) + SECOND, epoch = queue->control->epoch, ticket;
     memcpy(ext + 4, &due, 8);
     memcpy(ext + 20, mpq_item_uuid(queue, epoch), 16);
     memcpy(ext + 36, &epoch, 8);
@@ -241,13 +241,13 @@ static void test_a_peek_agrees_with_a_reserve_if_corruption_follows_a_copy(void)
     monotonic += 2 * SECOND;
     /* Pretend that a later copy is due together with item 1, so that the peek reads ahead. */
     mpq_mutex_lock(&consumer->mutex);
-    mpq_compaction_note_copy(consumer, mpq_tail_position(queue->control), fake_wall(NULL));
+    mpq_compaction_note_copy(consumer, mpq_tail_position(queue->control), fake_wall(nullptr));
     mpq_mutex_unlock(&consumer->mutex);
     CHECK_STATUS(mpq_consumer_peek(consumer, &item, &error), MPQ_OK, error);
     mpq_segment_release(item.segment);
     CHECK_EQ(take(0).seq, item.seq);
     CHECK_STATUS(mpq_consumer_peek(consumer, &item, &error), MPQ_CORRUPT, error);
-    CHECK_STATUS(try_take(&(struct delivery){0}), MPQ_CORRUPT, error);
+    CHECK_STATUS(try_take(&(struct delivery){}), MPQ_CORRUPT, error);
     end();
 }
 

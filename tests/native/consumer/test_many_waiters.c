@@ -23,7 +23,7 @@ static _Atomic unsigned woken_together, timed_out;
 
 static bool is_shared_word(_Atomic uint32_t *word)
 {
-    return queue != NULL &&
+    return queue != nullptr &&
            (word == &queue->control->items_event || word == &queue->control->space_event);
 }
 
@@ -58,20 +58,20 @@ static void start(uint64_t capacity, void *(*run)(void *))
     queue = open_queue(&args);
     consumer = open_consumer(queue);
     woken_together = timed_out = 0;
-    CHECK(pthread_barrier_init(&barrier, NULL, THREADS + 1) == 0);
+    CHECK(pthread_barrier_init(&barrier, nullptr, THREADS + 1) == 0);
     for (unsigned i = 0; i < THREADS; i++)
-        CHECK(pthread_create(&threads[i], NULL, run, NULL) == 0);
+        CHECK(pthread_create(&threads[i], nullptr, run, nullptr) == 0);
 }
 
 static void end(void)
 {
     for (unsigned i = 0; i < THREADS; i++)
-        CHECK(pthread_join(threads[i], NULL) == 0);
+        CHECK(pthread_join(threads[i], nullptr) == 0);
     /* A race between waiters can occasionally wake them all. */
     CHECK(woken_together < ROUNDS / 2);
     close_consumer(consumer);
     struct mpq_queue *closing = queue;
-    queue = NULL;
+    queue = nullptr;
     close_queue(closing);
     CHECK(pthread_barrier_destroy(&barrier) == 0);
     fixture_remove(&fixture);
@@ -207,7 +207,7 @@ static void one_commit_of_acks_reaches_every_blocked_producer(void)
         }
         pthread_barrier_wait(&barrier);
         let_them_fall_asleep(&queue->control->space_waiting);
-        CHECK_STATUS(mpq_ack_many(consumer, seqs, tokens, THREADS, NULL, &error), MPQ_OK, error);
+        CHECK_STATUS(mpq_ack_many(consumer, seqs, tokens, THREADS, nullptr, &error), MPQ_OK, error);
         pthread_barrier_wait(&barrier);
     }
     end();

@@ -72,7 +72,7 @@ static _Atomic uint32_t consumed;
 static void *produce(void *arg)
 {
     struct mpq_queue *queue = open_queue(&args);
-    const bool one_by_one = arg != NULL;
+    const bool one_by_one = arg != nullptr;
     for (uint32_t n = 0; n < PUTS; n++) {
         while (one_by_one && atomic_load(&consumed) != n)
             /* Spinning would cost a time slice per item on a machine with few CPUs. */
@@ -82,7 +82,7 @@ static void *produce(void *arg)
         put_ok(queue, &n, sizeof n);
     }
     close_queue(queue);
-    return NULL;
+    return nullptr;
 }
 
 static void run(uint32_t durability, bool one_by_one)
@@ -93,7 +93,7 @@ static void run(uint32_t durability, bool one_by_one)
     CHECK(!readable(fd, 0));
     atomic_store(&consumed, 0);
     pthread_t producer;
-    CHECK(pthread_create(&producer, NULL, produce, one_by_one ? &args : NULL) == 0);
+    CHECK(pthread_create(&producer, nullptr, produce, one_by_one ? &args : nullptr) == 0);
     for (uint32_t n = 0; n < PUTS; n++) {
         struct mpq_item item = next(consumer, fd);
         CHECK(memcmp(item.body, &n, sizeof n) == 0);
@@ -113,7 +113,7 @@ static void run(uint32_t durability, bool one_by_one)
         ack_ok(consumer, &item);
         atomic_store(&consumed, n + 1);
     }
-    pthread_join(producer, NULL);
+    pthread_join(producer, nullptr);
     struct mpq_error error;
     struct mpq_item none;
     /* The last item may have been reserved before the fd was signaled, so wait for another one. */
@@ -158,8 +158,8 @@ static void a_loop_and_a_thread_share_a_consumer(void)
     struct mpq_consumer *consumer = open_consumer(queue);
     const int fd = descriptor(consumer);
     pthread_t producer, other;
-    CHECK(pthread_create(&producer, NULL, produce, NULL) == 0);
-    CHECK(pthread_create(&other, NULL, consume_until_sealed, consumer) == 0);
+    CHECK(pthread_create(&producer, nullptr, produce, nullptr) == 0);
+    CHECK(pthread_create(&other, nullptr, consume_until_sealed, consumer) == 0);
     struct mpq_call call = FOREVER;
     struct mpq_error error;
     struct mpq_item item;
@@ -178,14 +178,14 @@ static void a_loop_and_a_thread_share_a_consumer(void)
         struct mpq_stats stats;
         mpq_stats_get(queue, &stats);
         if (!sealed && stats.enqueued_items == PUTS) {
-            pthread_join(producer, NULL);
+            pthread_join(producer, nullptr);
             CHECK_STATUS(mpq_seal(queue, false, &call, &error), MPQ_OK, error);
             sealed = true;
         } else {
             (void)readable(fd, sealed ? -1 : 1);
         }
     }
-    void *others = NULL;
+    void *others = nullptr;
     pthread_join(other, &others);
     CHECK_EQ(taken + (uintptr_t)others, PUTS);
     close_consumer(consumer);
@@ -198,7 +198,7 @@ static void a_seal_before_the_wait_ends_it(void)
 {
     struct mpq_queue *queue = start(MPQ_DURABILITY_NONE);
     struct mpq_consumer *consumer = open_consumer(queue);
-    const struct mpq_call now = {0};
+    const struct mpq_call now = {};
     struct mpq_call call = FOREVER;
     struct mpq_error error;
     struct mpq_item item;

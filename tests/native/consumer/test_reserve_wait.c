@@ -35,7 +35,7 @@ static void publication_just_before_the_wait_is_detected(void)
     fixture_remove(&fixture);
 }
 
-static _Thread_local unsigned clock_reads;
+static thread_local unsigned clock_reads;
 
 static uint64_t counting_clock(mpq_io *io)
 {
@@ -56,7 +56,7 @@ static void an_empty_reserve_does_not_read_the_precise_clock(void)
     struct mpq_item item;
 
     clock_reads = 0;
-    CHECK_EQ(mpq_reserve_try(consumer, &item, NULL), MPQ_EMPTY);
+    CHECK_EQ(mpq_reserve_try(consumer, &item, nullptr), MPQ_EMPTY);
     CHECK_EQ(clock_reads, 0);
 
     close_consumer(consumer);

@@ -34,7 +34,7 @@ static void *produce(void *arg)
             put_ok(queue, &n, sizeof n);
     }
     close_queue(queue);
-    return NULL;
+    return nullptr;
 }
 
 static void every_follower_is_woken(void)
@@ -46,12 +46,12 @@ static void every_follower_is_woken(void)
     args.io = &table;
     struct mpq_queue *keeper = open_queue(&args);
     control = keeper->control;
-    CHECK(pthread_barrier_init(&barrier, NULL, PRODUCERS) == 0);
+    CHECK(pthread_barrier_init(&barrier, nullptr, PRODUCERS) == 0);
     pthread_t threads[PRODUCERS];
     for (uintptr_t i = 0; i < PRODUCERS; i++)
-        CHECK(pthread_create(&threads[i], NULL, produce, (void *)i) == 0);
+        CHECK(pthread_create(&threads[i], nullptr, produce, (void *)i) == 0);
     for (size_t i = 0; i < PRODUCERS; i++)
-        pthread_join(threads[i], NULL);
+        pthread_join(threads[i], nullptr);
     CHECK_EQ(mpq_depth(keeper), PRODUCERS * ROUNDS * 2);
     struct mpq_stats stats;
     mpq_stats_get(keeper, &stats);
@@ -68,7 +68,7 @@ static int record_msync(mpq_io *io, void *address, size_t bytes)
     return mpq_io_system.msync(io, address, bytes);
 }
 
-static uint64_t only_holes(MPQ_UNUSED mpq_io *io, MPQ_UNUSED int fd, uint64_t from)
+static uint64_t only_holes(mpq_io *, [[maybe_unused]] int fd, uint64_t from)
 {
     return from;
 }
@@ -95,7 +95,7 @@ static void a_new_file_is_written_ahead_after_its_first_pages(void)
 
 static uint64_t now_ns, pauses;
 
-static uint64_t fake_clock(MPQ_UNUSED mpq_io *io)
+static uint64_t fake_clock(mpq_io *)
 {
     return now_ns;
 }
@@ -106,7 +106,7 @@ static int slow_msync(mpq_io *io, void *address, size_t bytes)
     return mpq_io_system.msync(io, address, bytes);
 }
 
-static void count_pause(MPQ_UNUSED mpq_io *io, MPQ_UNUSED uint64_t ns)
+static void count_pause(mpq_io *, [[maybe_unused]] uint64_t ns)
 {
     pauses++;
 }

@@ -7,7 +7,7 @@
 
 #include "fixture.h"
 
-static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
+static const struct mpq_call unbounded = {UINT64_MAX, nullptr, nullptr};
 static struct mpq_io table;
 static struct fixture fixture;
 static _Atomic uint64_t now_ns = 1;
@@ -107,7 +107,7 @@ static void timer_retries_after_a_transient_error(void)
 static void put_flushes_once_the_process_is_exiting(void)
 {
     struct mpq_queue *queue = open_and_put();
-    CHECK(mpq_flush_at_exit(queue, NULL) == MPQ_OK);
+    CHECK(mpq_flush_at_exit(queue, nullptr) == MPQ_OK);
     put_ok(queue, "item", 4);
     expect_durable_and_close(queue, 2);
 }
@@ -130,17 +130,18 @@ static void close_reports_puts_that_another_handle_failed_to_flush(void)
     for (uint32_t policy = MPQ_DURABILITY_NONE; policy <= MPQ_DURABILITY_INTERVAL; policy++) {
         struct mpq_queue *flushed = open_and_put();
         const struct mpq_options options = {.durability = policy};
-        CHECK(mpq_options_set(flushed, MPQ_GIVEN_DURABILITY, &options, &unbounded, NULL) == MPQ_OK);
-        CHECK(mpq_flush(flushed, &unbounded, NULL) == MPQ_OK);
+        CHECK(mpq_options_set(flushed, MPQ_GIVEN_DURABILITY, &options, &unbounded, nullptr) ==
+              MPQ_OK);
+        CHECK(mpq_flush(flushed, &unbounded, nullptr) == MPQ_OK);
         const struct mpq_open_args args = {.path = flushed->path, .io = &table};
         struct mpq_queue *unflushed = open_queue(&args), *failed = open_queue(&args);
         put_ok(unflushed, "item", 4);
         put_ok(failed, "item", 4);
         msync_errno = EIO;
-        CHECK(mpq_flush(failed, &unbounded, NULL) == MPQ_FLUSH_FAILED);
+        CHECK(mpq_flush(failed, &unbounded, nullptr) == MPQ_FLUSH_FAILED);
         msync_errno = 0;
         expire_timer(unflushed);
-        CHECK(mpq_close(unflushed, &unbounded, NULL) == MPQ_POISONED);
+        CHECK(mpq_close(unflushed, &unbounded, nullptr) == MPQ_POISONED);
         mpq_free(unflushed);
         close_queue(failed); /* This handle has already reported the failure. */
         close_queue(flushed);
@@ -153,7 +154,7 @@ static void close_reports_a_removal_that_only_the_timer_noticed(void)
     struct mpq_queue *queue = open_and_put();
     CHECK(table.unlink(&table, mpq_dir_fd(queue), "segment-000000000001") == 0);
     expire_timer(queue);
-    CHECK(mpq_close(queue, &unbounded, NULL) == MPQ_REMOVED);
+    CHECK(mpq_close(queue, &unbounded, nullptr) == MPQ_REMOVED);
     mpq_free(queue);
     fixture_remove(&fixture);
 }

@@ -13,9 +13,9 @@ static size_t durable_segments;
 static size_t count_saved(const char *names)
 {
     char pattern[160];
-    glob_t files = {0};
+    glob_t files = {};
     snprintf(pattern, sizeof pattern, "%s/corrupt/%s", fixture.path, names);
-    (void)glob(pattern, 0, NULL, &files);
+    (void)glob(pattern, 0, nullptr, &files);
     const size_t count = files.gl_pathc;
     globfree(&files);
     return count;
@@ -45,7 +45,7 @@ static void test_a_whole_segment_is_durable_and_never_evicted(void)
 
     CHECK(mpq_segment_quarantine(queue, 9));
     CHECK_EQ(durable_segments, 1);
-    struct mpq_segment *segment = mpq_segment_acquire(queue, 1, NULL);
+    struct mpq_segment *segment = mpq_segment_acquire(queue, 1, nullptr);
     for (uint64_t offset = 0; offset < 65; offset++)
         CHECK(mpq_quarantine(queue, segment, offset, offset + 1));
     CHECK_EQ(durable_segments, 1);

@@ -40,7 +40,7 @@ static void advance_to(uint64_t generation)
     struct mpq_error error;
     struct mpq_stats stats;
     do {
-        uint8_t body[BODY] = {0};
+        uint8_t body[BODY] = {};
         put_ok(others, body, sizeof body);
         const struct mpq_item item = reserve_ok(consumer);
         ack_ok(consumer, &item);
@@ -83,7 +83,7 @@ static void stall_before_link(uint32_t keep, uint64_t reach)
     struct mpq_queue *late = open_queue(&args);
     linked = false;
     upto = reach;
-    uint8_t body[BODY] = {0};
+    uint8_t body[BODY] = {};
     while (!linked) {
         put_ok(late, body, sizeof body);
         const struct mpq_item item = reserve_ok(consumer);
@@ -143,13 +143,13 @@ static void a_reclaimed_generation_does_not_make_the_queue_full(void)
 
 static uint64_t clock_ns = 1000 * MPQ_MS;
 
-static uint64_t fake_monotonic(MPQ_UNUSED mpq_io *io)
+static uint64_t fake_monotonic(mpq_io *)
 {
     return clock_ns;
 }
 
-static int fake_wait(MPQ_UNUSED mpq_io *io, MPQ_UNUSED _Atomic uint32_t *word,
-                     MPQ_UNUSED uint32_t value, uint64_t timeout_ns)
+static int fake_wait(mpq_io *, [[maybe_unused]] _Atomic uint32_t *word,
+                     [[maybe_unused]] uint32_t value, uint64_t timeout_ns)
 {
     clock_ns += timeout_ns;
     return 0;

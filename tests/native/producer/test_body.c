@@ -123,7 +123,7 @@ static void a_truncated_segment_is_not_extended(void)
     CHECK(put(queue, body, BYTES, &seq, &error) != MPQ_OK);
     CHECK_EQ(large_writes, 0);
     const struct mpq_call call = FOREVER;
-    MPQ_UNUSED const mpq_status closed = mpq_close(queue, &call, &error);
+    [[maybe_unused]] const mpq_status closed = mpq_close(queue, &call, &error);
     mpq_consumer_free(consumer);
     mpq_free(queue);
     fixture_remove(&fixture);

@@ -50,7 +50,7 @@ static void set_trap(uint64_t number, uint64_t appended)
     trap.page = (uint8_t *)queue->dedup + (at / trap.bytes * trap.bytes - (uintptr_t)queue->dedup);
     trap.appended = appended;
     trap.hits = 0;
-    CHECK(sigaction(SIGSEGV, &action, NULL) == 0);
+    CHECK(sigaction(SIGSEGV, &action, nullptr) == 0);
     CHECK(mprotect(trap.page, trap.bytes, PROT_NONE) == 0);
 }
 

@@ -42,9 +42,9 @@ static void a_producer_does_not_sleep_after_a_concurrent_ack(void)
     item = reserve_ok(consumer);
 
     trapped_error =
-        mmap(NULL, sizeof *trapped_error, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+        mmap(nullptr, sizeof *trapped_error, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     CHECK(trapped_error != MAP_FAILED);
-    CHECK(sigaction(SIGSEGV, &(struct sigaction){.sa_handler = ack_on_fault}, NULL) == 0);
+    CHECK(sigaction(SIGSEGV, &(struct sigaction){.sa_handler = ack_on_fault}, nullptr) == 0);
     uint64_t seq, ticket;
     sleeps = 0;
     const mpq_status status =

@@ -18,9 +18,9 @@ static uint64_t read_clock(mpq_io *table)
 static bool try_put(uint32_t count, uint64_t deadline_ns)
 {
     const struct mpq_item_in items[] = {{.body = ""}, {.body = ""}, {.body = ""}};
-    const struct mpq_call call = {deadline_ns, NULL, NULL};
+    const struct mpq_call call = {deadline_ns, nullptr, nullptr};
     uint64_t seq, ticket;
-    const mpq_status status = mpq_put_batch(queue, items, count, &call, &seq, &ticket, NULL);
+    const mpq_status status = mpq_put_batch(queue, items, count, &call, &seq, &ticket, nullptr);
     CHECK(status == MPQ_OK || status == MPQ_FLUSH || status == MPQ_FULL);
     return status != MPQ_FULL;
 }

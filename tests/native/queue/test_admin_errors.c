@@ -83,13 +83,13 @@ static void test_a_failed_destroy_is_reported_and_can_be_repeated(void)
     struct mpq_io table = mpq_io_system;
     table.unlink = failing_unlink;
     for (int failing = 1, reached = 1; reached; failing++) {
-        corrupt_and_repair(NULL);
+        corrupt_and_repair(nullptr);
         calls_left = failing;
-        mpq_status status = mpq_destroy(fixture.path, &table, NULL, semaphore, &error);
+        mpq_status status = mpq_destroy(fixture.path, &table, nullptr, semaphore, &error);
         reached = calls_left <= 0;
         if (reached) {
             CHECK(status != MPQ_OK && error.os_errno == EIO);
-            status = mpq_destroy(fixture.path, NULL, NULL, semaphore, &error);
+            status = mpq_destroy(fixture.path, nullptr, nullptr, semaphore, &error);
         }
         CHECK_STATUS(status, MPQ_OK, error);
         CHECK(access(fixture.path, F_OK) != 0);

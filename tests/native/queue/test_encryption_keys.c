@@ -18,7 +18,7 @@ static mpq_status add(struct mpq_queue *queue, const struct mpq_encryption_key *
     const struct mpq_call call = FOREVER;
     const struct mpq_encryption_key added = key(id);
     struct mpq_error error;
-    const uint8_t mask[MPQ_DEDUP_MASK] = {0};
+    const uint8_t mask[MPQ_DEDUP_MASK] = {};
     return mpq_encryption_key_add(queue, newest, &added, mask, &call, &error);
 }
 
@@ -56,8 +56,8 @@ static void add_based_on_a_stale_list_is_rejected(void)
     struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
     struct mpq_queue *one = open_queue(&args), *other = open_queue(&args);
     const struct mpq_encryption_key first = key(1), changed = {.id = 1}, second = key(2);
-    CHECK(add(one, NULL, 1) == MPQ_OK);
-    CHECK(add(other, NULL, 2) == MPQ_STALE);
+    CHECK(add(one, nullptr, 1) == MPQ_OK);
+    CHECK(add(other, nullptr, 2) == MPQ_STALE);
     CHECK(add(other, &changed, 2) == MPQ_STALE);
     CHECK(add(other, &first, 2) == MPQ_OK);
     CHECK(add(one, &first, 3) == MPQ_STALE);
@@ -83,7 +83,7 @@ static void oldest_key_is_evicted_at_the_limit(void)
     fixture_make(&fixture);
     struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
     struct mpq_queue *queue = open_queue(&args);
-    CHECK(add(queue, NULL, 1) == MPQ_OK);
+    CHECK(add(queue, nullptr, 1) == MPQ_OK);
     for (uint32_t id = 2; id <= MPQ_MAX_ENCRYPTION_KEYS + 3; id++) {
         const struct mpq_encryption_key newest = key(id - 1);
         CHECK(add(queue, &newest, id) == MPQ_OK);
@@ -131,7 +131,7 @@ static void the_key_of_a_killed_process_is_synced_before_it_is_used(void)
     if (child == 0) {
         struct mpq_queue *own = open_queue(&args);
         exit_at_sync = true;
-        (void)add(own, NULL, 1);
+        (void)add(own, nullptr, 1);
         _exit(1);
     }
     int status;

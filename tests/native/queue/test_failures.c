@@ -26,7 +26,7 @@ static struct mpq_queue *start(void)
 
 static void stop(struct mpq_queue *queue)
 {
-    (void)mpq_close(queue, &FOREVER, NULL);
+    (void)mpq_close(queue, &FOREVER, nullptr);
     mpq_free(queue);
     fixture_remove(&fixture);
 }
@@ -89,9 +89,9 @@ static void test_an_unknown_process_is_not_named(void)
 {
     struct mpq_queue *queue = start();
     CHECK(unlinkat(mpq_dir_fd(queue), "control", 0) == 0);
-    CHECK_STATUS(mpq_repair_queue(fixture.path, NULL, true, &FOREVER, &report, &error),
+    CHECK_STATUS(mpq_repair_queue(fixture.path, nullptr, true, &FOREVER, &report, &error),
                  MPQ_ATTACHED, error);
-    CHECK(strstr(error.message, "while it is open; nothing was changed") != NULL);
+    CHECK(strstr(error.message, "while it is open; nothing was changed") != nullptr);
     stop(queue);
 }
 
@@ -165,7 +165,7 @@ static void test_a_failed_stat_is_not_mistaken_for_a_linked_copy(void)
         const mpq_status status = mpq_open(&args, &FOREVER, &other, &error);
         CHECK(status != MPQ_NOT_A_QUEUE);
         if (status == MPQ_OK) {
-            (void)mpq_close(other, &FOREVER, NULL);
+            (void)mpq_close(other, &FOREVER, nullptr);
             mpq_free(other);
         }
     }
@@ -184,13 +184,13 @@ static void test_every_sync_fails_after_the_queue_is_deleted(void)
     stop(queue);
 }
 
-static _Thread_local bool is_second;
+static thread_local bool is_second;
 static _Atomic enum { SECOND_RUNS, SECOND_WAITS, SECOND_RETURNED } second_state;
 
 static void *close_first(void *queue)
 {
-    CHECK_EQ(mpq_close(queue, &FOREVER, NULL), MPQ_OK);
-    return NULL;
+    CHECK_EQ(mpq_close(queue, &FOREVER, nullptr), MPQ_OK);
+    return nullptr;
 }
 
 static void *close_second(void *queue)
@@ -198,7 +198,7 @@ static void *close_second(void *queue)
     is_second = true;
     close_first(queue);
     second_state = SECOND_RETURNED;
-    return NULL;
+    return nullptr;
 }
 
 static void note_wait(mpq_io *io, uint64_t ns)
@@ -219,15 +219,15 @@ static void test_a_second_close_waits_for_the_final_flush(void)
     struct mpq_queue *queue = open_queue(&args);
     pthread_t first, second;
     CHECK_STATUS(mpq_enter(queue, &FOREVER, &error), MPQ_OK, error);
-    CHECK(pthread_create(&first, NULL, close_first, queue) == 0);
+    CHECK(pthread_create(&first, nullptr, close_first, queue) == 0);
     while (queue->closing == 0)
         sched_yield();
-    CHECK(pthread_create(&second, NULL, close_second, queue) == 0);
+    CHECK(pthread_create(&second, nullptr, close_second, queue) == 0);
     while (second_state == SECOND_RUNS)
         sched_yield();
     CHECK(second_state == SECOND_WAITS);
     mpq_exit(queue);
-    CHECK(pthread_join(first, NULL) == 0 && pthread_join(second, NULL) == 0);
+    CHECK(pthread_join(first, nullptr) == 0 && pthread_join(second, nullptr) == 0);
     stop(queue);
 }
 
@@ -250,7 +250,7 @@ static void finish_other_close(mpq_io *io, uint64_t ns)
     }
     is_second = false;
     closer_may_continue = true;
-    CHECK(pthread_join(closer, NULL) == 0);
+    CHECK(pthread_join(closer, nullptr) == 0);
 }
 
 /* The other thread unmaps the control file while this thread waits for it to close the consumer. */
@@ -265,7 +265,7 @@ static void test_a_close_at_exit_survives_a_concurrent_close(void)
     consumer->cursor_dirty = true;
     table.datasync = hold_sync;
     table.pause = finish_other_close;
-    CHECK(pthread_create(&closer, NULL, close_first, queue) == 0);
+    CHECK(pthread_create(&closer, nullptr, close_first, queue) == 0);
     while (!closer_is_syncing)
         sched_yield();
     is_second = true;

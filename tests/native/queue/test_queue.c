@@ -192,7 +192,7 @@ static void rejected_calls_leave_the_queue_unchanged(void)
     CHECK_STATUS(put(queue, body, 1, &seq, &error), MPQ_SEALED, error);
     CHECK_EQ(mpq_depth(queue), 3);
 
-    struct mpq_consumer *consumer = open_consumer(queue), *second = NULL;
+    struct mpq_consumer *consumer = open_consumer(queue), *second = nullptr;
     struct mpq_queue *other = open_queue(&args);
     CHECK_STATUS(mpq_consumer_open(other, &now, &second, &error), MPQ_CONSUMER_BUSY, error);
     for (int i = 0; i < 3; i++) {
@@ -202,7 +202,7 @@ static void rejected_calls_leave_the_queue_unchanged(void)
     struct mpq_item none;
     CHECK_STATUS(reserve(consumer, &none, &error), MPQ_SEALED, error);
     char semaphore_name[48];
-    CHECK_STATUS(mpq_destroy(fixture.path, NULL, NULL, semaphore_name, &error), MPQ_ATTACHED,
+    CHECK_STATUS(mpq_destroy(fixture.path, nullptr, nullptr, semaphore_name, &error), MPQ_ATTACHED,
                  error);
     close_queue(other);
     close_consumer(consumer);
@@ -210,7 +210,8 @@ static void rejected_calls_leave_the_queue_unchanged(void)
     args.given |= MPQ_GIVEN_KEY_WINDOW;
     args.options.key_window = 100;
     CHECK_STATUS(mpq_open(&args, &call, &queue, &error), MPQ_MISMATCH, error);
-    CHECK_STATUS(mpq_destroy(fixture.path, NULL, NULL, semaphore_name, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_destroy(fixture.path, nullptr, nullptr, semaphore_name, &error), MPQ_OK,
+                 error);
     CHECK(access(fixture.path, F_OK) != 0);
     fixture_remove(&fixture);
 }
@@ -320,7 +321,7 @@ static void close_flushes_a_pending_put(void)
             CHECK_STATUS(mpq_put_try(queue, &item, &seq, &ticket, &error), MPQ_FLUSH, error);
             atomic_store(&queue->closing, 1); /* Simulate a close in progress. */
             CHECK_STATUS(mpq_put_flush(queue, ticket, &now, &error), MPQ_FLUSH_FAILED, error);
-            CHECK(strstr(error.message, "is in the queue") != NULL);
+            CHECK(strstr(error.message, "is in the queue") != nullptr);
             atomic_store(&queue->closing, 0);
             disk.flushes = 0;
             disk.fails = fails != 0;
@@ -473,7 +474,7 @@ static void a_run_has_records_of_one_length(void)
         runs++;
     }
     CHECK_EQ(error.status, MPQ_INVALID);
-    CHECK(run.segment == NULL);
+    CHECK(run.segment == nullptr);
     CHECK_EQ(seen, RECORDS);
     CHECK(runs > 1);
     struct mpq_item other = reserve_ok(consumer);

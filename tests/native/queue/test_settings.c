@@ -27,9 +27,9 @@ static void interrupt_change(struct mpq_open_args args, bool seal)
         args.options.durability = MPQ_DURABILITY_SYNC;
         armed = true;
         if (seal)
-            CHECK(mpq_seal(queue, false, &FOREVER, NULL) == MPQ_OK);
+            CHECK(mpq_seal(queue, false, &FOREVER, nullptr) == MPQ_OK);
         else
-            CHECK(mpq_options_set(queue, MPQ_GIVEN_DURABILITY, &args.options, &FOREVER, NULL) ==
+            CHECK(mpq_options_set(queue, MPQ_GIVEN_DURABILITY, &args.options, &FOREVER, nullptr) ==
                   MPQ_OK);
         _exit(0);
     }

@@ -54,14 +54,14 @@ static void *produce(void *arg)
         }
     }
     close_queue(queue);
-    return NULL;
+    return nullptr;
 }
 
 static void consume(void)
 {
     struct mpq_queue *queue = open_queue(&args);
     struct mpq_consumer *consumer = open_consumer(queue);
-    uint32_t next[PRODUCERS] = {0};
+    uint32_t next[PRODUCERS] = {};
     uint64_t last = 0;
     uint32_t total = 0;
     for (uint32_t want = PRODUCERS * ITEMS; total < want; total++) {
@@ -99,10 +99,10 @@ static void run(uint32_t durability, uint32_t keep_segments)
     struct mpq_queue *keeper = open_queue(&args); /* Create the queue before the threads start. */
     pthread_t threads[PRODUCERS];
     for (uintptr_t i = 0; i < PRODUCERS; i++)
-        CHECK(pthread_create(&threads[i], NULL, produce, (void *)i) == 0);
+        CHECK(pthread_create(&threads[i], nullptr, produce, (void *)i) == 0);
     consume();
     for (size_t i = 0; i < PRODUCERS; i++)
-        pthread_join(threads[i], NULL);
+        pthread_join(threads[i], nullptr);
     close_queue(keeper);
     fixture_remove(&fixture);
 }
@@ -147,14 +147,15 @@ static void *work(void *unused)
 {
     const struct mpq_call call = FOREVER;
     struct mpq_error error;
-    struct mpq_item item, slow = {0};
+    struct mpq_item item, slow = {};
     for (;;) {
         const mpq_status status = mpq_reserve_try(shared_consumer, &item, &error);
         bool at_end = false;
         CHECK_STATUS(mpq_consumer_at_end(shared_consumer, &at_end, &error), MPQ_OK, error);
-        if (slow.segment != NULL && (at_end || (status == MPQ_OK && item.seq > slow.seq + 100))) {
+        if (slow.segment != nullptr &&
+            (at_end || (status == MPQ_OK && item.seq > slow.seq + 100))) {
             ack_ok(shared_consumer, &slow);
-            slow.segment = NULL;
+            slow.segment = nullptr;
         }
         if (status == MPQ_SEALED)
             return unused;
@@ -173,7 +174,7 @@ static void *work(void *unused)
             continue;
         }
         acks[id]++;
-        if (id % 50 == 1 && slow.segment == NULL)
+        if (id % 50 == 1 && slow.segment == nullptr)
             slow = item;
         else
             ack_ok(shared_consumer, &item);
@@ -188,7 +189,7 @@ static void *watch(void *queue)
         CHECK(stats.delayed_items <= stats.depth && stats.lost_items == 0);
         usleep(200);
     }
-    return NULL;
+    return nullptr;
 }
 
 static void hold(uint32_t keep_segments)
@@ -207,9 +208,9 @@ static void hold(uint32_t keep_segments)
     drained = false;
     pthread_t workers[WORKERS], watchers[2];
     for (size_t i = 0; i < WORKERS; i++)
-        CHECK(pthread_create(&workers[i], NULL, work, NULL) == 0);
+        CHECK(pthread_create(&workers[i], nullptr, work, nullptr) == 0);
     for (size_t i = 0; i < 2; i++)
-        CHECK(pthread_create(&watchers[i], NULL, watch, i == 0 ? queue : producer) == 0);
+        CHECK(pthread_create(&watchers[i], nullptr, watch, i == 0 ? queue : producer) == 0);
     for (uint32_t id = 0; id < JOBS; id++) {
         const uint32_t body[250] = {id};
         const uint64_t due = mpq_wall_ns() + 200 * MPQ_MS;
@@ -223,10 +224,10 @@ static void hold(uint32_t keep_segments)
     }
     CHECK_STATUS(mpq_seal(producer, false, &call, &error), MPQ_OK, error);
     for (size_t i = 0; i < WORKERS; i++)
-        pthread_join(workers[i], NULL);
+        pthread_join(workers[i], nullptr);
     drained = true;
     for (size_t i = 0; i < 2; i++)
-        pthread_join(watchers[i], NULL);
+        pthread_join(watchers[i], nullptr);
     for (uint32_t id = 0; id < JOBS; id++)
         CHECK_EQ(atomic_exchange(&acks[id], 0), 1);
     CHECK_EQ(mpq_depth(queue), 0);

@@ -136,9 +136,10 @@ static void the_consumer_counts_lost_held_items_exactly_once(void)
             reboot();
         attach();
         if (lost != 0) {
-            CHECK_STATUS(try_take(&(struct delivery){0}), MPQ_CORRUPT, error);
+            CHECK_STATUS(try_take(&(struct delivery){}), MPQ_CORRUPT, error);
             CHECK_EQ(error.lost_items, lost);
-            CHECK(strstr(error.message, round / 2 < HEADERS ? "is missing" : "segment 1 ") != NULL);
+            CHECK(strstr(error.message, round / 2 < HEADERS ? "is missing" : "segment 1 ") !=
+                  nullptr);
         }
         CHECK_EQ(stats().depth, HELD - lost);
         drain(lost);
@@ -187,7 +188,7 @@ static void repair_of_a_poisoned_queue_counts_lost_held_items_once(void)
     prepare();
     queue = open_queue(&args);
     mpq_poison(queue, EIO, MPQ_STAGE_SEGMENT);
-    (void)mpq_close(queue, &call, NULL);
+    (void)mpq_close(queue, &call, nullptr);
     mpq_free(queue);
     const uint32_t lost = corrupt(TRUNCATED);
     CHECK_STATUS(mpq_repair_queue(fixture.path, &table, false, &call, &report, &error), MPQ_OK,

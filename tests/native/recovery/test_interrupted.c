@@ -158,7 +158,7 @@ static void test_a_killed_recovery_finds_no_torn_items_without_a_reboot(void)
         check_outcome(0, 1, true);
         table.ctime_ns = mpq_io_system.ctime_ns;
     }
-    table.ctime_ns = NULL;
+    table.ctime_ns = nullptr;
 }
 
 static void check_killed_repairs(bool reboot)
@@ -209,7 +209,7 @@ static void check_missing_segment(const char *also_missing, uint64_t lost)
         char path[256];
         fill_two_segments(path);
         CHECK(unlink(path) == 0);
-        if (also_missing != NULL)
+        if (also_missing != nullptr)
             remove_file(also_missing);
         killed = is_killed(recover, call);
         check_outcome(0, lost, false);
@@ -218,7 +218,7 @@ static void check_missing_segment(const char *also_missing, uint64_t lost)
 
 static void test_a_killed_recovery_counts_the_items_of_a_missing_segment(void)
 {
-    check_missing_segment(NULL, 2);
+    check_missing_segment(nullptr, 2);
     check_missing_segment("cursor", 2);
     check_missing_segment("control", 1); /* No other file records the number of items. */
 }
@@ -320,7 +320,7 @@ int main(void)
     table.mkdir = counted_mkdir;
     table.rename = counted_rename;
     table.boot_id = simulated_boot_id;
-    table.ctime_ns = NULL; /* Without this, any write to meta would also force a rebuild. */
+    table.ctime_ns = nullptr; /* Without this, any write to meta would also force a rebuild. */
     RUN(test_a_killed_recovery_counts_its_torn_items);
     RUN(test_a_killed_recovery_finds_no_torn_items_without_a_reboot);
     RUN(test_a_killed_repair_counts_its_lost_items);

@@ -192,7 +192,7 @@ static uint64_t drain(struct mpq_queue *queue)
     uint64_t count = 0;
     for (mpq_status status; (status = mpq_reserve_try(consumer, &item, &error)) != MPQ_EMPTY;)
         if (status == MPQ_AGAIN) {
-            status = mpq_reserve_wait(consumer, &(struct mpq_call){0}, &error);
+            status = mpq_reserve_wait(consumer, &(struct mpq_call){}, &error);
         } else if (status == MPQ_OK) {
             CHECK(mpq_depth(queue) != 0);
             ack_ok(consumer, &item);
@@ -365,8 +365,8 @@ static void dead_letters_in_destroy(struct mpq_queue *queue, int failing)
     close_queue(open_queue(&args));
     close_queue(queue);
     calls_left = failing;
-    if (mpq_destroy(fixture.path, &table, NULL, semaphore, &error) != MPQ_OK)
-        CHECK_STATUS(mpq_destroy(fixture.path, &table, NULL, semaphore, &error), MPQ_OK, error);
+    if (mpq_destroy(fixture.path, &table, nullptr, semaphore, &error) != MPQ_OK)
+        CHECK_STATUS(mpq_destroy(fixture.path, &table, nullptr, semaphore, &error), MPQ_OK, error);
     CHECK(access(fixture.path, F_OK) != 0);
 }
 

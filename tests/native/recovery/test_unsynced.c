@@ -22,7 +22,7 @@ static struct {
 
 static const char *path_of(const char *name)
 {
-    static _Thread_local char path[128];
+    static thread_local char path[128];
     snprintf(path, sizeof path, "%s/%s", fixture.path, name);
     return path;
 }
@@ -193,7 +193,7 @@ static void test_an_open_after_a_clean_close_syncs_no_file(void)
 int main(void)
 {
     unsynced =
-        mmap(NULL, sizeof *unsynced, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+        mmap(nullptr, sizeof *unsynced, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     CHECK(unsynced != MAP_FAILED);
     table = mpq_io_system;
     table.sync = table.datasync = tracked_sync;

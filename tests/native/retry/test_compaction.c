@@ -97,7 +97,7 @@ static void start_with_compaction_due(void)
             seqs[taken] = delivery.seq;
             tokens[taken++] = delivery.token;
         }
-    CHECK_STATUS(mpq_ack_many(consumer, seqs, tokens, taken, NULL, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_ack_many(consumer, seqs, tokens, taken, nullptr, &error), MPQ_OK, error);
     checkpoint();
 }
 
@@ -116,7 +116,7 @@ static void check_compaction_deadline(bool ordered)
     static struct mpq_item items[1000];
     uint32_t taken;
     PUT(0, 4, 0);
-    CHECK_STATUS(mpq_reserve_many_into(consumer, NULL, items, 1000, 0, false, &taken, &error),
+    CHECK_STATUS(mpq_reserve_many_into(consumer, nullptr, items, 1000, 0, false, &taken, &error),
                  MPQ_OK, error);
     for (uint32_t i = 0; i < taken; i++)
         mpq_segment_release(items[i].segment);
@@ -174,14 +174,14 @@ static void check_order(enum reader reader, uint32_t count)
             continue;
         }
         if (reader == RANGE) {
-            CHECK_STATUS(mpq_reserve_into(consumer, &range, NULL, item, &error), MPQ_OK, error);
+            CHECK_STATUS(mpq_reserve_into(consumer, &range, nullptr, item, &error), MPQ_OK, error);
             CHECK_STATUS(mpq_nack(consumer, item->seq, item->token, &error), MPQ_OK, error);
         }
         CHECK(memcmp(item->body, &id, sizeof id) == 0);
         mpq_segment_release(item->segment);
     }
     if (reader == RANGE)
-        CHECK_STATUS(mpq_reserve_into(consumer, &range, NULL, items, &error), MPQ_EMPTY, error);
+        CHECK_STATUS(mpq_reserve_into(consumer, &range, nullptr, items, &error), MPQ_EMPTY, error);
 }
 
 /* Later segments are sparser and are compacted first. The last copy is still unread when the items
@@ -304,7 +304,7 @@ static bool put_sized(uint32_t length, bool delayed)
 {
     static uint8_t body[512 << 10];
     uint8_t ext[16] = {MPQ_EXT_NOT_BEFORE, 0, 8, 0};
-    const uint64_t due = fake_wall(NULL) + DELAY;
+    const uint64_t due = fake_wall(nullptr) + DELAY;
     const struct mpq_call now = {.deadline_ns = 0};
     const struct mpq_item_in in = {.body = body,
                                    .length = length,

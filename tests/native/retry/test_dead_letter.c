@@ -95,7 +95,7 @@ static void test_failed_dead_lettering_is_retried_without_blocking_other_items(v
     struct mpq_consumer *consumer = open_consumer(queue);
     struct mpq_error error;
     struct mpq_event_info info;
-    struct mpq_call nonblocking = {0};
+    struct mpq_call nonblocking = {};
     put_ok(queue, "poison", 6);
     put_ok(queue, "good", 4);
     struct mpq_item item = reserve_ok(consumer), next;

@@ -205,7 +205,7 @@ static void *close_in_thread(void *unused)
 static int close_during_msync(mpq_io *io, void *address, size_t bytes)
 {
     table.msync = skip_msync;
-    CHECK_EQ(pthread_create(&closer, NULL, close_in_thread, NULL), 0);
+    CHECK_EQ(pthread_create(&closer, nullptr, close_in_thread, nullptr), 0);
     while (atomic_load(&consumer->closing) == 0)
         sched_yield();
     for (int i = 0; i < 100 && atomic_load(&consumer->close_finished) == 0; i++)
@@ -222,7 +222,7 @@ static void close_waits_for_a_requeue_in_progress(void)
     const struct delivery delivery = take(1);
     table.msync = close_during_msync;
     CHECK_STATUS(mpq_requeue(consumer, delivery.seq, delivery.token, &error), MPQ_OK, error);
-    CHECK_EQ(pthread_join(closer, NULL), 0);
+    CHECK_EQ(pthread_join(closer, nullptr), 0);
     restart_consumer();
     CHECK_EQ(mpq_depth(queue), 1);
     CHECK_EQ(take(1).seq, 2);

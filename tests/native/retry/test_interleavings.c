@@ -135,7 +135,7 @@ static void test_the_handle_can_close_during_a_delayed_nack(void)
     table.futex_wake = close_on_wake;
     CHECK_STATUS(mpq_nack_delayed(consumer, item.seq, item.token, true, MPQ_MS, &error), MPQ_OK,
                  error);
-    CHECK(queue->control == NULL);
+    CHECK(queue->control == nullptr);
     stop();
 }
 

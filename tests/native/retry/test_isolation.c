@@ -387,7 +387,7 @@ static void all_suspects_share_one_period(void)
 static mpq_status drain_one(struct mpq_range *range, uint32_t id)
 {
     struct mpq_item item;
-    const mpq_status status = mpq_reserve_into(consumer, range, NULL, &item, &error);
+    const mpq_status status = mpq_reserve_into(consumer, range, nullptr, &item, &error);
     if (status == MPQ_OK) {
         CHECK(memcmp(item.body, &id, sizeof id) == 0);
         mpq_segment_release(item.segment);
@@ -400,7 +400,7 @@ static mpq_status drain_one(struct mpq_range *range, uint32_t id)
 static void a_drain_includes_a_suspect_that_waits_for_a_slow_one(void)
 {
     const struct mpq_call now = {.deadline_ns = 0};
-    struct mpq_range range = {0};
+    struct mpq_range range = {};
     uint64_t ns;
     prepare(2);
     CHECK_EQ(mpq_end_seq(consumer, &range.end, &error), MPQ_OK);
@@ -431,7 +431,7 @@ static void repeated_failures_take_turns_with_suspects(void)
         uint64_t items, bytes;
         for (uint32_t id = 2; id < 5; id++)
             (void)take(id);
-        CHECK_EQ(mpq_rewind(consumer, &items, &bytes, &(uint32_t){0}, &error), MPQ_OK);
+        CHECK_EQ(mpq_rewind(consumer, &items, &bytes, &(uint32_t){}, &error), MPQ_OK);
     }
     const struct delivery slow = take(2);
     monotonic += 3 * SECOND;

@@ -14,7 +14,7 @@
 static struct fixture fixture;
 static struct mpq_io table;
 static uint64_t now = 5 * SECOND, seed;
-static _Thread_local uint64_t tick; /* how far each reading of the clock advances it */
+static thread_local uint64_t tick; /* how far each reading of the clock advances it */
 
 static uint64_t fake_clock(mpq_io *io)
 {
@@ -64,7 +64,7 @@ static void expire_everywhere(struct mpq_consumer *consumer, uint64_t *expired)
     struct mpq_error error;
     uint32_t found;
     expire_leases(expired);
-    CHECK_STATUS(mpq_peek_many(consumer, NULL, 0, &found, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_peek_many(consumer, nullptr, 0, &found, &error), MPQ_OK, error);
 }
 
 static void test_leases_expire_exactly_when_due(void)
@@ -163,7 +163,7 @@ static void test_leases_expire_exactly_when_due(void)
                         model[i].state = READY;
                     }
                 }
-                CHECK_STATUS(mpq_rewind(consumer, &items, &bytes, &(uint32_t){0}, &error), MPQ_OK,
+                CHECK_STATUS(mpq_rewind(consumer, &items, &bytes, &(uint32_t){}, &error), MPQ_OK,
                              error);
                 CHECK_EQ(items, in_flight);
             }
@@ -264,7 +264,7 @@ static uint64_t count_expired(struct mpq_queue *queue, struct mpq_consumer *cons
     struct mpq_error error;
     struct mpq_stats stats;
     uint32_t found;
-    CHECK_STATUS(mpq_peek_many(consumer, NULL, 0, &found, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_peek_many(consumer, nullptr, 0, &found, &error), MPQ_OK, error);
     mpq_stats_get(queue, &stats);
     return stats.expired_leases;
 }

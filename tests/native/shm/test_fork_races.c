@@ -41,7 +41,7 @@ static void check_that_release_unlocks(struct mpq_file_lock *lock)
 {
     mpq_file_lock_release(queue, lock);
     const int locked = table.locked(&table, mpq_meta_fd(queue), MPQ_BYTE_OPEN);
-    CHECK(kill(child, SIGKILL) == 0 && waitpid(child, NULL, 0) == child);
+    CHECK(kill(child, SIGKILL) == 0 && waitpid(child, nullptr, 0) == child);
     CHECK_EQ(locked, 0);
     close_queue(queue);
     fixture_remove(&fixture);
@@ -50,7 +50,7 @@ static void check_that_release_unlocks(struct mpq_file_lock *lock)
 static void *map_during_fork(mpq_io *io, int fd, size_t bytes, bool writable)
 {
     table.map = mpq_io_system.map;
-    CHECK(pthread_create(&forker, NULL, fork_idle_child, NULL) == 0);
+    CHECK(pthread_create(&forker, nullptr, fork_idle_child, nullptr) == 0);
     /* This wait is limited, because the fork should block until the lock has been acquired. */
     for (int i = 0; i < 100 && child == 0; i++)
         io->pause(io, 1000000);
@@ -63,7 +63,7 @@ static void test_a_child_does_not_inherit_a_lock_that_is_being_acquired(void)
     start();
     table.map = map_during_fork;
     CHECK_EQ(mpq_file_lock_try(queue, MPQ_BYTE_OPEN, 1, &lock), 0);
-    CHECK(pthread_join(forker, NULL) == 0);
+    CHECK(pthread_join(forker, nullptr) == 0);
     check_that_release_unlocks(&lock);
 }
 
@@ -72,7 +72,7 @@ static void *map_without_file(mpq_io *io, int fd, size_t bytes, bool writable)
 {
     (void)io, (void)fd, (void)writable;
     table.map = mpq_io_system.map;
-    return mmap(NULL, bytes, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    return mmap(nullptr, bytes, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
 }
 
 static void test_a_child_does_not_keep_a_released_weak_lock(void)
@@ -81,7 +81,7 @@ static void test_a_child_does_not_keep_a_released_weak_lock(void)
     start();
     table.map = map_without_file;
     CHECK_EQ(mpq_file_lock_try(queue, MPQ_BYTE_OPEN, 1, &lock), 0);
-    fork_idle_child(NULL);
+    fork_idle_child(nullptr);
     check_that_release_unlocks(&lock);
 }
 
@@ -102,7 +102,7 @@ static void test_a_child_does_not_keep_a_weak_consumer_lock(void)
         raise(SIGKILL);
     }
     CHECK(close(started[1]) == 0 && read(started[0], &byte, 1) == 1 && close(started[0]) == 0);
-    CHECK(waitpid(child, NULL, 0) == child);
+    CHECK(waitpid(child, nullptr, 0) == child);
     const int locked = table.locked(&table, mpq_meta_fd(queue), MPQ_BYTE_CONSUMER);
     CHECK(kill(-child, SIGKILL) == 0);
     CHECK_EQ(locked, 0);
@@ -207,7 +207,7 @@ static int msync_during_fork(mpq_io *io, void *address, size_t bytes)
         table.unmap = checked_unmap;
         close_queue(queue);
         /* The inherited close never finishes here, so Valgrind would report leaks at an exit. */
-        CHECK(execl("/bin/true", "true", (char *)NULL) == 0);
+        CHECK(execl("/bin/true", "true", (char *)nullptr) == 0);
     }
     return mpq_io_system.msync(io, address, bytes);
 }
@@ -224,14 +224,14 @@ static void test_a_child_of_a_closing_parent_unmaps_only_its_own_memory(void)
 }
 
 static pthread_t closer;
-static _Thread_local bool is_closer;
+static thread_local bool is_closer;
 static _Atomic bool close_is_waiting;
 
 static void *close_without_freeing(void *unused)
 {
     const struct mpq_call call = {.deadline_ns = UINT64_MAX};
     is_closer = true;
-    CHECK_EQ(mpq_close(queue, &call, NULL), MPQ_OK);
+    CHECK_EQ(mpq_close(queue, &call, nullptr), MPQ_OK);
     return unused;
 }
 
@@ -242,7 +242,7 @@ static void close_during_pause(mpq_io *io, uint64_t ns)
         mpq_io_system.pause(io, ns);
         return;
     }
-    CHECK(pthread_create(&closer, NULL, close_without_freeing, NULL) == 0);
+    CHECK(pthread_create(&closer, nullptr, close_without_freeing, nullptr) == 0);
     while (!close_is_waiting && !queue->close_finished)
         mpq_io_system.pause(io, ns);
     CHECK(!queue->close_finished);
@@ -257,8 +257,8 @@ static void test_close_waits_for_a_call_that_is_joining(void)
     CHECK_EQ(mpq_file_lock_try(queue, MPQ_BYTE_OPEN, 1, &lock), 0);
     if ((child = fork()) == 0) {
         table.pause = close_during_pause;
-        CHECK_EQ(mpq_ensure_joined(queue, &call, NULL), MPQ_CLOSED);
-        CHECK(pthread_join(closer, NULL) == 0);
+        CHECK_EQ(mpq_ensure_joined(queue, &call, nullptr), MPQ_CLOSED);
+        CHECK(pthread_join(closer, nullptr) == 0);
         mpq_free(queue);
         _exit(0);
     }
@@ -271,7 +271,7 @@ static void test_close_waits_for_a_call_that_is_joining(void)
 /* qemu-user accepts MADV_DONTFORK and ignores it, so there a child inherits every lock. */
 static bool can_exclude_from_fork(void)
 {
-    void *page = mmap(NULL, MPQ_PAGE, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    void *page = mmap(nullptr, MPQ_PAGE, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     CHECK(page != MAP_FAILED && madvise(page, MPQ_PAGE, MADV_DONTFORK) == 0);
     if ((child = fork()) == 0)
         _exit(msync(page, MPQ_PAGE, MS_ASYNC) == 0);

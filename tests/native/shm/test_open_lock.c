@@ -34,7 +34,7 @@ static void open_waits_for_the_exclusive_lock_of_the_previous_opener(void)
     fixture_remove(&fixture);
 }
 
-static uint64_t stopped_clock(MPQ_UNUSED mpq_io *table)
+static uint64_t stopped_clock(mpq_io *)
 {
     return MPQ_MS;
 }
@@ -55,7 +55,7 @@ static void a_nonblocking_put_waits_briefly_for_the_lock_on_meta(void)
     remaining_lock = open(path, O_RDWR);
     CHECK(io.lock(&io, remaining_lock, F_WRLCK, MPQ_BYTE_META, 1) == 0);
     const struct mpq_item_in in = {.body = ""};
-    const struct mpq_call nonblocking = {0};
+    const struct mpq_call nonblocking = {};
     struct mpq_error error;
     uint64_t seq, ticket;
     CHECK_STATUS(mpq_put(queue, &in, &nonblocking, &seq, &ticket, &error), MPQ_FLUSH, error);

@@ -64,7 +64,7 @@ static void a_fault_in_consumer_open_releases_the_role(void)
     struct fixture fixture;
     struct mpq_error error;
     struct mpq_call call = FOREVER;
-    struct mpq_consumer *consumer = NULL;
+    struct mpq_consumer *consumer = nullptr;
     char name[128];
     fixture_make(&fixture);
     struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);

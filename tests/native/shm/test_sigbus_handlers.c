@@ -20,7 +20,7 @@ static struct mpq_open_args args;
 /* Run a case in a child. Return its exit status, or 256 plus the signal that killed it. */
 static int run_in_child(void (*act)(void))
 {
-    fflush(NULL);
+    fflush(nullptr);
     fixture_make(&fixture);
     args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
     pid_t child = fork();
@@ -40,7 +40,7 @@ static void handle(void (*handler)(int), int flags)
 {
     struct sigaction action = {.sa_flags = flags};
     action.sa_handler = handler;
-    CHECK(sigaction(SIGBUS, &action, NULL) == 0);
+    CHECK(sigaction(SIGBUS, &action, nullptr) == 0);
 }
 
 /* Cause a SIGBUS in a mapping that does not belong to a queue. */
@@ -48,7 +48,7 @@ static void foreign_fault(void)
 {
     int fd = memfd_create("foreign", 0);
     CHECK(fd >= 0 && ftruncate(fd, 4096) == 0);
-    volatile char *at = mmap(NULL, 4096, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    volatile char *at = mmap(nullptr, 4096, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     CHECK(at != MAP_FAILED && ftruncate(fd, 0) == 0);
     *at = 1;
 }
@@ -81,7 +81,7 @@ static volatile sig_atomic_t called[2];
 static void raise_again(int which)
 {
     called[which]++;
-    sigaction(SIGBUS, &displaced[which], NULL);
+    sigaction(SIGBUS, &displaced[which], nullptr);
     raise(SIGBUS);
 }
 
@@ -293,7 +293,7 @@ static void repeated_reinstall(void)
     for (int i = 0; i < 100; i++) {
         displace(0);
         (void)open_queue(&args);
-        sigaction(SIGBUS, &displaced[0], NULL);
+        sigaction(SIGBUS, &displaced[0], nullptr);
     }
     displace(1);
     queue_fault(open_queue(&args));

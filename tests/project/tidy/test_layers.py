@@ -37,7 +37,7 @@ LAYERS = (  # lowest first
 FILES = sorted(path.relative_to(NATIVE) for path in NATIVE.rglob("*.[ch]"))
 CORE = [path for path in FILES if path.parts[0] != "python"]
 BINDING = [path for path in FILES if path not in CORE]
-CC = ("cc", "-std=c11", "-D_GNU_SOURCE", "-O0", "-Wall", "-Werror", f"-I{NATIVE}")
+CC = ("cc", "-std=c23", "-D_GNU_SOURCE", "-O0", "-Wall", "-Werror", f"-I{NATIVE}")
 CALLBACKS = {  # The calls that close a cycle. docs/explanation/architecture.md explains each one.
     ("log/flush_timer.c", "log/flush.c"),
     ("ack/cursor.c", "ack/ack.c"),

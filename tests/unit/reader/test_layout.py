@@ -117,7 +117,7 @@ def test_offsets_sizes_and_constants_match_the_c_header(tmp_path: Path) -> None:
     source.write_text("\n".join(lines))
     program = tmp_path / "print"
     subprocess.run(
-        [compiler, "-std=c11", f"-I{NATIVE}", str(source), "-o", str(program)], check=True
+        [compiler, "-std=c23", f"-I{NATIVE}", str(source), "-o", str(program)], check=True
     )
     printed = subprocess.run([program], check=True, capture_output=True, text=True).stdout.split()
     actual = [
